@@ -14,6 +14,7 @@ A replica of a release before 0.10 does not report that it is closed to clients,
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import NamedTuple
 
 from shardkv.raft.protocol.messages import NodeId
@@ -37,15 +38,20 @@ def is_fit(leader: Leader, follower: NodeId) -> bool:
     return not any(handicaps_of(leader, follower))
 
 
-def fitter_followers(raft: RaftState, leader: Leader) -> list[NodeId]:
-    """Return the fittest of the followers that could take over, if they are fitter than the leader."""
+def fitter_followers(raft: RaftState, leader: Leader, hung: Container[NodeId]) -> list[NodeId]:
+    """Return the fittest of the followers that could take over, if they are fitter than the leader.
+
+    Those whose disks are `hung` could not, because they would hand the leadership back (`pace.py`).
+    """
     # A follower has reported its handicaps once it has acknowledged an entry of this term. A transfer suspends
     # writes, so it is not repeated for a follower that stores no more entries, as with a full or hung disk.
     required_index = max(leader.term_start, leader.last_transfer_index)
     candidates = {
         node: handicaps_of(leader, node)
         for node in leader.eligible_transferees(raft.membership)
-        if leader.progress[node].recently_active and leader.progress[node].match_index >= required_index
+        if node not in hung
+        and leader.progress[node].recently_active
+        and leader.progress[node].match_index >= required_index
     }
     own = Handicaps(raft.closed_to_clients, raft.low_on_space)
     fittest = min(candidates.values(), default=own)

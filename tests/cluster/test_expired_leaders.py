@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -12,7 +13,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.reconfigure import transfer_before_stop, transfer_leadership
 from tests.sim.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
-from tests.sim.slow_parts import slow_syncs
+from tests.sim.slow_parts import hung_read, slow_syncs
 from tests.sim.world import in_world
 from tests.waiting import eventually
 
@@ -200,6 +201,22 @@ async def test_an_expired_replica_replaces_a_hung_leader_if_no_other_can(world):
     await assert_stays(await world.leader(1))
     leader.disk.faults.hang = False
     await eventually(lambda: leader.raft.is_leader, 5)
+
+
+@pytest.mark.parametrize("fault", [hung_read, partial(slow_syncs, 2)], ids=["a hung read", "syncs of 2 s"])
+def test_the_leadership_does_not_return_to_a_hung_replica_that_still_stores_entries(fault):
+    @with_certificates
+    async def scenario(world):
+        leader, *others = await replicas_of(world)
+        await expire(world, *others)
+        hang = asyncio.create_task(fault(world, leader))
+        leader.raft.node.spawn(write_forever(world.clerk()))
+        await eventually(lambda: any(each.raft.is_leader for each in others), 5)
+        await assert_stays(await world.leader(1))
+        hang.cancel()
+        await eventually(lambda: leader.raft.is_leader, 5)
+
+    scenario()
 
 
 @pytest.mark.parametrize("expired_count", [1, 2])

@@ -81,6 +81,17 @@ def test_elections_become_rare_if_all_replicas_stay_slow(name):
     simulate(scenario)
 
 
+def test_leaders_stop_taking_turns_if_all_links_are_narrow_and_all_syncs_are_slow():
+    async def scenario(group):
+        group.load(pause_seconds=1.0)
+        group.inject("syncs of 0.5 s", *group.replicas)
+        group.inject("a narrow uplink of 0.1 Mbit/s", *group.replicas)
+        assert await group.longest_call(100) < 15
+        assert group.elections <= 3
+
+    simulate(scenario)
+
+
 @pytest.mark.costly
 @pytest.mark.parametrize("work", ["move", "transaction"])
 def test_much_data_over_links_that_are_all_narrow_costs_one_election(work):
@@ -222,6 +233,40 @@ def test_a_single_write_resumes_within_3_s_if_only_the_leader_still_hangs_after_
         assert group.elections == 1
 
     simulate(scenario)
+
+
+def test_a_write_resumes_within_3_s_if_a_partition_has_outlasted_a_shared_stall():
+    async def scenario(group):
+        world = group.world
+        stall = group.inject("hung syncs", *group.followers)
+        group.inject("hung syncs", group.first)
+        write = group.spawn(group.clerk.put("key", "x"))
+        await asyncio.sleep(20)
+        world.network.isolate(group.followers[0].address, world.processes)
+        await asyncio.sleep(3)
+        await group.heal(stall)
+        await asyncio.sleep(5)
+        assert not write.done()
+        world.network.heal()
+        await asyncio.wait_for(write, 3)
+
+    simulate(scenario)
+
+
+def test_a_follower_with_a_hung_read_does_not_use_up_the_probes_of_the_others():
+    async def scenario(group):
+        group.inject("a hung read", group.followers[0])
+        await group.clerk.put("before", "x")
+        await asyncio.sleep(15)
+        stall = group.inject("hung syncs", *group.followers[1:])
+        group.inject("hung syncs", group.first)
+        write = group.spawn(group.clerk.put("key", "x"))
+        await asyncio.sleep(20)
+        assert not write.done()
+        await group.heal(stall)
+        await asyncio.wait_for(write, 3)
+
+    simulate(scenario, replicas=5)
 
 
 def test_probes_do_not_keep_equally_slow_disks_busy():

@@ -117,6 +117,41 @@ def test_a_leader_with_a_bad_link_does_not_try_followers_that_are_all_remembered
     assert Judged().followers(delay=5.0, delay_is_remembered=True).run(15, is_unreplicated=True) == inf
 
 
+@pytest.mark.parametrize(("delay", "gives_way"), [(0.38, True), (0.39, False)])
+def test_a_leader_with_a_bad_link_tries_followers_that_cannot_report_a_remembered_wait_only_once(
+    delay, gives_way
+):
+    leader = Judged().followers(delay=delay)
+    assert leader.run(15, is_unreplicated=True) < inf
+    leader.lead()
+    assert (leader.followers(delay=delay).run(15, is_unreplicated=True) < inf) == gives_way
+
+
+@pytest.mark.parametrize(
+    ("own_sync", "delay", "is_remembered", "is_hung"),
+    [(0, 1.2, False, True), (0, 1.19, False, False), (0, 60, True, False), (1, 3, False, False)],
+)
+def test_a_follower_hangs_only_by_its_present_delay_and_in_comparison(own_sync, delay, is_remembered, is_hung):
+    leader = Judged().followers(2, delay=delay, delay_is_remembered=is_remembered)
+    leader.run(0.1, sync=own_sync)
+    assert leader.pace.hung_followers(leader.core.role) == ({2} if is_hung else set())
+
+
+@pytest.mark.parametrize(
+    ("is_closed", "closed_followers", "delay", "match_index", "probes"),
+    [(True, [], 5, 1, 1), (False, [], 5, 1, 0), (True, [2], 5, 1, 0), (True, [], 1, 1, 0), (True, [], 5, 0, 0)],
+)
+def test_a_closed_leader_probes_an_open_follower_that_is_idle_and_seems_hung(
+    is_closed, closed_followers, delay, match_index, probes
+):
+    leader = Judged().followers(2, delay=delay, match_index=match_index)
+    leader.core.closed_to_clients = is_closed
+    leader.core.role.closed_followers.update(closed_followers)
+    for _ in range(2):
+        leader.pace.probe_open_followers()
+    assert leader.core.log.last_index == 1 + probes
+
+
 def test_a_remembered_wait_does_not_make_an_equally_slow_group_look_fast():
     leader = Judged().followers(2, delay=1.2, delay_is_remembered=True).followers(3, delay=0.3)
     assert leader.run(10, sync=0.3) == inf
