@@ -127,3 +127,10 @@ def test_a_slow_group_gets_a_limited_number_of_frames() -> None:
     assert flow.may_send_to_slow_group()
     flow.frames_in_flight += 1
     assert not flow.may_send_to_slow_group()
+
+
+@pytest.mark.parametrize(("base_latency", "allowed"), [(0.249, 1024), (0.25, 256)])
+def test_frames_become_smaller_once_a_group_counts_as_slow(base_latency: float, allowed: int) -> None:
+    flow = with_full_window()
+    flow.base_latency = base_latency
+    assert allowed_operations(flow) == allowed
