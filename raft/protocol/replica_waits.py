@@ -40,8 +40,10 @@ class ReplicaWaits:
         raft = self._raft
         self.applied = applied
         # Entries count only while applying is blocked, because a follower also lets them accumulate on purpose.
-        awaited = min(raft.commit_index, raft.log.durable_index) if raft.apply_is_blocked else applied
-        self.apply.follow(applied, awaited, now)
+        if raft.apply_is_blocked:
+            self.apply.follow(applied, min(raft.commit_index, raft.log.durable_index), now)
+        elif self.apply.goal:
+            self.apply.follow(applied, applied, now)
         role = raft.role
         if role is not self._role:
             self._role = role
@@ -53,6 +55,8 @@ class ReplicaWaits:
             self.commit.follow(raft.commit_index, last_index, now)
             self.writes.follow(applied, last_index, now)
             rounds = role.reads
-            # Only one round is in flight at a time, so all earlier ones are confirmed.
-            confirmed_seq = rounds.round_seq - 1 if rounds.in_flight else rounds.round_seq
-            self.reads.follow(confirmed_seq, rounds.round_seq, now)
+            if rounds.in_flight:
+                # Only one round is in flight at a time, so all earlier ones are confirmed.
+                self.reads.follow(rounds.round_seq - 1, rounds.round_seq, now)
+            elif self.reads.goal:
+                self.reads.follow(rounds.round_seq, rounds.round_seq, now)

@@ -55,7 +55,7 @@ class Wait:
 
     def __init__(self) -> None:
         self._began_at = inf  # It is infinite while no sample is in progress.
-        self._goal = 0  # The value of the counter that ends the sample of `follow`, or 0.
+        self.goal = 0  # The value of the counter that ends the sample of `follow`, or 0.
         # These are the durations of the last two complete samples, and the time at which the last one ended.
         self._last = 0.0
         self._before_last = 0.0
@@ -75,13 +75,13 @@ class Wait:
     def follow(self, reached: int, goal: int, now: float) -> None:  # Hot path: runs per `Ready`.
         """Time how long a counter, such as the applied index, takes to reach the present `goal`."""
         # A sample keeps the goal with which it began. Under load, a goal that moved would never be reached.
-        if self._goal:
-            if reached < self._goal:
+        if self.goal:
+            if reached < self.goal:
                 return
-            self._goal = 0
+            self.goal = 0
             self.end(now)
         if goal > reached:
-            self._goal = goal
+            self.goal = goal
             self._began_at = now
 
     def age(self, now: float) -> float:
