@@ -216,7 +216,7 @@ class _HedgedRequest:
                 if sender == address:
                     raise reply
             wait = self._remaining(began, timeout)
-        raise Unreachable(f"{address}: {timeout_text(self._dialer, address)} within {timeout:.3g} s")
+        raise Unreachable(f"{address}: {timeout_text(self._dialer, address, timeout)}")
 
     def _remaining(self, began: float, timeout: float) -> float:
         """What is left of a stall timeout that has started at `began`."""

@@ -12,7 +12,7 @@ from tests.cases import cases
 from tests.cluster.sharded_data import shards_of
 from tests.majority.cells import Condition, Kind
 from tests.majority.cluster import CommandFailed
-from tests.majority.simulated import SimulatedByHand
+from tests.majority.simulated import CLIENT, SimulatedByHand
 from tests.sim.console import Console
 from tests.sim.loop import world_time
 from tests.sim.name_server import NO_SUCH_NAME, OUTAGE, NameServer
@@ -88,6 +88,16 @@ def test_only_a_default_timeout_allows_for_lookups_that_cannot_overlap(tmp_path,
         cluster.run("put k v")
         with pytest.raises(CommandFailed, match="no reply from the name server"):
             cluster.run("put k v --timeout 10")
+
+
+def test_the_error_for_a_slow_lookup_does_not_give_the_timeout_of_one_attempt(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with SimulatedByHand(Kind.BY_HAND, Condition.SLOW_DNS) as cluster:
+        cluster.impair()
+        cluster.world.network.name_servers[CLIENT].default = OUTAGE
+        with pytest.raises(CommandFailed, match="name server") as failed:
+            cluster.run("get a")
+        assert "name server within" not in str(failed.value)
 
 
 @pytest.mark.parametrize("error", [OUTAGE, NO_SUCH_NAME])

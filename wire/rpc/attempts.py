@@ -126,8 +126,8 @@ class _Watchdog:
         if remaining > TIMER_SLACK_SECONDS:
             self._stall_timer = self._loop.call_later(remaining, self._check_progress)
         else:
-            text = timeout_text(self._dialer, self._address)
-            self._interrupt(Stalled(f"{self._address}: {text} within {limit:.3g} s"))
+            text = timeout_text(self._dialer, self._address, limit)
+            self._interrupt(Stalled(f"{self._address}: {text}"))
 
     def _check_absence(self) -> None:
         """Interrupt the attempt if the replica is absent. The checks end once there is a stream to it."""

@@ -485,7 +485,7 @@ class Connection:
     def _time_out(self, number: int, timeout: float) -> None:
         stream = self._stream
         was_sent = not self._withdraw(number)
-        text = f"{self.address}: {timeout_text(self, self.address)} within {timeout:.3g} s"
+        text = f"{self.address}: {timeout_text(self, self.address, timeout)}"
         self.complete_call(number, Unreachable(text, was_sent))
         if stream is not None and stream.keepalive.is_unresponsive(self._loop.time()):
             stream.abort()  # The peer ignores pings too, so let the next call dial again.

@@ -47,11 +47,16 @@ def unanswered_lookup(dialer: object, addresses: Iterable[str]) -> str:
     return next((failure.text for failure in failures if failure and not failure.is_missing), "")
 
 
-def timeout_text(dialer: object, address: str) -> str:
-    """The error text for a timeout. It blames the name server if no address could be dialled."""
+def timeout_text(dialer: object, address: str, seconds: float | None = None) -> str:
+    """The error text for a timeout of `seconds`. It blames the name server if no address could be dialled.
+
+    It then leaves the time out, because a lookup outlasts the attempts that wait for it.
+    """
     resolver = resolver_of(dialer)
     is_unresolved = resolver is not None and not resolver.has_addresses(host_of(address))
-    return NO_REPLY if is_unresolved and lookup_failure(dialer, address) else "no reply"
+    if is_unresolved and lookup_failure(dialer, address):
+        return NO_REPLY
+    return "no reply" if seconds is None else f"no reply within {seconds:.3g} s"
 
 
 async def wait_for_lookup(dialer: object, address: str, deadline: float) -> None:
