@@ -3,7 +3,6 @@
 import asyncio
 import json
 import ssl
-import subprocess
 from contextlib import suppress
 from dataclasses import replace
 
@@ -34,6 +33,7 @@ from shardkv.wire.security.auth import (
 from shardkv.wire.security.rejected_certificates import PresentedCertificate, first_certificate
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, Tls
+from tests.audit_search import lines_with_serial
 from tests.cluster.audited_replica import HEALTH, MEMBER, USERS, WATCH, run_replica
 from tests.wire.acceptor_scene import RecordingAudit
 from tests.wire.test_proofs_tls import certified
@@ -306,11 +306,9 @@ def test_a_connection_that_a_revocation_closes_is_recorded(tmp_path):
 
 # ---- The manual's recipe
 
-RECIPE = r"""grep -h "\"$serial\"" /var/lib/shardkv/audit.log* /var/lib/shardkv/*/audit.log*"""
-
 
 @pytest.mark.processes
-def test_the_serial_number_that_revoke_prints_finds_the_uses_of_that_certificate_alone(tmp_path, monkeypatch):
+def test_the_serial_number_of_revoke_or_openssl_finds_the_uses_of_that_certificate_alone(tmp_path, monkeypatch):
     directory = tmp_path / "replica"
     directory.mkdir()
 
@@ -322,6 +320,5 @@ def test_the_serial_number_that_revoke_prints_finds_the_uses_of_that_certificate
 
     run_replica(directory, scenario)
     (issued,) = read_certificates(directory / "app.pem")
-    script = f"serial={issued.revocation.serial}; " + RECIPE.replace("/var/lib/shardkv", ".")
-    found = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, timeout=30)
-    assert [json.loads(line)["who"] for line in found.stdout.splitlines()] == ["app"]
+    for serial in (issued.revocation.serial, "0ABC"):
+        assert [json.loads(line)["who"] for line in lines_with_serial(tmp_path, serial)] == ["app"]
