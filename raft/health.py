@@ -39,6 +39,9 @@ class GroupHealth:
     followers: Mapping[NodeId, Replication]
     # These followers should not lead. They are much slower than the leader (`pace.py`), or closed to clients.
     slow: frozenset[NodeId] = frozenset()
+    # These members are closed to clients (`fitness.py`), and so accept no new connection from a peer either.
+    # The next leader may have no connection to them, so no plan for a majority may count on them.
+    closed: frozenset[NodeId] = frozenset()
 
 
 def own_incarnation(replica: Replica) -> int:
@@ -84,8 +87,11 @@ async def check_health(replica: Replica) -> GroupHealth:
             followers = {node: _replication(replica, node, peer) for node, peer in role.progress.items()}
             slow = frozenset(node for node, peer in role.progress.items() if replica.node.pace.is_slow(peer))
             slow |= role.closed_followers
+            closed = frozenset(role.closed_followers)
+            if core.closed_to_clients:
+                closed |= {core.id}
             return GroupHealth(
-                membership, is_changing, frozenset(reached), frozenset(caught_up), followers, slow
+                membership, is_changing, frozenset(reached), frozenset(caught_up), followers, slow, closed
             )
         await asyncio.sleep(POLL_SECONDS)
     raise NotLeader(core.leader)

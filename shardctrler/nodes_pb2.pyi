@@ -379,7 +379,7 @@ class GroupReport(_message.Message):
     def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., incarnation: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberReport, _Mapping]]] = ..., is_changing: bool = ..., abandoned: _Optional[int] = ..., preferred_leader: _Optional[int] = ..., applied_index: _Optional[int] = ..., config_num: _Optional[int] = ..., partners: _Optional[_Iterable[int]] = ..., is_in_use: bool = ..., archived_index: _Optional[int] = ..., level: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
-    __slots__ = ("replica", "address", "incarnation", "is_voter", "is_reached", "is_caught_up", "replication", "is_slow")
+    __slots__ = ("replica", "address", "incarnation", "is_voter", "is_reached", "is_caught_up", "replication", "is_slow", "is_closed")
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -388,6 +388,7 @@ class MemberReport(_message.Message):
     IS_CAUGHT_UP_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FIELD_NUMBER: _ClassVar[int]
     IS_SLOW_FIELD_NUMBER: _ClassVar[int]
+    IS_CLOSED_FIELD_NUMBER: _ClassVar[int]
     replica: int
     address: str
     incarnation: int
@@ -396,7 +397,8 @@ class MemberReport(_message.Message):
     is_caught_up: bool
     replication: Replication
     is_slow: bool
-    def __init__(self, replica: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., is_voter: bool = ..., is_reached: bool = ..., is_caught_up: bool = ..., replication: _Optional[_Union[Replication, _Mapping]] = ..., is_slow: bool = ...) -> None: ...
+    is_closed: bool
+    def __init__(self, replica: _Optional[int] = ..., address: _Optional[str] = ..., incarnation: _Optional[int] = ..., is_voter: bool = ..., is_reached: bool = ..., is_caught_up: bool = ..., replication: _Optional[_Union[Replication, _Mapping]] = ..., is_slow: bool = ..., is_closed: bool = ...) -> None: ...
 
 class Replication(_message.Message):
     __slots__ = ("match_index", "snapshot_bytes_left", "failed_snapshots")

@@ -184,6 +184,7 @@ class Reason(Enum):
     FEATURE_NOT_ENABLED = auto()  # Not all replicas of the group are known to support the operation.
     ASSERTION_REJECTED = auto()  # The replica does not let this process call in the name of a user.
     LOOKUP_FAILED = auto()  # There was no reply, and the lookups of all host names have failed.
+    INVALID_SERVER_CERTIFICATE = auto()  # We have rejected the server (`certificate_fault`).
     CERTIFICATE_REJECTED = auto()  # There was no reply, but the error `CertificateRejected`.
 
 
@@ -207,6 +208,18 @@ _LOGIN_REASONS = (
     (NOT_CONFIRMED, Reason.NOT_CONFIRMED),
     (ASSERTION_REJECTED, Reason.ASSERTION_REJECTED),
 )
+# These are the words of OpenSSL and of the module `ssl`. An unknown CA is not among them, because the caller
+# may be the one that has the wrong files.
+_CERTIFICATE_FAULT = re.compile(
+    r"certificate verify failed: (?:(?:Hostname|IP address) mismatch, )?"
+    r"certificate (has expired|is not yet valid|is not valid for '[^']*')"
+)
+
+
+def certificate_fault(text: str) -> str:
+    """Return what a `HandshakeFailed` says of the server's certificate, such as "has expired", or ""."""
+    found = _CERTIFICATE_FAULT.search(text)
+    return found[1] if found is not None else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,6 +236,8 @@ class Rejection:
         if code in (Code.DENIED, Code.RETRY):
             if f"{NOT_FOUNDED}: " in text:
                 return cls(text, Reason.NOT_FOUNDED)
+            if certificate_fault(text):
+                return cls(text, Reason.INVALID_SERVER_CERTIFICATE)
             matches = (reason for end, reason in _LOGIN_REASONS if text.endswith(end))
         else:
             matches = (

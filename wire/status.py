@@ -362,6 +362,7 @@ class HostedReplica(Document):
     is_missing: bool = False  # The directory is gone, or has another incarnation.
     failure: str = ""  # Why its process keeps exiting.
     is_paused: bool = False  # A command such as `recover` has locked its directory, so the node has stopped it.
+    is_abandoned: bool = False  # The node keeps it stopped, because `recover` has continued without it.
 
 
 class NodeReport(Document):

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
 
 from shardkv.raft.service import supported_level
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Callee, Monitor
 from shardkv.shardctrler.nodes.options import NodeOptions
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer, Unreachable, certificate_fault, parse_reply
 
 
 async def call_back(dialer: Dialer, monitor: Monitor, callees: Sequence[Callee], options: NodeOptions) -> None:
@@ -21,16 +20,24 @@ async def call_back(dialer: Dialer, monitor: Monitor, callees: Sequence[Callee],
     slots = asyncio.Semaphore(options.max_concurrent_polls)
     clock = asyncio.get_running_loop().time
 
+    async def call_own_port(callee: Callee) -> int | None:
+        """Returns None without a reply. A node's own port has no level, and counts as 0."""
+        try:
+            # The node replies with a redirect.
+            code, _ = parse_reply(await dialer.call(callee.address, "ctl.query", b"", options.call_seconds))
+        except (Unreachable, ValueError) as error:
+            monitor.certificate_faults[callee.node] = certificate_fault(str(error))
+            return None
+        monitor.certificate_faults.pop(callee.node, None)
+        return None if code is Code.DENIED else 0
+
     async def call(callee: Callee) -> None:
         async with slots:
             began = clock()
-            level = None  # It stays None without a reply. A node's own port has no level, and counts as 0.
             if callee.replica != OWN_PORT:
                 level = await supported_level(dialer, callee.gid, callee.address)
             else:
-                with suppress(Unreachable, ValueError):  # The node replies with a redirect.
-                    reply = await dialer.call(callee.address, "ctl.query", b"", options.call_seconds)
-                    level = None if parse_reply(reply)[0] is Code.DENIED else 0
+                level = await call_own_port(callee)
             monitor.record_call(callee, began, level)
 
     await asyncio.gather(*map(call, callees))

@@ -45,7 +45,7 @@ class Observations:
     heartbeats: Mapping[int, pb.Heartbeat]  # The last heartbeat of each reachable node.
     reports: Mapping[Gid, pb.GroupReport]  # Only groups with a quorum have one.
     silent_seconds: Mapping[int, float] = field(default_factory=dict)  # The time since each node's heartbeat.
-    # How long a replica has been unreachable for its group, failing, out of disk space, or stalled.
+    # How long a replica has been unreachable for its group, failing, out of disk space, stalled, or closed.
     down_seconds: Mapping[tuple[Gid, int], float] = field(default_factory=dict)
     # For each departed group, why it cannot be deleted yet. The reason is empty if it can.
     departed: Mapping[Gid, PlannerLine] = field(default_factory=dict)
@@ -56,6 +56,8 @@ class Observations:
     unanswered_seconds: Mapping[tuple[int, int], float] = field(default_factory=dict)
     levels: Mapping[int, int] = field(default_factory=dict)  # The levels that new replicas have replied with.
     slow_copies: Collection[int] = ()  # These new replicas are not known to receive their data quickly.
+    # What is wrong with a node's certificate, if that has made the last call to its own port fail.
+    certificate_faults: Mapping[int, str] = field(default_factory=dict)
 
 
 class Monitor:
@@ -71,6 +73,7 @@ class Monitor:
         self._departures: dict[Gid, Departure] = {}
         self.transferred_at: dict[Gid, float] = {}  # When the executor last requested a transfer.
         self._calls: dict[Callee, _Call | None] = {}  # None stands for a process that has not been called yet.
+        self.certificate_faults: dict[int, str] = {}  # `callbacks.py` keeps this for `Observations`.
         self._followers = LaggingFollowers(options)
         self._inherited = HeldTimers()  # The timers of an earlier leader.
         self._has_resumed = False  # Whether those have been taken over, which the first complete round does.
@@ -188,6 +191,11 @@ class Monitor:
                     down.add((each.gid, each.replica))
         failing = self._followers.stalled | self._failing_replicas(now)
         for gid, report in self.reports.items():
+            closed = {member.replica for member in report.members if member.is_closed}
+            # If the leader is closed too, all certificates may have expired. It could not connect to a new
+            # replica, and after the first renewal, the other machines should have the full time for theirs.
+            if report.replica not in closed:
+                failing |= closed
             for member in report.members:
                 if member.is_reached and member.replica not in failing:
                     down.discard((gid, member.replica))
@@ -240,6 +248,7 @@ class Monitor:
             unanswered_seconds=unanswered,
             levels=levels,
             slow_copies=joining - self._followers.fast,
+            certificate_faults=self.certificate_faults,
         )
 
     # ---- The timers that pass from leader to leader

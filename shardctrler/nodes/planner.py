@@ -58,7 +58,7 @@ from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS, NodeOptions
 from shardkv.shardctrler.nodes.placement import Site, conflict, groups_that_fit
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica
-from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey, backed_off
+from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey, backed_off, is_dependable
 from shardkv.shardctrler.nodes.verdicts import cancel_reason, death, has_failed_to_start, hindrance, symptom
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.util.text import plural
@@ -290,6 +290,8 @@ class _Round:
                 self._wait(f"{describe_replica(pending)} cannot catch up: {failure}", [group.gid])
             return
         if pending.replica in group.members:  # It is a learner that has caught up.
+            if self._must_stay(group, pending.replaces):
+                return
             voters.pop(pending.replaces, None)
             voters[pending.replica] = pending.address
         else:
@@ -302,10 +304,17 @@ class _Round:
         if self._survey.is_too_old(pending, group):
             return False
         if pending.replica in group.members:
-            return group.members[pending.replica].is_caught_up
+            return is_dependable(group.members[pending.replica])
         has_directory = bool(pending.incarnation)
         is_silent = (pending.node, pending.replica) in self._seen.unanswered_seconds
         return has_directory and not is_silent
+
+    def _must_stay(self, group: PlacedGroup, number: int) -> bool:
+        """Whether replacing a voter would cost its group the majority. If so, this reports the wait."""
+        obstacle = group.obstacle_to_replace(number)
+        if obstacle:
+            self._wait(f"{group.name} {obstacle}", [group.gid])
+        return bool(obstacle)
 
     def _cancel(self, pending: pb.Assignment, reason: str) -> None:
         # The replica keeps running, because its promotion may be in flight. As a *probe*, it runs even when it
@@ -476,7 +485,7 @@ class _Round:
 
         If the reason does not name the group, several groups may share one line about the wait.
         """
-        if group.is_busy:
+        if group.is_busy or self._must_stay(group, number):
             return
         others = group.others(number)
         replica = self._survey.table.replicas.get(number)

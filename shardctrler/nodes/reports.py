@@ -35,6 +35,7 @@ async def report_members(replica: Replica, gid: Gid, level: int) -> pb.GroupRepo
                 is_reached=number in health.reached,
                 is_caught_up=number in health.caught_up,
                 is_slow=number in health.slow,
+                is_closed=number in health.closed,
                 replication=asdict(health.followers[number]) if number in health.followers else None,
             )
     report.leader, report.preferred_leader = replica.leader_address, replica.preferred_leader

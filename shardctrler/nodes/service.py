@@ -26,7 +26,7 @@ from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.shardctrler.nodes.placement import Site
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
-from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey
+from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey, is_dependable, renewal_needed
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.calls import NEW_LEADER, Code, Dialer, ok_reply, reject
 from shardkv.wire.util.address import split_address
@@ -348,13 +348,16 @@ def _obstacle_to_stop(report: pb.GroupReport | None, stopping: Collection[int]) 
         return "is changing its members"
     all_voters = [member for member in report.members if member.is_voter]
     staying = [member for member in all_voters if member.replica not in stopping]
-    behind = [member.address for member in staying if not member.is_caught_up]
-    caught_up = len(staying) - len(behind)
+    behind = [member.address for member in staying if not member.is_caught_up and not member.is_closed]
+    caught_up = sum(map(is_dependable, staying))
     if caught_up >= majority(len(all_voters)):
         return ""
     reason = f"would have {plural(caught_up, 'caught-up voter')} of {len(all_voters)}"
     if behind:
         reason += f". First start {' and '.join(behind)}, or wait for the catch-up"
+    renewal = renewal_needed(staying)
+    if renewal:
+        reason += f". {renewal}"
     return reason
 
 

@@ -21,16 +21,30 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from math import inf
 
+from shardkv.raft.protocol.membership import majority
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS, NodeOptions
-from shardkv.shardctrler.nodes.placement import Site, Targets, make_sites
+from shardkv.shardctrler.nodes.placement import NO_REPLY_TO_CALLS, Site, Targets, make_sites
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe, name_of
 from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.wire.security.renewal_advice import INVALID_CERTIFICATE_ADVICE, describe_invalid_certificate
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.backoff import delay_after
 
 NO_MAJORITY = "has no majority that replies"
+HAS_INVALID_FILES = "has invalid TLS files"
+
+
+def is_dependable(member: pb.MemberReport) -> bool:
+    """Whether a member would count towards the majority of any leader, and not only of the present one."""
+    return member.is_caught_up and not member.is_closed
+
+
+def renewal_needed(members: Iterable[pb.MemberReport]) -> str:
+    """A sentence about those of these members that accept no new connections, or an empty string."""
+    closed = " and ".join(member.address for member in members if member.is_closed)
+    return f"First renew the TLS files of {closed}, to which no new connection can be made" if closed else ""
 
 
 def backed_off(seconds: float, replicas: Iterable[pb.Assignment]) -> float:
@@ -65,8 +79,8 @@ class PlacedGroup:
 
     @property
     def is_well(self) -> bool:
-        """Whether it has a report, in which all members have caught up with the leader."""
-        return bool(self.members) and all(member.is_caught_up for member in self.members.values())
+        """Whether it has a report, in which all members have caught up with the leader, and none is closed."""
+        return bool(self.members) and all(map(is_dependable, self.members.values()))
 
     @property
     def level(self) -> int:
@@ -76,6 +90,19 @@ class PlacedGroup:
     def others(self, replica: int) -> list[Site]:
         """The nodes of all voters but this one."""
         return [site for number, site in self.voters.items() if number != replica]
+
+    def obstacle_to_replace(self, replica: int) -> str:
+        """Why a voter must stay for now, as a phrase that follows the group's name, or an empty string.
+
+        If the majority includes closed voters, it depends on their open connections, which a successor would
+        not have. A voter that is closed or behind may always be replaced, because that repairs the group.
+        """
+        voters = [member for member in self.members.values() if member.is_voter]
+        dependable = [member.replica for member in voters if is_dependable(member)]
+        renewal = renewal_needed(voters)
+        if renewal and replica in dependable and len(dependable) < majority(len(voters)):
+            return f"would have no majority without replica {replica}. {renewal}"
+        return ""
 
     def voters_on(self, state: pb.Node.State) -> list[int]:
         """The numbers of the voters whose nodes are in this state."""
@@ -121,6 +148,7 @@ class Survey:
         for site in self.sites.values():
             if not site.obstacle:
                 self._exclude_if_unusable(site)
+        self._exclude_closed_nodes()
         self.targets = Targets(self.sites.values())
         # The new replicas and probes that have replied with their level. They show their nodes' versions.
         replied = [table.replicas[number] for number in seen.levels if number in table.replicas]
@@ -158,6 +186,12 @@ class Survey:
         silent = [each for each in self.table.replicas_on(node.id) if self.is_blocking(each)]
         if own_port_seconds is None and not silent:
             return
+        site.is_unusable = True
+        fault = self.seen.certificate_faults.get(node.id)
+        if fault:
+            site.obstacle = describe_invalid_certificate(fault)
+            self.closed_ports[node.id] = f"{site.obstacle}. {INVALID_CERTIFICATE_ADVICE}"
+            return
         _, own_port = split_address(node.address)
         advice = f"open its ports {own_port} and {node.first_port} to {node.last_port} for the other nodes"
         if own_port_seconds is not None:
@@ -171,11 +205,19 @@ class Survey:
             else:
                 advice += ", unless its new replicas are only slow to start"
         noun = "ports" if len(ports) > 1 else "port"
-        site.is_unusable = True
-        site.obstacle = f"does not reply to calls at {noun} {', '.join(map(str, ports))}"
+        site.obstacle = f"{NO_REPLY_TO_CALLS} at {noun} {', '.join(map(str, ports))}"
         # A node is excluded from before its first call, but it is reported only once a call had time to fail.
         if silent or (own_port_seconds or 0.0) >= self.options.call_seconds:
             self.closed_ports[node.id] = f"{site.obstacle}, so it gets no replicas: {advice}"
+
+    def _exclude_closed_nodes(self) -> None:
+        """A new replica would use the same TLS files as a closed one, even if its node still replies to us."""
+        for report in self.seen.reports.values():
+            for member in report.members:
+                site = self.site_of(member.replica) if member.is_closed else None
+                if site is not None and not site.obstacle:
+                    site.is_unusable = True
+                    site.obstacle = HAS_INVALID_FILES
 
     def _count(self, group: PlacedGroup) -> None:
         """Find the group's voters, and add it to the counts of their nodes."""
@@ -301,6 +343,9 @@ class Survey:
             for number in group.voters_on(pb.Node.DEAD):
                 self._try_move(group, number)
             for number in group.voters_on(pb.Node.DRAINING):
+                obstacle = group.obstacle_to_replace(number)
+                if obstacle:
+                    return f"{group.name} {obstacle}"
                 if not self._try_move(group, number):
                     outdated = self.outdated_sites(group)
                     reason = self.targets.explain(group.others(number), group.wanted, group.size, outdated)

@@ -1,7 +1,8 @@
 """When the planner gives up a voter, a new replica or a new group, and why. Pure.
 
 Read the docstrings of `planner.py` and `survey.py` first, which define the states of replicas and groups. A
-replica is *down* while it is unreachable for its group, keeps exiting, lacks disk space, or makes no progress.
+replica is *down* while it is unreachable for its group, keeps exiting, lacks disk space, makes no progress, or
+is *closed*: its TLS files are invalid, so it accepts no new connections.
 
     what            given up when                                                   function
     a voter         It is down for `replace_after`, or down without a directory.    death
@@ -23,7 +24,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.placement import Site, conflict
-from shardkv.shardctrler.nodes.survey import PlacedGroup, Survey, backed_off
+from shardkv.shardctrler.nodes.survey import HAS_INVALID_FILES, PlacedGroup, Survey, backed_off
 from shardkv.wire.upgrades import UPGRADE_FIRST
 
 IS_DOWN = "is down"  # The symptom of a replica about which nothing more is known.
@@ -35,6 +36,8 @@ def symptom(survey: Survey, group: PlacedGroup, number: int) -> str:
     member = group.members.get(number)
     if member is None or not member.is_reached:
         return IS_DOWN
+    if member.is_closed:
+        return HAS_INVALID_FILES
     site = survey.site_of(number)
     if site is not None and site.heartbeat is not None and not site.heartbeat.spare_bytes:
         return "lacks disk space"
@@ -67,6 +70,8 @@ def hindrance(survey: Survey, group: PlacedGroup, replica: pb.Assignment) -> str
     member = group.members.get(replica.replica)
     if survey.is_too_old(replica, group):
         return f"its version does not know level {group.level} of its group's state: {UPGRADE_FIRST}"
+    if member is not None and member.is_closed:
+        return "its TLS files are invalid"
     if member is not None and member.is_caught_up:
         return ""
     if heartbeat is None:

@@ -17,10 +17,11 @@ from math import inf
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.replicas import group_name, query_replicas, require_leader, rpc_name
 from shardkv.admin.session import Session
+from shardkv.observe.logins import describe_rejection, has_invalid_certificate, login_advice
 from shardkv.observe.replica_problems import catch_up_obstacle
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.service import QUERY_INCARNATION
-from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Rejection, Unreachable, parse_reply
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, Statuses
 from shardkv.wire.util.text import plural
@@ -136,8 +137,9 @@ async def change_members(
     reason, obstacle, min_lag, failures = "no leader replied", "", inf, 0
     max_failures = min_apply_lag = inf
     while loop.time() < deadline:
+        rejections: dict[str, Rejection] = {}
         try:
-            replicas = await query_replicas(session, gid, min(10.0, timeout))
+            replicas = await query_replicas(session, gid, min(10.0, timeout), rejections)
             leader = require_leader(gid, replicas)
         except Failed as error:
             if error.status != UNREACHABLE:
@@ -150,7 +152,7 @@ async def change_members(
             disks = {n: disk for n, disk in leader.disks.members.items() if n in before.all_replicas()}
             wanted = target(before)
             if address is not None and number is not None:
-                disk = await _query_incarnation(session, gid, number, address, leader)
+                disk = await _query_incarnation(session, gid, number, address, leader, rejections)
                 known = leader.disks.members.get(number, "")
                 if not replacing and number in before.all_replicas() and disk not in (known, QUERY_INCARNATION):
                     raise Failed(
@@ -162,7 +164,7 @@ async def change_members(
             if replace_fields(wanted, disks={}) == before and not changed:
                 return wanted, False
             if not force:
-                _check_quorum(gid, wanted.voters, replicas, number)
+                _check_quorum(gid, wanted.voters, replicas, number, rejections)
             before = replace_fields(before, disks=disks)
         progress = leader.catching_up.get(number or "")
         if progress and waits_for_progress:
@@ -199,13 +201,19 @@ async def change_members(
 
 
 async def _query_incarnation(
-    session: Session, gid: int, number: str, address: str, leader: ReplicaStatus
+    session: Session,
+    gid: int,
+    number: str,
+    address: str,
+    leader: ReplicaStatus,
+    rejections: dict[str, Rejection],
 ) -> str:
     """Return the disk incarnation of the replica at `address`, or `QUERY_INCARNATION` if it does not reply.
 
     Raises Failed if the process there is another replica, or belongs to another cluster than `leader`.
+    A rejection is added to `rejections`.
     """
-    status = await fetch_status(session.dialer, address, rpc_name(gid, "status"))
+    status = await fetch_status(session.dialer, address, rpc_name(gid, "status"), rejections=rejections)
     if status is None:
         # It may only be rejecting this login, because it has not received the users yet.
         return QUERY_INCARNATION
@@ -224,14 +232,30 @@ async def _query_incarnation(
     return status.disks.incarnation
 
 
-def _check_quorum(gid: int, wanted: Mapping[str, str], replicas: Statuses, number: str | None) -> None:
-    """Raise Failed unless a majority of `wanted` is reachable. The new replica `number` counts as such."""
-    replying = [node for node, address in wanted.items() if replicas.get(address) is not None or node == number]
-    up = len(replying)
+def _check_quorum(
+    gid: int,
+    wanted: Mapping[str, str],
+    replicas: Statuses,
+    number: str | None,
+    rejections: Mapping[str, Rejection],
+) -> None:
+    """Raise Failed unless a majority of `wanted` is reachable. The new replica `number` counts as such.
+
+    A replica with an invalid certificate never counts, because a new leader could not connect to it.
+    """
+    closed = [address for address in wanted.values() if has_invalid_certificate(rejections.get(address))]
+    replying = [
+        address for node, address in wanted.items() if replicas.get(address) is not None or node == number
+    ]
+    up = sum(address not in closed for address in replying)
     if up < majority(len(wanted)):
+        remedy = "Start more of them first"
+        if closed:
+            rejection = rejections[closed[0]]
+            remedy = f"{closed[0]} {describe_rejection(rejection)}. {login_advice(rejection)}"
         raise Failed(
             f"{group_name(gid)} would have {plural(len(wanted), 'replica')}, of which "
-            f"{plural(up, 'replies', 'reply')}: too few for a majority. Start more of them first. With "
+            f"{plural(up, 'replies', 'reply')}: too few for a majority. {remedy}. With "
             "--force the command goes on, and the group stops serving until they run"
         )
 

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
-from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.wire.calls import Rejection
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
@@ -43,7 +42,8 @@ async def query_replicas(
         rejections |= overview.rejections
     if not any(replicas.values()):
         for address, problem in overview.login_problems(gid).items():
-            raise Failed(f"{group_name(gid)}: {address} {problem}. {LOGIN_ADVICE}", kind="PermissionDenied")
+            advice = overview.login_advice(address)
+            raise Failed(f"{group_name(gid)}: {address} {problem}. {advice}", kind="PermissionDenied")
     others = {address for status in reachable(replicas).values() for _, address in status.members.everyone()}
     new = sorted(others - replicas.keys() - {""})
     return {**replicas, **dict(zip(new, await query_statuses(session, gid, new), strict=True))}

@@ -253,7 +253,11 @@ class NodeAgent:
 
     def report(self, data: str) -> NodeReport:
         """The report for `node.status`. `data` is the path of the node's directory."""
-        return report_of(self._info(), data) | NodeReport(
+        report = report_of(self._info(), data)
+        abandoned = {replica.replica for replica in self.due_replicas if self.notices.is_stopped(replica)}
+        for hosted in report.replicas:
+            hosted.is_abandoned = hosted.replica in abandoned
+        return report | NodeReport(
             is_recovering=self._has_controllers and self._is_recovering,
             can_pause=True,
             lacks_space=not self._machine.spare_bytes(),

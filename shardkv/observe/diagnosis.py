@@ -9,7 +9,7 @@ from __future__ import annotations
 from shardkv.observe.availability import count_available, count_moving
 from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.group_statuses import silent_addresses
-from shardkv.observe.logins import LOGIN_ADVICE
+from shardkv.observe.logins import has_invalid_certificate
 from shardkv.observe.lookup_problems import is_hidden, lookup_problems
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
 from shardkv.observe.node_advice import (
@@ -126,7 +126,9 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
     found += _exposed_processes(overview)
     running = running_replicas(overview)
     abandoned = abandoned_replicas(overview)
-    found += node_problems(overview.nodes, leaderless, running, has_revocations(overview), abandoned)
+    found += node_problems(
+        overview.nodes, leaderless, running, has_revocations(overview), abandoned, overview.rejections
+    )
     found += machine_problems(overview)
     if overview.failure is None:
         found += placement_problems(overview.voters(), overview.nodes)
@@ -153,7 +155,7 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
 def unserved_reasons(overview: Overview) -> list[str]:
     """List the reasons why shards are not yet served by their owners in the latest configuration."""
     lines = [
-        f"group {gid}: {address} {problem}. {LOGIN_ADVICE}"
+        f"group {gid}: {address} {problem}. {overview.login_advice(address)}"
         for gid in sorted(overview.groups)
         for address, problem in list(overview.login_problems(gid).items())[:1]
     ]
@@ -182,7 +184,9 @@ def unwritable_groups(overview: Overview) -> dict[Gid, str]:
 def diagnose_controllers(overview: Overview) -> Problem | None:
     """Why no hand-started controller serves the map. Returns None if none replies, or one leads by now."""
     for address, problem in overview.login_problems(0).items():
-        return Problem(ProblemKind.LOGIN, f"the controller: {address} {problem}. {LOGIN_ADVICE}")
+        return Problem(
+            ProblemKind.LOGIN, f"the controller: {address} {problem}. {overview.login_advice(address)}"
+        )
     if not reachable(overview.controllers) or overview.leader(0):
         return None
     if is_hidden(overview, 0):
@@ -258,10 +262,11 @@ def _member_problems(overview: Overview, gid: Gid, address: str, has_nodes: bool
 def _login_problem(overview: Overview, address: str, text: str) -> str:
     """Add the advice. While a cluster of nodes lacks its controllers, no credentials are to blame."""
     rejection = overview.rejections.get(address)
-    if overview.has_nodes and rejection and (overview.failure is not None or overview.nodes.is_recovering):
+    lacks_controllers = overview.has_nodes and (overview.failure is not None or overview.nodes.is_recovering)
+    if lacks_controllers and rejection and not has_invalid_certificate(rejection):
         if rejection.reason is Reason.USERS_NOT_LOADED or rebuild_problems(overview):
             return "is running, but cannot check logins yet: the controllers need a majority and the map first"
-    return f"{text}. {LOGIN_ADVICE}"
+    return f"{text}. {overview.login_advice(address)}"
 
 
 def _exposed_processes(overview: Overview) -> list[Problem]:

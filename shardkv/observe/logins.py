@@ -1,4 +1,4 @@
-"""Diagnoses processes that run, but reject a login or do not share the cluster's secret.
+"""Diagnoses processes that run, but reject a login, lack the cluster's secret, or have an invalid certificate.
 
 Such a process must never be reported as dead: the advice for a dead process (restart it, replace its disk, give
 its data up) does not help, and can destroy data.
@@ -8,20 +8,34 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from shardkv.wire.calls import Reason, Rejection
+from shardkv.wire.calls import Reason, Rejection, certificate_fault
+from shardkv.wire.security.renewal_advice import INVALID_CERTIFICATE_ADVICE, describe_invalid_certificate
 from shardkv.wire.status import ReplicaStatus
 
-# These two are shown in place of a replica's role.
+# These three are shown in place of a replica's role.
 WAITING_FOR_USERS = "waiting for users"
 LOGIN_REJECTED = "login rejected"
+INVALID_CERTIFICATE = "invalid certificate"
 LOGIN_ADVICE = (
     "Give every process and command the cluster's --secret-file, or TLS files from the cluster's CA that are "
     "neither expired nor revoked"
 )
 
 
+def has_invalid_certificate(rejection: Rejection | None) -> bool:
+    """Whether it is we who have rejected the process, so that our own credentials are not to blame."""
+    return rejection is not None and rejection.reason is Reason.INVALID_SERVER_CERTIFICATE
+
+
+def login_advice(rejection: Rejection | None) -> str:
+    """The remedy for a login problem. A process with a `secret_mismatch` has no rejection."""
+    return INVALID_CERTIFICATE_ADVICE if has_invalid_certificate(rejection) else LOGIN_ADVICE
+
+
 def role_if_rejected(rejection: Rejection) -> str:
     """What to show as the role of a process that has rejected a request."""
+    if has_invalid_certificate(rejection):
+        return INVALID_CERTIFICATE
     return WAITING_FOR_USERS if rejection.reason is Reason.USERS_NOT_LOADED else LOGIN_REJECTED
 
 
@@ -32,6 +46,8 @@ def describe_rejection(rejection: Rejection) -> str:
             "is running, but cannot check logins yet: it is waiting for the users from the controllers. "
             "If this lasts, it cannot reach them or log in to them"
         )
+    if has_invalid_certificate(rejection):
+        return describe_invalid_certificate(certificate_fault(rejection.text))
     return f"is running, but rejects the login ({rejection})"
 
 

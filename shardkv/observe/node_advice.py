@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import shlex
 
-from shardkv.observe.logins import LOGIN_ADVICE, describe_rejection
+from shardkv.observe.logins import describe_rejection
 from shardkv.observe.lookup_problems import is_hidden
 from shardkv.observe.node_reports import node_of
 from shardkv.observe.nodes import REVOKED_ADVICE, running_node_advice
@@ -54,6 +54,12 @@ from shardkv.wire.util.text import plural
 MAX_PLANNER_LINES = 2  # A problem quotes no more than this many of the planner's lines.
 START_NODE = "start the machine and its node if they have stopped. If they run, they are frozen or cut off"
 START_FIRST = "First start their machines on their old disks or, if those run, check the nodes and the network"
+REINSTATED = "reinstated"  # This repeats `process/file_names.py`, which is in a higher layer.
+GOING_BACK = (
+    "The recovered cluster has newer data, so first start its machines, or name one in --controllers. Only if "
+    f"it is lost for good, go back to the old data: create the file `{REINSTATED}` in the directory of each "
+    "abandoned replica. That loses all writes, revocations and changes of users since the recovery"
+)
 MAY_REPAIR = "The planner repairs the group if this lasts and a node can take a new replica"
 
 
@@ -149,12 +155,21 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
         cause = f"{', '.join(lost)} {verb} down"
     else:
         cause = "none of its replicas is known"
+    abandoned = [address for address in lost if _is_abandoned(overview, gid, address)]
+    if abandoned:  # The data exists, so no advice may suggest giving it up.
+        kind = ProblemKind.NO_MAJORITY if alive else ProblemKind.SILENT_GROUP
+        return Problem(kind, f"{text}: `shardkv recover` has abandoned {', '.join(abandoned)}. {GOING_BACK}")
     remedy = _how_to_bring_back(overview, lost)
     if alive:
         return Problem(ProblemKind.NO_MAJORITY, f"{text}, because it has no majority: {cause}. {remedy}")
     if gid != CONTROLLERS:  # For lost controllers, `recovery_advice.py` has a step of its own.
         remedy += f". If all of their disks are lost, {lost_group_advice(gid)}"
     return Problem(ProblemKind.SILENT_GROUP, f"{text}: {cause}. {remedy}")
+
+
+def _is_abandoned(overview: Overview, gid: Gid, address: str) -> bool:
+    hosted = hosted_replica(overview, gid, address)
+    return hosted is not None and hosted.is_abandoned
 
 
 def _how_to_bring_back(overview: Overview, lost: list[str]) -> str:
@@ -263,6 +278,14 @@ def _explain_from_report(report: NodeReport, hosted: HostedReplica | None, addre
                 f"a command such as `recover` has locked {hosted.directory}. Its node starts it again when "
                 "that command ends"
             )
+        if hosted.is_abandoned:
+            marker = f"{hosted.directory}/{REINSTATED}"
+            touch = shlex.join(["touch", marker])
+            step = f"`{pod.exec(touch)}`" if pod else f"`{touch}` on that machine"
+            return (
+                "`shardkv recover` has abandoned it, so its node keeps it stopped. Only if the recovered "
+                f"cluster is lost for good, run {step}"
+            )
         log_path = f"{hosted.directory}/log"
         log = f"`{pod.exec(shlex.join(['tail', log_path]))}`" if pod else f"{log_path} on that machine"
         if hosted.failure:
@@ -318,7 +341,7 @@ def _unreported_node_problem(overview: Overview, address: str, is_running: bool,
     """The problem of a node that has sent no report."""
     if address in overview.rejections:
         rejection = describe_rejection(overview.rejections[address])
-        return Problem(ProblemKind.LOGIN, f"node {address} {rejection}. {LOGIN_ADVICE}")
+        return Problem(ProblemKind.LOGIN, f"node {address} {rejection}. {overview.login_advice(address)}")
     pod = pod_of(address)
     if is_running:
         text = f"node {address} does not answer, although it still runs. {running_node_advice(pod)}"

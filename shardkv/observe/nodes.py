@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from shardkv.observe.logins import describe_rejection, has_invalid_certificate, login_advice
 from shardkv.observe.old_disks import (
     OldDisk,
     abandoned_disk_advice,
@@ -19,9 +20,10 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
 from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS
-from shardkv.shardctrler.nodes.placement import NEW_DISK, REMOVED_ADVICE
+from shardkv.shardctrler.nodes.placement import NEW_DISK, NO_REPLY_TO_CALLS, REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
 from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.calls import Rejection
 from shardkv.wire.util.text import plural
 
 STATES = ("active", "unreachable", "dead", "decommissioning")
@@ -172,19 +174,26 @@ def node_problems(
     running: Collection[str] = (),
     has_revocations: bool = False,
     abandoned: Collection[int] = (),
+    rejections: Mapping[str, Rejection] | None = None,
 ) -> list[Problem]:
     """The problems of the nodes. A node with a replica of a `leaderless` group cannot be decommissioned.
 
     `running` has the addresses of the replicas that are known to run, and `abandoned` the numbers of those that
-    `recover` has given up.
+    `recover` has given up. `rejections` are those of the caller's own requests, by address.
     """
     found: list[Problem] = []
     explained: set[str] = set()  # The controllers' own texts for which a more helpful one is shown.
     successors = _successors(listed)
     for status in _present(listed):
         node = status.node
+        certificate_problem = _certificate_problem(status, rejections or {})
+        reported = list(status.problems)
+        if certificate_problem is not None:
+            found.append(certificate_problem)
+            # The controllers may know only that their calls fail, and would blame a firewall.
+            reported = [text for text in reported if NO_REPLY_TO_CALLS not in text]
         # Several nodes may report the same old machine.
-        found += [Problem(ProblemKind.NODE, text) for text in status.problems if text not in found]
+        found += [Problem(ProblemKind.NODE, text) for text in reported if text not in found]
         disk = listed_disk(listed, status, abandoned, leaderless)
         pod = pod_of(node.address)
         successor = successors.get(node.address)
@@ -194,7 +203,7 @@ def node_problems(
             condition = "If the disk is lost for good, " if disk.may_help else ""
             remedy = f"{condition}{_decommission(status)} lets the new one get replicas"
             explained.add(f"node {node.address} {NEW_DISK}")
-        elif _is_silent(status) and _has_replicas(status):
+        elif _is_silent(status) and _has_replicas(status) and certificate_problem is None:
             text = _describe_silence(status, running, disk, pod)
             if has_revocations and disk.may_help:
                 text += f". {REVOKED_ADVICE}"
@@ -210,6 +219,17 @@ def node_problems(
             text += f". {remedy}"
         found.append(Problem(ProblemKind.NODE, text, node.address))
     return [problem for problem in found if problem not in explained]
+
+
+def _certificate_problem(status: pb.NodeStatus, rejections: Mapping[str, Rejection]) -> Problem | None:
+    """Report a node whose certificate we have rejected at one of its replicas, which all use its TLS files."""
+    address = status.node.address
+    for replica in status.replicas:
+        rejection = rejections.get(replica.address)
+        if rejection is not None and replica.state in RUNNING and has_invalid_certificate(rejection):
+            text = f"node {address} {describe_rejection(rejection)}. {login_advice(rejection)}"
+            return Problem(ProblemKind.NODE, text, address)
+    return None
 
 
 def _describe_silence(status: pb.NodeStatus, running: Collection[str], disk: OldDisk, pod: Pod | None) -> str:

@@ -13,7 +13,7 @@ from statistics import median
 
 from shardkv.observe.fan_out import FanOut
 from shardkv.observe.group_statuses import gather_statuses
-from shardkv.observe.logins import describe_rejection, role_if_rejected, secret_mismatch
+from shardkv.observe.logins import describe_rejection, login_advice, role_if_rejected, secret_mismatch
 from shardkv.observe.node_reports import NodeReports, fetch_node_report
 from shardkv.observe.replica_problems import disk_hangs
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
@@ -109,6 +109,10 @@ class Overview:
                 if mismatch:
                     problems[address] = mismatch
         return problems
+
+    def login_advice(self, address: str) -> str:
+        """The remedy for one of the `login_problems`."""
+        return login_advice(self.rejections.get(address))
 
     def members(self) -> dict[Gid, dict[int, str]]:
         """Map replica numbers to addresses, by group.

@@ -2,7 +2,8 @@
 
 A *node* is the process that supervises the replicas of one machine. There are two sources in the `Overview`
 that `shardkv status` has collected: a replica's own status, and the report of its node. The node also knows a
-replica that does not reply because it is still starting, keeps exiting, or has lost its directory.
+replica that does not reply because it is still starting, keeps exiting, has lost its directory, or was
+abandoned by `shardkv recover`.
 
 For a group with the voters a, b and c:
 
@@ -82,6 +83,6 @@ def _is_alive(overview: Overview, gid: Gid, address: str) -> bool:
         return not status.has_wrong_disk  # With another disk than its group knows, it cannot vote.
     if address in overview.rejections:
         return True  # It runs, but has rejected our login. Without a leader, it may be unable to check logins.
-    # It has not replied. If its node has its directory, and it does not keep exiting, it counts as starting.
+    # It has not replied. It counts as starting if its node has its directory, and knows no reason against that.
     hosted = hosted_replica(overview, gid, address)
-    return hosted is not None and not hosted.is_missing and not hosted.failure
+    return hosted is not None and not hosted.is_missing and not hosted.failure and not hosted.is_abandoned

@@ -257,6 +257,7 @@ MEMBERS = [
 ]
 
 LAST_MAJORITY = Refusal(REJECTED, "would have 1 caught-up voter of 3", "First start {faulty}")
+RENEW_FIRST = Refusal(REJECTED, LAST_MAJORITY.cause, "First renew the TLS files of {faulty}")
 NO_FOUNDING = Refusal(UNREACHABLE, "every node must reply, but {faulty}", "Start it")
 NO_RECOVERY = Refusal(UNREACHABLE, NO_FOUNDING.cause, "leave it out", option="--controllers n2:7400,n3:7400")
 FIRST_USE = Refusal(REJECTED, "the first use of .*{faulty} does not reply", "start or replace it")
@@ -268,8 +269,9 @@ MACHINES = [
     command("admin node resume", WITH_CONTROLLERS),
     command("admin node groups 2", WITH_CONTROLLERS),
     command("admin node can-stop {faulty_host}", WITH_CONTROLLERS, ALL_NODES),
-    # The replicas of an expired node still vote.
-    command("admin node can-stop {other_host}", with_every_machine(LAST_MAJORITY)._replace(expired=WORKS)),
+    command(
+        "admin node can-stop {other_host}", with_every_machine(LAST_MAJORITY)._replace(expired=RENEW_FIRST)
+    ),
     command("backup forget-archiver", WITH_CONTROLLERS, shows="expects no archiver"),
     command(
         "admin node decommission {faulty_host} --wait",

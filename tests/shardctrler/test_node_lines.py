@@ -65,6 +65,10 @@ def repairs():
     scene = cluster(2, 2, 2, groups=2 * [(1, 2, 3)])  # One line says that neither group has a target.
     scene.decommission(3)
     yield scene
+    scene = cluster(1, 1, 1, 1)  # The successor of the only open voter could not connect to the others.
+    scene.member(12).is_closed = scene.member(13).is_closed = True
+    scene.decommission(1)
+    yield scene
 
 
 def new_groups():

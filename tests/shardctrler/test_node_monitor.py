@@ -263,3 +263,11 @@ def test_a_group_gets_the_full_time_to_elect_a_leader_after_the_late_start_of_a_
         node.monitor.record_call(callee, 1, level)
     node.monitor.record_reports({callee.gid: None}, node.table, Config(), (), 5)
     assert node.observe(5).down_seconds == {timer: 0 if is_reset else 5}
+
+
+@pytest.mark.parametrize(("closed", "down"), [({5}, {(1, 5)}), ({4, 5}, set())])
+def test_a_closed_replica_is_down_unless_its_leader_is_closed_too(closed, down):
+    monitor, table = Monitor(0.0, OPTIONS), NodeTable()
+    members = [{"replica": each, "is_reached": True, "is_closed": each in closed} for each in (4, 5, 6)]
+    monitor.record_reports({1: pb.GroupReport(gid=1, replica=4, members=members)}, table, Config(), (), 0.0)
+    assert monitor.observe(table, 1.0).down_seconds.keys() == down

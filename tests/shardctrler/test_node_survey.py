@@ -266,3 +266,45 @@ def test_a_group_without_a_majority_prevents_a_decommission_unless_it_has_never_
     assert scene.survey().decommission_obstacle(1).startswith("no node can take a replica of group 1")
     scene.lose_majority(1, 0.0)
     assert scene.survey().decommission_obstacle(1) == obstacle
+
+
+# ---- Replicas that are closed, because their TLS files are invalid
+
+
+def test_a_node_with_an_invalid_certificate_gets_no_advice_about_ports():
+    scene = one_group()
+    scene.close_port(4)
+    scene.seen.certificate_faults[4] = "has expired"
+    assert not is_target(scene)
+    assert "certificate has expired, so new connections to it fail. Renew" in scene.survey().closed_ports[4]
+
+
+@pytest.mark.parametrize(("closed", "may_leave"), [([12], True), ([12, 13], False), ([11, 12], True)])
+def test_a_voter_stays_if_its_successor_would_need_closed_replicas(closed, may_leave):
+    scene = one_group()
+    for number in closed:
+        scene.member(number).is_closed = True
+    scene.decommission(1)
+    assert scene.moves() == ({11: 4} if may_leave else {})
+    assert ("First renew" not in scene.survey().decommission_obstacle(1)) == may_leave
+
+
+@pytest.mark.parametrize(("closed", "is_promoted"), [([12], True), ([12, 13], False), ([14], False)])
+def test_no_promotion_counts_on_closed_replicas(closed, is_promoted):
+    scene = one_group()
+    scene.add_replica(1, 4, State.JOINING, replaces=11)
+    scene.add_member(14, is_reached=True, is_caught_up=True)
+    for number in closed:
+        scene.member(number).is_closed = True
+    plan = scene.plan()
+    assert bool(plan.requests) == is_promoted
+    assert any("TLS files" in line for line in plan.waits) != is_promoted
+
+
+def test_a_closed_voter_is_replaced_like_a_dead_one():
+    scene = one_group()
+    scene.member(13).is_closed = True
+    scene.seen.down_seconds[1, 13] = DEAD - 1
+    assert any("has invalid TLS files, and is replaced in 1 s" in line for line in scene.plan().waits)
+    scene.seen.down_seconds[1, 13] = DEAD
+    assert scene.moves() == {13: 4} and not is_target(scene, 3)

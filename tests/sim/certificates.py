@@ -63,7 +63,8 @@ class TlsNetwork(SimNetwork):
             return await super().call(source, target, method, payload, timeout)
         await asyncio.sleep(sum(self.faults.delay))
         if self._is_rejected(target, by=source):
-            raise HandshakeFailed(f"{target}: its certificate has expired", was_sent=False)
+            text = f"{target}: cannot connect: certificate verify failed: certificate has expired"
+            raise HandshakeFailed(text, was_sent=False)
         raise CertificateRejected(
             f"{target}: the server closed the connection before the login", was_sent=False
         )

@@ -8,7 +8,8 @@ import pytest
 
 from shardkv.node.abandonment import NoticeReceiver
 from shardkv.process import recovered_members
-from shardkv.process.file_names import RECOVERED_MEMBERS
+from shardkv.process.file_names import RECOVERED_MEMBERS, REINSTATED
+from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.secrets import Verifier
 from tests.cases import cases
@@ -93,3 +94,16 @@ def test_a_recovered_founder_starts_although_the_secret_has_been_renewed():
 
     with loop.logging_disabled():
         loop.run(scenario(), 1000.0)
+
+
+@with_nodes()
+async def test_status_points_to_reinstating_if_the_survivor_is_lost_too(world):
+    lost = await lose_and_revoke(world)
+    await old_machines.bring_back(world, lost, Random(0))
+    world.lose_node(world.nodes[0])
+    await asyncio.sleep(5)
+    shown = "\n".join(problem_lines(await status(world, lost[0])))
+    assert shown.count("create the file `reinstated`") == 2, shown  # There is one for each Raft group.
+    for replica in (each for node in lost for each in node.agent.due_replicas):
+        assert f"`touch /data/{directory_name(replica)}/{REINSTATED}` on that machine" in shown, shown
+    assert not [each for each in ("kill -9", "an election", "--data-is-lost", "shardkv init") if each in shown]

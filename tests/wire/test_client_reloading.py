@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 
 from shardkv.resp.proxy import RedisProxy
 from shardkv.resp.tls_files import ProxyTlsFiles
-from shardkv.wire.calls import CertificateRejected, ConnectionBroken, HandshakeFailed
+from shardkv.wire.calls import CertificateRejected, ConnectionBroken, HandshakeFailed, certificate_fault
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security import client_contexts, reloading
 from shardkv.wire.security.client_contexts import ClientContexts
@@ -216,6 +216,30 @@ async def test_a_certificate_of_an_unlisted_ca_is_used_once_the_old_one_is_rejec
         with pytest.raises(CertificateRejected):
             await scene.uses(new)
         assert await scene.uses(new)
+
+
+@pytest.mark.parametrize(
+    ("node", "fault"),
+    [
+        (new_leaf(ROOT, begins=-2, days=-1), "has expired"),
+        (new_leaf(ROOT, begins=1), "is not yet valid"),
+        (new_leaf(ROOT, hosts=("other",)), "is not valid for '127.0.0.1'"),
+        (new_leaf(UNKNOWN), ""),
+    ],
+)
+@on_a_real_loop
+async def test_the_error_of_a_handshake_shows_whether_the_server_needs_a_new_certificate(tmp_path, node, fault):
+    files = write_files(tmp_path / "server", [node], [ROOT])
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)  # Our own servers do not start with such files.
+    context.load_cert_chain(files.cert, files.key)
+    dialer = TcpDialer(tls=ClientContexts(write_files(tmp_path, [OLD], [ROOT])))
+    async with await asyncio.get_running_loop().create_server(
+        asyncio.Protocol, "127.0.0.1", 0, ssl=context
+    ) as server:
+        with pytest.raises(HandshakeFailed) as failed:
+            await dialer.call(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "echo", b"", 10)
+    await dialer.close()
+    assert certificate_fault(str(failed.value)) == fault
 
 
 @on_a_real_loop

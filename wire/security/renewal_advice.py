@@ -28,6 +28,9 @@ REVOCATION_LIST = "revocation list"
 LIST_ADVICE = "get a current one from your CA, as with `openssl ca -gencrl`, and replace the file"
 CLIENT_ADVICE = "renew it by repeating its `shardkv certs` command, or at your own CA, and replace the file"
 _REPLACE = "Then replace the TLS files (under systemd, with `shardkv node --install`; in pods, in their Secret)"
+INVALID_CERTIFICATE_ADVICE = (
+    f"Renew that certificate, or its CA if that has expired, with `shardkv certs` or at your own CA. {_REPLACE}"
+)
 
 
 class ExpiryWarning(NamedTuple):
@@ -74,6 +77,11 @@ def describe_expiry(expires_at: float, now: float) -> str:
     if expires_at <= now:
         return f"has EXPIRED on {day}"
     return f"expires in {format_duration(expires_at - now)}, on {day}"
+
+
+def describe_invalid_certificate(fault: str) -> str:
+    """Return a phrase that follows a server's address. `fault` is the result of `calls.certificate_fault`."""
+    return f"is running, but its TLS certificate {fault}, so new connections to it fail"
 
 
 def certificate_advice(expiring_ca: str) -> str:

@@ -54,7 +54,6 @@ from shardkv.observe.diagnosis import (
     unserved_reasons,
 )
 from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
-from shardkv.observe.logins import LOGIN_ADVICE
 from shardkv.observe.migrations import MoveProgress, describe_migrations
 from shardkv.observe.node_reports import report_rows
 from shardkv.observe.overview import (
@@ -303,7 +302,8 @@ async def _check_logins(session: Session, gids: Collection[int], timeout: float)
     overview = await session.overview(timeout, with_sizes=False) if gids else Overview(Config())
     for gid in gids:
         for address, problem in overview.login_problems(gid).items():
-            raise Failed(f"group {gid} has joined, but cannot serve: {address} {problem}. {LOGIN_ADVICE}")
+            advice = overview.login_advice(address)
+            raise Failed(f"group {gid} has joined, but cannot serve: {address} {problem}. {advice}")
 
 
 async def _wait_for_departed(
