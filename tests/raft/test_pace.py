@@ -90,10 +90,12 @@ def test_only_a_wait_that_neither_the_followers_nor_the_load_explain_ends_a_lead
     assert Judged(only_if_hung=True).run(**waits) == inf
 
 
-@pytest.mark.parametrize(("earlier_seconds", "seconds"), [(0.05, 10.5), (2, 2.5)])
-def test_one_long_replication_is_tolerated_for_longer_than_one_that_recurs(earlier_seconds, seconds):
+@pytest.mark.parametrize(
+    ("earlier_seconds", "pause", "seconds"), [(0.05, 0.5, 10.5), (2, 0.5, 2.5), (2, 14, 2.7), (2, 60, 10.5)]
+)
+def test_one_long_replication_is_tolerated_for_longer_than_one_that_recurs(earlier_seconds, pause, seconds):
     leader = Judged()
-    assert leader.run(earlier_seconds, is_unreplicated=True) == leader.run(0.5) == inf
+    assert leader.run(earlier_seconds, is_unreplicated=True) == leader.run(pause) == inf
     assert leader.run(is_unreplicated=True) == pytest.approx(seconds, abs=0.3)
 
 
