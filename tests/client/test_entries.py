@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from dataclasses import replace
 from random import Random
 from unittest import mock
 
@@ -12,7 +13,7 @@ from shardkv.client.entries import EntryReader, to_entry
 from shardkv.client.errors import BadRequest
 from shardkv.client.txn.buffer import put_keeping_ttl
 from shardkv.server.group import GroupServer
-from shardkv.server.reads.operations import ReadOperations
+from shardkv.server.reads.operations import HANDLERS
 from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
 from shardkv.storage.memory import MemoryEngine
@@ -81,14 +82,18 @@ async def test_entries_distinguish_permanent_expiring_absent_and_locked_keys(wor
 
 def like_version_03():
     """Servers reply to entry reads as 0.3 does."""
-    read_one = ReadOperations._read_one
+    ttl, scan = HANDLERS[frames.TTL], HANDLERS[frames.RANGE]
 
-    def old(self, row, kind, key, value, *rest):
-        if kind == frames.RANGE and frames.unpack_range(value)[2] & frames.ENTRIES:
-            return Status.BAD_OPERATION, b""
-        return read_one(self, row, kind, key, b"" if kind == frames.TTL else value, *rest)
+    def old_ttl(self, row, kind, key, value, budget):
+        return ttl.execute(self, row, kind, key, b"", budget)
 
-    return mock.patch.object(ReadOperations, "_read_one", old)
+    def old_scan(self, row, kind, key, value, budget):
+        if frames.unpack_range(value)[2] & frames.ENTRIES:
+            return Status.BAD_OPERATION, b"", 0
+        return scan.execute(self, row, kind, key, value, budget)
+
+    old = {frames.TTL: replace(ttl, execute=old_ttl), frames.RANGE: replace(scan, execute=old_scan)}
+    return mock.patch.dict(HANDLERS, old)
 
 
 @pytest.mark.costly

@@ -1,6 +1,7 @@
 """Executes the operations of a read frame against the applied state, for as long as its budget lasts.
 
 Nothing here waits, so the state cannot change during one call. `reader.py` decides when the calls are made.
+`HANDLERS`, at the end of this file, says how each kind of read is executed.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from shardkv.server.reads.budget import Budget
 from shardkv.server.reads.pages import read_page, wire_entries
@@ -20,7 +21,18 @@ from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.values import value_in, values_in
 from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, pack_entry
 from shardkv.wire.kv.features import Feature
-from shardkv.wire.kv.frames import COMPARE, GET, RANGE_BACK, TTL, MalformedFrame, Section, Status
+from shardkv.wire.kv.frames import (
+    COMPARE,
+    GET,
+    RANGE,
+    RANGE_BACK,
+    SCAN_OP,
+    TTL,
+    MalformedFrame,
+    Section,
+    Status,
+    assert_handles_all_reads,
+)
 from shardkv.wire.kv.ttl import pack_ttl
 from shardkv.wire.kv.versions import needs_versions
 from shardkv.wire.util.time_slice import TimeSlice
@@ -30,6 +42,9 @@ from shardkv.wire.util.time_slice import TimeSlice
 MIN_MULTI_GET_KEYS, MAX_MULTI_GET_KEYS = 4, 32
 SMALL_VALUE_BYTES = 16 << 10
 _OK, _NOT_FOUND = Status.OK, Status.NOT_FOUND  # Looking up a member of an enum is slow for the hot path.
+
+# An operation's status, its value, and the bytes that it has read besides that value.
+Result = tuple[int, bytes, int]
 
 
 class FrameRead:
@@ -94,16 +109,18 @@ class ReadOperations:
                 self._multi_get(read, section.keys[at : at + read.multi_get_keys])
                 continue
             kind, key, argument = section.kinds[at], section.keys[at], section.values[at]
-            if kind == COMPARE:  # It has many keys, and checks their locks itself.
-                status, value, validated_bytes = self._compare(descriptor, key, argument, budget)
-                _add_result(read, status, value, validated_bytes)
+            handler = HANDLERS.get(kind)
+            if handler is None:  # It is a write, or a read that a later release has added.
+                _add_result(read, Status.BAD_OPERATION, b"")
                 continue
-            unlocked = descriptor if lock_table is None else _unlocked_range(descriptor, lock_table, kind, key)
+            unlocked = descriptor if lock_table is None else handler.unlocked_range(descriptor, lock_table, key)
             if unlocked is None:
-                status, value = Status.LOCKED, b""
+                _add_result(read, Status.LOCKED, b"")
+            elif not handler.is_in_shard(unlocked, key):
+                _add_result(read, Status.WRONG_SHARD, b"")
             else:
-                status, value = self._read_one(unlocked, kind, key, argument, budget)
-            _add_result(read, status, value)
+                status, value, other_read_bytes = handler.execute(self, unlocked, kind, key, argument, budget)
+                _add_result(read, status, value, other_read_bytes)
 
     def _multi_get(self, read: FrameRead, keys: list[bytes]) -> None:  # Hot path: runs per multi-get.
         """Execute several gets with one call of the engine."""
@@ -132,42 +149,37 @@ class ReadOperations:
             read.values += [value or b"" for value in found]
         read.budget.spend(size, len(found))
 
-    def _read_one(
+    def _get(
         self, descriptor: ShardDescriptor, kind: int, key: bytes, argument: bytes, budget: Budget
-    ) -> tuple[int, bytes]:
-        """Execute a get, a TTL read or a page of a scan, and return its status and its result."""
-        # The key of a reverse scan is the exclusive end of its range.
-        is_in_shard = descriptor.ends_in(key) if kind == RANGE_BACK else descriptor.contains(key)
-        if not is_in_shard:
-            return Status.WRONG_SHARD, b""
-        if kind == GET:
-            machine = self._machine
-            value = value_in(machine.engine.get(layout.data_key(key)), machine.has_versions)
-            return (Status.NOT_FOUND, b"") if value is None else (Status.OK, value)
-        if kind == TTL:
-            return self._read_ttl(descriptor, key, argument)
-        return self._read_page(descriptor, kind, key, argument, budget)
+    ) -> Result:
+        """Execute a get that cannot be part of a multi-get."""
+        machine = self._machine
+        value = value_in(machine.engine.get(layout.data_key(key)), machine.has_versions)
+        return (_NOT_FOUND, b"", 0) if value is None else (_OK, value, 0)
 
-    def _read_ttl(self, descriptor: ShardDescriptor, key: bytes, argument: bytes) -> tuple[int, bytes]:
+    def _read_ttl(
+        self, descriptor: ShardDescriptor, kind: int, key: bytes, argument: bytes, budget: Budget
+    ) -> Result:
         """Read a key's TTL. With an argument, read its whole entry (`wire/kv/entries.py`)."""
         machine = self._machine
         wants_stamp = argument in (FOR_TRANSACTION, FOR_BOTH)
         if wants_stamp and machine.level < Feature.EXACT_DEADLINES.level and self._upgrade_is_imminent():
-            return Status.NOT_YET, b""
+            return Status.NOT_YET, b"", 0
         stored = machine.engine.get(layout.data_key(key))
         if stored is None:
-            return Status.NOT_FOUND, b""
+            return Status.NOT_FOUND, b"", 0
         if argument:
             (entry,) = wire_entries(machine, descriptor, [(key, stored)])
             stamp = machine.expiry.deadline_version(key) if wants_stamp else None
             version = None if argument == FOR_TRANSACTION else entry.version
-            return Status.OK, pack_entry(entry._replace(stamp=stamp, version=version))
+            return Status.OK, pack_entry(entry._replace(stamp=stamp, version=version)), 0
         remaining_ms = machine.expiry.ttl_ms(key)
-        return Status.OK, b"" if remaining_ms is None else pack_ttl(remaining_ms)
+        packed_ttl = b"" if remaining_ms is None else pack_ttl(remaining_ms)
+        return Status.OK, packed_ttl, 0
 
     def _read_page(
         self, descriptor: ShardDescriptor, kind: int, key: bytes, argument: bytes, budget: Budget
-    ) -> tuple[int, bytes]:
+    ) -> Result:
         # A page has a time limit of its own, because counting keys is slow if their values are large.
         page_time = TimeSlice(self._now_ms)
         shared_time = self._shared_time()
@@ -176,20 +188,18 @@ class ReadOperations:
                 self._machine, descriptor, kind, key, argument, budget.reply_bytes, page_time
             )
         except MalformedFrame:
-            return Status.BAD_OPERATION, b""
+            return Status.BAD_OPERATION, b"", 0
         if shared_time.has_elapsed():
             budget.spend_rest_of_slice()
         else:
             budget.spend_pairs(scanned_pairs)
-        return Status.OK, page
+        return Status.OK, page, 0
 
     def _compare(
-        self, descriptor: ShardDescriptor, key: bytes, argument: bytes, budget: Budget
-    ) -> tuple[int, bytes, int]:
-        """Validate a transaction's reads. Returns the status, the result, and the bytes that were read."""
+        self, descriptor: ShardDescriptor, kind: int, key: bytes, argument: bytes, budget: Budget
+    ) -> Result:
+        """Validate a transaction's reads."""
         machine = self._machine
-        if not descriptor.contains(key):
-            return Status.WRONG_SHARD, b"", 0
         if not machine.has_versions and needs_versions(COMPARE, argument):
             is_new_group = not machine.level and self._upgrade_is_imminent()
             status = Status.NOT_YET if is_new_group else Status.NO_VERSIONS
@@ -231,21 +241,53 @@ def _add_result(read: FrameRead, status: int, value: bytes, other_read_bytes: in
     return True
 
 
-def _unlocked_range(
-    descriptor: ShardDescriptor, lock_table: LockTable, kind: int, key: bytes
-) -> ShardDescriptor | None:
-    """The descriptor, narrowed to the unlocked range in which a read that starts at `key` may work. None if a
-    transaction has a write lock on `key`.
-    """
-    if kind in (GET, TTL):
-        return descriptor if lock_table.allows_read([key]) else None
-    if kind == RANGE_BACK:  # A reverse scan reads from its end downwards.
-        locked_key = lock_table.last_exclusive(descriptor.start, key)
-        if locked_key is None:
-            return descriptor
-        above = locked_key + b"\0"
-        return replace(descriptor, start=above) if above != key else None
-    locked_key = lock_table.first_exclusive(key, descriptor.end)
+# ---- The handler of each kind of read
+
+
+@dataclass(frozen=True, slots=True)
+class Handler:
+    """The three steps of one kind of read, in their order."""
+
+    unlocked_range: Callable[[ShardDescriptor, LockTable, bytes], ShardDescriptor | None]
+    """Narrows the descriptor to the range in which a read that starts at this key may work. Returns None if a
+    transaction has a write lock on the first key to be read."""
+    is_in_shard: Callable[[ShardDescriptor, bytes], bool]
+    """Whether an operation with this key belongs to the shard."""
+    execute: Callable[[ReadOperations, ShardDescriptor, int, bytes, bytes, Budget], Result]
+    """Executes the operation, given its kind, its key and its argument."""
+
+
+def _unlocked_key(descriptor: ShardDescriptor, lock_table: LockTable, key: bytes) -> ShardDescriptor | None:
+    return descriptor if lock_table.allows_read([key]) else None
+
+
+def _unlocked_from(descriptor: ShardDescriptor, lock_table: LockTable, start: bytes) -> ShardDescriptor | None:
+    locked_key = lock_table.first_exclusive(start, descriptor.end)
     if locked_key is None:
         return descriptor
-    return replace(descriptor, end=locked_key) if locked_key > key else None
+    return replace(descriptor, end=locked_key) if locked_key > start else None
+
+
+def _unlocked_below(descriptor: ShardDescriptor, lock_table: LockTable, end: bytes) -> ShardDescriptor | None:
+    locked_key = lock_table.last_exclusive(descriptor.start, end)
+    if locked_key is None:
+        return descriptor
+    above = locked_key + b"\0"
+    return replace(descriptor, start=above) if above != end else None
+
+
+def _whole_shard(descriptor: ShardDescriptor, lock_table: LockTable, key: bytes) -> ShardDescriptor:
+    return descriptor
+
+
+HANDLERS = {
+    GET: Handler(_unlocked_key, ShardDescriptor.contains, ReadOperations._get),
+    TTL: Handler(_unlocked_key, ShardDescriptor.contains, ReadOperations._read_ttl),
+    SCAN_OP: Handler(_unlocked_from, ShardDescriptor.contains, ReadOperations._read_page),
+    RANGE: Handler(_unlocked_from, ShardDescriptor.contains, ReadOperations._read_page),
+    # The key of a reverse scan is the exclusive end of its range.
+    RANGE_BACK: Handler(_unlocked_below, ShardDescriptor.ends_in, ReadOperations._read_page),
+    # A comparison has many keys, and checks their locks itself.
+    COMPARE: Handler(_whole_shard, ShardDescriptor.contains, ReadOperations._compare),
+}
+assert_handles_all_reads(HANDLERS)

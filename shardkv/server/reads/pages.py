@@ -74,7 +74,7 @@ def read_page(
     if kind == SCAN_OP:
         return scan_page(machine, descriptor, key, *frames.unpack_scan(value), max_bytes, 0, time)
     if kind not in (RANGE, RANGE_BACK):
-        raise MalformedFrame(f"an operation of kind {kind} is not a read")
+        raise MalformedFrame(f"an operation of kind {kind} is not a range read")
     other_end, limit, flags = unpack_range(value)
     if kind == RANGE_BACK:
         page, scanned = reverse_scan_page(machine, descriptor, other_end, key, limit, max_bytes, flags, time)

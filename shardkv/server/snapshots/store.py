@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import takewhile
 from operator import attrgetter
 
@@ -28,7 +28,18 @@ from shardkv.state.read_sets import items_of_section
 from shardkv.state.values import value_in
 from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import GET, RANGE_BACK, MalformedFrame, Section, SectionStatus, Status
+from shardkv.wire.kv.frames import (
+    COMPARE,
+    GET,
+    RANGE,
+    RANGE_BACK,
+    SCAN_OP,
+    TTL,
+    MalformedFrame,
+    Section,
+    SectionStatus,
+    Status,
+)
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.util.time_slice import TimeSlice
 
@@ -111,21 +122,42 @@ class OpenSnapshot:
 
     def read(self, kind: int, key: bytes, value: bytes, timer: TimeSlice) -> tuple[int, bytes]:
         """Execute a get, or one page of a range read. Raises ViewGone."""
+        handler = HANDLERS.get(kind)
+        if handler is None:
+            return Status.BAD_OPERATION, b""
         try:
-            # The key of a reverse scan is the end of its range, and its argument has the start.
-            span = self.ranges.span_of(frames.unpack_range(value)[0] if kind == RANGE_BACK else key)
-            if span is None:
-                return Status.WRONG_SHARD, b""
-            if kind == GET:
-                found = value_in(self.engine.get(layout.data_key(key)), self.has_versions)
-                return (Status.NOT_FOUND, b"") if found is None else (Status.OK, found)
-            bounds = ShardDescriptor(0, start=span[0], end=span[1], floors=self._floors)
-            if kind == RANGE_BACK and not bounds.ends_in(key):
-                return Status.WRONG_SHARD, b""
-            page, _ = pages.read_page(self, bounds, kind, key, value, pages.SCAN_PAGE_BYTES, timer)
+            return handler(self, kind, key, value, timer)
         except MalformedFrame:
             return Status.BAD_OPERATION, b""
+
+    def _get(self, kind: int, key: bytes, value: bytes, timer: TimeSlice) -> tuple[int, bytes]:
+        if self.ranges.span_of(key) is None:
+            return Status.WRONG_SHARD, b""
+        found = value_in(self.engine.get(layout.data_key(key)), self.has_versions)
+        return (Status.NOT_FOUND, b"") if found is None else (Status.OK, found)
+
+    def _read_page(self, kind: int, key: bytes, value: bytes, timer: TimeSlice) -> tuple[int, bytes]:
+        # The key of a reverse scan is the end of its range, and its argument has the start.
+        span = self.ranges.span_of(frames.unpack_range(value)[0] if kind == RANGE_BACK else key)
+        if span is None:
+            return Status.WRONG_SHARD, b""
+        bounds = ShardDescriptor(0, start=span[0], end=span[1], floors=self._floors)
+        if kind == RANGE_BACK and not bounds.ends_in(key):
+            return Status.WRONG_SHARD, b""
+        page, _ = pages.read_page(self, bounds, kind, key, value, pages.SCAN_PAGE_BYTES, timer)
         return Status.OK, page
+
+
+# How a snapshot executes each kind of read. None means that it rejects that kind.
+HANDLERS: dict[int, Callable[[OpenSnapshot, int, bytes, bytes, TimeSlice], tuple[int, bytes]] | None] = {
+    GET: OpenSnapshot._get,
+    SCAN_OP: OpenSnapshot._read_page,
+    RANGE: OpenSnapshot._read_page,
+    RANGE_BACK: OpenSnapshot._read_page,
+    TTL: None,  # A clerk reads the TTLs of a snapshot with a range read.
+    COMPARE: None,  # A transaction is validated against the newest state.
+}
+frames.assert_handles_all_reads(HANDLERS)
 
 
 class SnapshotStore:
