@@ -109,4 +109,5 @@ def test_the_gateway_sends_and_authorizes_an_operation_as_a_read_only_if_its_kin
         request.version = 0
     is_read = METHODS[name].encode(request).kind in READS
     assert METHODS[name].is_write != is_read
-    assert (name in BATCH_READS) == is_read
+    if name in pb.BatchRequest.Operation.DESCRIPTOR.fields_by_name:
+        assert (name in BATCH_READS) == is_read
