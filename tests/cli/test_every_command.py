@@ -424,7 +424,7 @@ def test_a_new_controller_of_another_cluster_is_rejected_by_name(monkeypatch: py
     async def look(*_: object) -> dict[str, Any]:
         return parsed({"a:1": leader | {"disks": {"members": {}}}})
 
-    async def ask_status(*_: object) -> ReplicaStatus:
+    async def ask_status(*_: object, rejections: object) -> ReplicaStatus:
         return ReplicaStatus.parse(newcomer)
 
     monkeypatch.setattr(
