@@ -692,7 +692,7 @@ class ChangeRow(_message.Message):
     def __init__(self, wall_ms: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., deletions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., previous: _Optional[_Iterable[bytes]] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., shard: _Optional[int] = ..., epoch: _Optional[int] = ..., target: _Optional[_Union[Peer, _Mapping]] = ..., previous_ttls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ChangeLogState(_message.Message):
-    __slots__ = ("rule", "coverage", "base", "base_wall_ms", "minute", "minute_ms", "slices", "terms", "arrivals")
+    __slots__ = ("rule", "coverage", "base", "base_wall_ms", "minute", "minute_ms", "slices", "terms", "arrivals", "peak_wall_ms")
     class Coverage(_message.Message):
         __slots__ = ("prefix", "index", "wall_ms")
         PREFIX_FIELD_NUMBER: _ClassVar[int]
@@ -748,6 +748,7 @@ class ChangeLogState(_message.Message):
     SLICES_FIELD_NUMBER: _ClassVar[int]
     TERMS_FIELD_NUMBER: _ClassVar[int]
     ARRIVALS_FIELD_NUMBER: _ClassVar[int]
+    PEAK_WALL_MS_FIELD_NUMBER: _ClassVar[int]
     rule: bytes
     coverage: _containers.RepeatedCompositeFieldContainer[ChangeLogState.Coverage]
     base: int
@@ -757,4 +758,5 @@ class ChangeLogState(_message.Message):
     slices: _containers.RepeatedCompositeFieldContainer[ChangeLogState.Slice]
     terms: _containers.RepeatedCompositeFieldContainer[ChangeLogState.TermStart]
     arrivals: _containers.RepeatedCompositeFieldContainer[ChangeLogState.Arrival]
-    def __init__(self, rule: _Optional[bytes] = ..., coverage: _Optional[_Iterable[_Union[ChangeLogState.Coverage, _Mapping]]] = ..., base: _Optional[int] = ..., base_wall_ms: _Optional[int] = ..., minute: _Optional[int] = ..., minute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[_Union[ChangeLogState.Slice, _Mapping]]] = ..., terms: _Optional[_Iterable[_Union[ChangeLogState.TermStart, _Mapping]]] = ..., arrivals: _Optional[_Iterable[_Union[ChangeLogState.Arrival, _Mapping]]] = ...) -> None: ...
+    peak_wall_ms: int
+    def __init__(self, rule: _Optional[bytes] = ..., coverage: _Optional[_Iterable[_Union[ChangeLogState.Coverage, _Mapping]]] = ..., base: _Optional[int] = ..., base_wall_ms: _Optional[int] = ..., minute: _Optional[int] = ..., minute_ms: _Optional[int] = ..., slices: _Optional[_Iterable[_Union[ChangeLogState.Slice, _Mapping]]] = ..., terms: _Optional[_Iterable[_Union[ChangeLogState.TermStart, _Mapping]]] = ..., arrivals: _Optional[_Iterable[_Union[ChangeLogState.Arrival, _Mapping]]] = ..., peak_wall_ms: _Optional[int] = ...) -> None: ...

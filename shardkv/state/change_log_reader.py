@@ -82,8 +82,9 @@ class ChangeLogReader:
     def index_before(self, wall_ms: int) -> Index:
         """An entry after which to search for the rows from this time on. It skips the slices that are older.
 
-        The wall clock may have stepped back before a slice was dated. So a slice is skipped only if the next
-        one is too old as well, and the dates from the oldest row up to there are in order.
+        Below `Feature.SLICE_DATES`, a slice is dated before some of its rows if the wall clock has stepped
+        back. So a slice is skipped only if the next one is too old as well, and the dates from the oldest row
+        up to there are in order.
         """
         rows, _ = self.rows_after(0)
         if not rows:

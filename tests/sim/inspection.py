@@ -18,6 +18,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
 from shardkv.state.values import value_in
 from shardkv.storage.memory import MemoryEngine
+from tests.sim.change_log_rules import check_change_log
 from tests.sim.invariants import Invariants
 from tests.sim.network import SimDialer
 from tests.sim.processes import CONTROLLER, Process, Settings
@@ -166,6 +167,7 @@ class Inspection:
             assert process.raft.backlog.size_bytes <= bound, f"{process.address} retains an endless backlog"
             if isinstance(server, GroupServer):
                 check_timers(server.machine)
+                check_change_log(server.machine)
                 rows = [row for row in server.machine.ownership.descriptors.values() if row.serves]
                 for key, _ in server.machine.engine.scan(b"", b"\xff"):
                     # An expiry record belongs to its key.
@@ -189,6 +191,7 @@ class Inspection:
                 state = machine.engine.dump()
                 if at not in states:
                     check_timers(machine)
+                    check_change_log(machine)
                 assert states.setdefault(at, state) == state, f"{process.address} differs at entry {at[1]}"
                 compared += 1
         return compared
