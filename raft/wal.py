@@ -18,7 +18,8 @@ it, so recovery truncates it and reports that. A checksum failure anywhere else 
 The salt ensures that bytes which users store never pass for a batch. Its first half, the marker, ensures that
 they do not even look like one, or recovery might take hours to check them.
 
-Limitation: corruption of the very last batch is indistinguishable from a torn write.
+Corruption of the very last batch is indistinguishable from a torn write. So the status reports each truncation,
+and `docs/guarantees.md` states what can be lost.
 """
 
 from __future__ import annotations

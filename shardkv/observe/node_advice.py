@@ -129,7 +129,6 @@ def missing_voters(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     else:
         risk = "so it survives fewer failures than it should"
     text = f"{name} has only {plural(count, 'voter')} instead of {wanted}, {risk}"
-    # Despite its name, this kind stands for any lack of voters.
     return [Problem(ProblemKind.ONE_REPLICA, f"{text}. {planner_text(overview, gid)}")]
 
 

@@ -65,7 +65,7 @@ class ProblemKind(StrEnum):
     NO_USERS = auto()
     NO_WRITES = auto()
     OLD_USERS = auto()
-    ONE_REPLICA = auto()
+    ONE_REPLICA = auto()  # A group has too few voters. Metrics and `status --json` publish this name.
     OTHER_DISK = auto()
     OTHER_MAP = auto()
     PLACEMENT = auto()
