@@ -228,6 +228,18 @@ async def test_a_source_whose_clock_has_stepped_back_is_still_read(world):
 
 
 @three_groups
+async def test_a_change_that_was_trimmed_while_the_clock_was_set_back_is_a_gap(world):
+    clerk, since = await begin(world)
+    await clerk.put("a", "1")
+    world.of(1)[0].skew_ms -= 60_000
+    await trim(world, 1)
+    world.of(1)[0].skew_ms += 60_000
+    await clerk.put("a", "2")
+    with pytest.raises(ChangesLost, match="only from"):
+        await listed(clerk, "a", since)
+
+
+@three_groups
 async def test_the_error_names_a_source_that_is_down_during_a_move(world):
     clerk, since = await begin(world)
     await world.crash(world.of(1)[0])
