@@ -172,7 +172,7 @@ class Reservation:
         self._loop = client.loop
         self._forks = forks.generation
         self._id = client.rng.randbytes(16)
-        self._ticket = NO_TICKET  # The highest ticket that a leader has given it, which orders the waiters.
+        self._ticket = NO_TICKET  # The highest ticket that a leader has given it, which orders the contenders.
         self._addresses: dict[Gid, str] = {}  # The replicas that may have it in their queues.
         self._replies: list[asyncio.Future[bytes | Unreachable]] = []  # Those of the last `_request`.
         self._is_guarded = False
@@ -258,7 +258,7 @@ class Reservation:
             await self._request(Action.COMMIT, dict.fromkeys(self._addresses, checksums))
 
     def leave(self) -> None:
-        """Leave all queues. If a message is lost, the leader drops the waiter when its turn has run out."""
+        """Leave all queues. If a message is lost, the leader drops the contender when its turn has run out."""
         if self._forks != forks.generation:
             return  # The connections belong to the parent process.
         self.has_left = True

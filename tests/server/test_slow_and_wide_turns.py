@@ -287,7 +287,7 @@ async def test_after_checksums_only_the_holders_own_commit_passes_its_guard(worl
     serve = leader(world, (await world.config()).lookup(b"0").gid).turns.serve
     guard = request(b"wide", Action.GUARD, writes=[b"0"])
     await serve(guard)
-    await serve(Request(Action.COMMIT, guard.waiter, 1, reservations.pack_checksums([(PUT, b"0", b"own")])))
+    await serve(Request(Action.COMMIT, guard.contender, 1, reservations.pack_checksums([(PUT, b"0", b"own")])))
     other = asyncio.create_task(world.clerk().atomic().put(b"0", b"other").put(b"1", b"").commit())
     await asyncio.sleep(0.1)
     assert await clerk.atomic().expect(b"0", b"").put(b"0", b"own").commit() and not other.done()

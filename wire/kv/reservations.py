@@ -1,6 +1,6 @@
 """The wire format of `kv.reserve`, the long poll with which a transaction waits for its turn at contended keys.
 
-    request    action u8 | waiter id | ticket u64 | footprint, unless the action is COMMIT or LEAVE
+    request    action u8 | contender id | ticket u64 | footprint, unless the action is COMMIT or LEAVE
     reply      outcome u8 | ticket u64
 
 A *footprint* is a transaction's body without its values. It must fit into one operation, so a wide transaction
@@ -10,7 +10,7 @@ its fingerprint. Servers before 0.8 ignore the tag, and take every cover for a r
 In place of a footprint, COMMIT may have the checksums of the transaction's writes, by which the leader
 recognizes the commit. Servers before 0.8 ignore them.
 
-`shardkv/server/writes/turns.py` has the protocol. This module is pure.
+A transaction in line is a *contender*. `shardkv/server/writes/turns.py` has the protocol. This module is pure.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ READ_COVER, WRITE_COVER = b"r", b"w"
 CHECKSUMS_TAG = bytes(6)  # No footprint begins like this, because it would have no keys.
 MAX_CHECKSUMS = MAX_PARTS * MAX_PART_KEYS  # The Redis proxy allows more writes than a clerk does.
 
-# The leader drops a waiter this long after its last reply, so a turn lasts this long at most.
+# The leader drops a contender this long after its last reply, so a turn lasts this long at most.
 TURN_SECONDS = 0.5
 # The turn of a transaction with covers. Merely reading and sending its keys can take most of a normal turn.
 WIDE_TURN_SECONDS = 0.9
-# The length of a poll. A dead waiter delays others by at most the sum of both times.
+# The length of a poll. A dead contender delays others by at most the sum of both times.
 POLL_SECONDS = 0.25
 
 
@@ -45,34 +45,34 @@ class Action(IntEnum):
     JOIN = 0  # Get a ticket, without waiting.
     WAIT = 1  # Wait for the turn.
     GUARD = 2  # Wait for the turn, and hold back other writes to the keys during it.
-    COMMIT = 3  # Let transactions pass the guard, because the waiter's own follows.
+    COMMIT = 3  # Let transactions pass the guard, because the contender's own follows.
     LEAVE = 4
 
 
 class Outcome(IntEnum):
     WAITING = 0
-    TURN = 1  # It is the waiter's turn, after a wait.
-    FREE = 2  # It is the waiter's turn, and this poll did not have to wait.
-    DROPPED = 3  # The waiter is not in the queue, and must go on without a turn.
+    TURN = 1  # It is the contender's turn, after a wait.
+    FREE = 2  # It is the contender's turn, and this poll did not have to wait.
+    DROPPED = 3  # The contender is not in the queue, and must go on without a turn.
 
 
 class Request(NamedTuple):
     action: Action
-    waiter: bytes  # A random id, which lasts for all attempts of one transaction.
+    contender: bytes  # A random id, which lasts for all attempts of one transaction.
     ticket: int = NO_TICKET
     footprint: bytes = b""  # A packed `Body`.
 
 
 def pack_request(request: Request) -> bytes:
-    return REQUEST.pack(request.action, request.waiter, request.ticket) + request.footprint
+    return REQUEST.pack(request.action, request.contender, request.ticket) + request.footprint
 
 
 def unpack_request(data: bytes) -> Request:
     """Unpack the output of `pack_request`, except for the footprint. Raises MalformedFrame."""
     if len(data) < REQUEST.size or data[0] >= len(Action):
         raise MalformedFrame("a request for a reservation has an unknown format")
-    action, waiter, ticket = REQUEST.unpack_from(data)
-    return Request(Action(action), waiter, min(ticket, MAX_TICKET), data[REQUEST.size :])
+    action, contender, ticket = REQUEST.unpack_from(data)
+    return Request(Action(action), contender, min(ticket, MAX_TICKET), data[REQUEST.size :])
 
 
 def write_checksum(kind: int, key: bytes, value: bytes) -> int:

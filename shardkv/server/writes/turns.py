@@ -19,8 +19,7 @@ This file handles the requests, which are long polls (`wire/kv/reservations.py`)
 
 A *waiter* is an ordinary read or write that was rejected because a two-phase commit has locked its key. It is
 not a contender. On its second rejection it *reserves* its keys, until a retry is served or the reservation
-expires. No turn begins on reserved keys, so a series of turns cannot starve it. Despite their names, the field
-`Request.waiter` is the id of a contender, and `wire/kv/reservations.py` is about contenders too.
+expires. No turn begins on reserved keys, so a series of turns cannot starve it.
 
 A request has one of five actions. Each of the first three puts the contender in line if it is not there.
 
@@ -154,7 +153,7 @@ class Turns:
 
     async def serve(self, request: Request) -> tuple[Outcome, int]:
         """Return the outcome and the ticket. Raises MalformedFrame or NotLeader."""
-        contender = self._line.find(request.waiter)  # `waiter` is the transaction's id.
+        contender = self._line.find(request.contender)
         if request.action in (Action.COMMIT, Action.LEAVE):
             if contender is not None:
                 self._commit_or_leave(contender, request)
@@ -233,10 +232,10 @@ class Turns:
             joined_at = previous.joined_at
             usage = self._fairness.carry_over(previous, ticket)
         return Contender(
-            id=request.waiter,
+            id=request.contender,
             # The room in the line is shared fairly among users, and the time of the turns among connections.
             owner=OWNER.get(),  # The user who has sent the request.
-            client=CONNECTION.get() or request.waiter,  # Without a connection, it is a client of its own.
+            client=CONNECTION.get() or request.contender,  # Without a connection, it is a client of its own.
             packed_footprint=request.footprint,
             needs=needs,
             usage=usage,
