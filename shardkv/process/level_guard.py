@@ -3,12 +3,19 @@ directory before they serve.
 
 An older release cannot be relied on to notice a feature level itself: 0.2 has no concept of a group's level,
 and a level that is only in the log is found after the replica has started to serve. But every release reads
-identity.json first. So the level is written there *before* the log entry or the snapshot that raises it is
-stored, and no crash can leave the level unrecorded.
+identity.json first.
 
-A level that the directory already had when this release opened it, in its state or in the log that it has yet
-to replay, is not recorded. So a replica can be rolled back to its previous release until its level is raised
-again.
+The *inherited* level is the one that the directory had when this process opened it, in its state or in the log
+that it had yet to replay. A change must preserve these invariants, which `tests/compat/test_levels_on_disk.py`
+checks against the real state machines:
+
+1. A level above the inherited one is recorded *before* the log entry or the snapshot that brings it is stored,
+   so no crash can leave it unrecorded. `_levels_in` must therefore know every command that raises a level.
+2. No other level is recorded. So a replica can be rolled back to its previous release until its level is raised
+   again, although a new leader may repeat an earlier upgrade or the controllers' `initialize`.
+3. The recorded level never falls, even if a new leader truncates the entry that has brought it.
+4. A level that this release does not support is recorded as the highest that it does. The entry may never be
+   committed, and must not lock this release out of its own directory.
 """
 
 from __future__ import annotations
@@ -74,8 +81,11 @@ class LevelGuard:
             self._record(level)
 
     def _levels_in(self, entries: Iterable[Entry]) -> Iterator[int]:
-        """The levels that these entries will set when they are applied. They are the new end of the log."""
-        if self._machine.level >= self._max_level:
+        """The levels that these entries will set when they are applied. They are the new end of the log.
+
+        This also tracks `_initialized_at`, so it must see all entries, in the order in which they are stored.
+        """
+        if self._machine.level >= self._max_level:  # Nothing can be recorded, so no entry needs to be parsed.
             return
         if isinstance(self._machine, ShardMachine):
             for entry in entries:
@@ -107,7 +117,7 @@ class LevelGuard:
         """Record a level if it is higher than the current one. Raises OSError, which stops the replica like any
         other failed write.
         """
-        level = min(level, self._max_level)  # The state machine rejects a higher level when it gets there.
+        level = min(level, self._max_level)  # The state machine rejects a higher level if it is committed.
         with self._lock:
             if level > max(self._identity.level, self._machine.level, self._stored_level):
                 raised = replace(self._identity, level=level)

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from bench.live import SHARDKV, LiveCluster, attempt, free_port_base
+from shardkv.process import level_guard
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.identity import Identity
 from shardkv.process.level_guard import LevelGuard, check_recorded_level
@@ -193,6 +196,83 @@ def test_a_level_that_the_log_had_before_its_replay_is_not_recorded(gid, stored,
     finally:
         machine.close()
         directory.close()
+
+
+def random_entry(rng, gid, index, newest):
+    """An entry that raises the level, founds the cluster, or only looks as if it did."""
+    level = rng.randint(0, min(index + 1, newest))
+    if gid:
+        command = commands.raise_level(level)
+    elif rng.random() < 0.5:
+        command = pb.AdminRequest(initialize=pb.Initialize(shards=1, level=level)).SerializeToString()
+    else:
+        command = pb.AdminRequest(level=level).SerializeToString()
+    kind = EntryKind.COMMAND if rng.random() < 0.8 else EntryKind.NOOP
+    return Entry(index, 1, kind, STAMP.pack(1, 1) + command)
+
+
+@pytest.mark.parametrize("gid", [0, 1])
+def test_the_recorded_level_is_the_highest_that_a_stored_log_has_reached_beyond_the_inherited_one(
+    gid, tmp_path, monkeypatch
+):
+    """The model replays the whole log on a new state machine after each append."""
+    newest = LEVEL if gid else controller_state.LEVEL
+    directory, recorded = RealDirectory(tmp_path), []
+    monkeypatch.setattr(
+        level_guard, "replace_file", lambda _, data: recorded.append(Identity.decode(data).level)
+    )
+
+    def machine_after(entries):
+        machine = store_of(directory, gid, True).open()
+        if entries:
+            machine.apply(entries)
+        return closing(machine)
+
+    def level_after(entries):
+        with machine_after(entries) as machine:
+            return machine.level
+
+    with closing(directory):
+        for seed in range(25):
+            rng = Random(seed)
+            log = [random_entry(rng, gid, index, newest) for index in range(1, rng.randint(1, 4))]
+            applied = rng.randint(0, len(log))
+            inherited = highest = level_after(log)
+            recorded.clear()
+            with machine_after(log[:applied]) as machine:
+                replica = replica_of(machine, *log[rng.randint(0, applied) :])  # The rest is compacted.
+                LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
+                for _ in range(6):
+                    if rng.random() < 0.3:
+                        del log[rng.randint(applied, len(log)) :]
+                    log.append(random_entry(rng, gid, len(log) + 1, newest))
+                    replica.node.before_append(log[-1:])
+                    highest = max(highest, level_after(log))
+                    assert recorded[-1:] == ([highest] if highest > inherited else []), seed
+                    if rng.random() < 0.3:
+                        machine.apply([log[applied]])
+                        applied += 1
+
+
+@pytest.mark.parametrize(("gid", "newest"), [(0, controller_state.LEVEL), (1, LEVEL)])
+def test_an_entry_of_a_later_version_does_not_lock_this_version_out(gid, newest, tmp_path):
+    rise = commands.raise_level(newest + 1) if gid else pb.AdminRequest(level=newest + 1).SerializeToString()
+    with (
+        closing(RealDirectory(tmp_path)) as directory,
+        closing(store_of(directory, gid, True).open()) as machine,
+    ):
+        replica = replica_of(machine)
+        LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
+        replica.node.before_append([Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
+        assert Identity.decode(directory.read(IDENTITY)).level == newest
+
+
+def test_a_snapshot_without_a_level_records_none(tmp_path):
+    with closing(RealDirectory(tmp_path)) as directory, closing(store_of(directory, 1, True).open()) as machine:
+        machine.engine.validate_snapshot = lambda received: None
+        LevelGuard(tmp_path, Identity("cluster", 1, 1, "rocksdb", 1, {}), replica_of(machine))
+        machine.engine.validate_snapshot(SimpleNamespace(scan=lambda start: iter([(start + b"next", b"\2")])))
+        assert not (tmp_path / IDENTITY).exists()
 
 
 @pytest.mark.processes
