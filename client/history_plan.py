@@ -12,6 +12,20 @@ summaries of their logs (two *surveys*, see `wire/kv/log_summary.py`). A transac
 resolved anywhere, before the first survey ends was prepared everywhere by then. If the second survey finds
 nothing prepared and no log grown, all its writes lie before the ends. Otherwise a read snapshot, which waits
 for prepared transactions and cannot starve, provides the cut. It is closed at once.
+
+A change must preserve these invariants. `tests/client/test_history_plan.py` checks them against a model of
+two-phase commit, and `tests/server/test_history_trail.py` in simulated clusters.
+
+1. A plan includes all writes of each transaction that was acknowledged before the planning began.
+2. Its cut is consistent, unless a snapshot was needed and could not be taken, as on a full disk.
+3. The cut leaves no hole in a key's changes. If a migration completes around a snapshot, the planning restarts.
+4. A snapshot pauses writes, so it is taken only if the surveys find a prepared transaction, or if several
+   groups serve the keys and their summaries change.
+5. Only the groups on the trail are read, each from where it first held the keys. A broken trail proves nothing
+   about who held them, so then every group that replies is read for the whole period.
+
+Two kinds of plan are exempt. A plan with gaps that the caller does not allow has no requests, because no wait
+can close a gap. And servers of 0.8 send no summaries, so all their logs are read to their present ends.
 """
 
 from __future__ import annotations
