@@ -10,6 +10,16 @@ those do not know this, and could form a second majority with outdated data. The
 
 `listed_disk` judges one node by the controllers' list of nodes, and `judge_all_disks` does without that list.
 A `Pod` words the commands for a node in Kubernetes (`pods.py`), and is None for any other node.
+
+Both mistakes lose data: starting a disk that was given up, and discarding one that a group needs. So a change
+must preserve these invariants, which `tests/cli/test_old_disks.py` checks for all small inputs:
+
+1. A disk is WANTED only if there is no sign of a recovery that may have given it up. The exception is a past
+   `rebuild-map`: the replicas that the controllers run since then are wanted.
+2. A disk is GIVEN_UP only if `recover` has named one of its replicas, and no leaderless group needs another.
+3. A disk is UNUSED only if the controllers run no replica on it.
+4. Without a sign of a recovery, every disk is WANTED. The planner's routine work is no such sign.
+5. Every text about a disk that is not WANTED warns of the recovery.
 """
 
 from __future__ import annotations
