@@ -8,7 +8,7 @@ import weakref
 import pytest
 
 from shardkv.server.writes import turn_fairness, turn_line, turns
-from shardkv.server.writes.reservations import KEY_OVERHEAD_BYTES, Waiters
+from shardkv.server.writes.reservations import KEY_OVERHEAD_BYTES, MIN_RESERVATION_SECONDS, Waiters
 from shardkv.server.writes.turn_contender import Needs
 from shardkv.server.writes.turn_fairness import FREE_SECONDS, PROBATION_SECONDS, QUANTUM_SECONDS, TICKET_GAP
 from shardkv.server.writes.turns import Turns
@@ -17,9 +17,11 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, GET, PREPARE, PUT, RENEW, TRANSACT, WRITE, Limits
 from shardkv.wire.kv.reservations import (
+    MAX_TICKET,
     POLL_SECONDS,
     READ_COVER,
     TURN_SECONDS,
+    WIDE_TURN_SECONDS,
     WRITE_COVER,
     Action,
     Outcome,
@@ -201,6 +203,23 @@ async def test_the_line_may_be_filled_to_its_last_byte(max_bytes, outcome, monke
     assert (await leader.send("second"))[0] is outcome
 
 
+@in_virtual_time
+async def test_no_ticket_is_higher_than_a_request_can_carry():
+    leader = Leader()
+    await leader.send("first", ticket=MAX_TICKET)
+    assert await leader.ticket("second") == MAX_TICKET
+
+
+@in_virtual_time
+async def test_a_waiter_leaves_the_line_when_its_connection_closes():
+    leader = Leader()
+    await leader.send("holder")
+    poll = await leader.start("waiter", WAIT)
+    poll.cancel()
+    await asyncio.wait([poll])
+    assert len(leader.turns) == 1
+
+
 # ---- Locked keys
 
 
@@ -255,6 +274,14 @@ async def test_a_turn_waits_for_a_blocked_read_that_has_reserved_its_key():
     assert await poll == (TURN, 1) and world_time() == 0
 
 
+@in_virtual_time
+async def test_a_turn_does_not_wait_for_a_reservation_that_has_run_out():
+    leader = Leader()
+    leader.waiters.on_report(bytes([True]) + read_frame(read_section(GET, [b"a"])), Limits())
+    await asyncio.sleep(2 * MIN_RESERVATION_SECONDS)
+    assert await leader.send("writer") == (FREE, 1)
+
+
 # ---- Guards
 
 
@@ -287,6 +314,36 @@ async def test_a_guard_holds_back_only_operations_that_would_change_its_keys(kin
     leader = Leader()
     await leader.send("holder", GUARD)
     assert (await leader.hold(kind, key, value)).done() != is_held
+
+
+@in_virtual_time
+async def test_a_guard_leaves_a_malformed_transaction_to_the_state_machine():
+    leader = Leader()
+    await leader.send("holder", GUARD)
+    await (await leader.hold(TRANSACT, b"a", b"malformed"))
+    assert world_time() == 0
+
+
+@in_virtual_time
+async def test_a_guard_does_not_hold_back_a_write_to_a_reserved_key():
+    leader = Leader()
+    await leader.send("holder", GUARD, needs=body("ab"))
+    leader.waiters.on_report(bytes([True]) + read_frame(read_section(GET, [b"a"])), Limits())
+    assert (await leader.hold(PUT, b"a")).done() and not (await leader.hold(PUT, b"b")).done()
+
+
+@pytest.mark.parametrize("used_seconds", [0.0, 0.1])
+@in_virtual_time
+async def test_a_wide_turn_holds_writes_back_for_longer_less_what_its_client_has_used(used_seconds):
+    leader = Leader()
+    await leader.send("client 1")
+    await leader.send("client wide", needs=body("a", ranges=[(b"a", b"c", WRITE_COVER)]))
+    await asyncio.sleep(FREE_SECONDS + used_seconds)
+    await leader.send("client 1", LEAVE)
+    await leader.send("client wide", GUARD, 2)
+    began = world_time()
+    await (await leader.hold(PUT, b"a"))
+    assert world_time() - began == pytest.approx(WIDE_TURN_SECONDS - used_seconds)
 
 
 @in_virtual_time
@@ -408,6 +465,31 @@ async def test_a_turn_is_not_charged_while_another_clients_guard_holds_writes_ba
     await leader.send(guard, LEAVE)
     await leader.send("slow 1", LEAVE)
     assert await leader.was_moved("slow 2") == is_charged
+
+
+@in_virtual_time
+async def test_a_fast_turn_earns_no_credit_for_a_slow_one():
+    leader = Leader()
+    await leader.join("slow 1", "slow 2", "slow 3", "other 1")
+    await leader.send("slow 1", LEAVE)
+    await leader.send("slow 2")
+    await asyncio.sleep(LONG_TURN)
+    await leader.send("slow 2", LEAVE)
+    assert await leader.was_moved("slow 3")
+
+
+@in_virtual_time
+async def test_a_move_to_the_end_begins_a_new_quantum():
+    leader = Leader()
+    await leader.join("slow 1", "slow 2", "slow 3")
+    await leader.send("other 1", needs=body("x"))
+    await asyncio.sleep(LONG_TURN)
+    await leader.send("slow 1", LEAVE)
+    await leader.send("slow 2")
+    ticket = await leader.ticket("slow 3")
+    await asyncio.sleep(2 * FREE_SECONDS)
+    await leader.send("slow 2", LEAVE)
+    assert await leader.ticket("slow 3") == ticket > TICKET_GAP
 
 
 @in_virtual_time
@@ -561,6 +643,14 @@ async def test_probation_spares_a_transaction_that_is_in_line_or_has_a_ticket():
     assert (await leader.send("slow in line", needs=body("a")))[0] is FREE
     assert (await leader.send("slow with ticket", ticket=99))[0] is WAITING
     assert await is_on_probation(leader, "a")
+
+
+@in_virtual_time
+async def test_a_transaction_on_probation_gets_a_ticket_with_which_it_may_return():
+    leader = Leader()
+    await overrun(leader, "a")
+    outcome, ticket = await leader.send("slow new")
+    assert outcome is DROPPED and await leader.send("slow new", WAIT, ticket) == (FREE, ticket)
 
 
 @in_virtual_time

@@ -1,6 +1,9 @@
 """A *contender*: what a leader keeps for one transaction that waits for its turn, or has it.
 
 `turns.py` has the protocol, and defines its terms. A `Body` is a transaction's reads, ranges and writes.
+
+`Needs.conflicts_with` must be symmetric, and a contender's `needs` must never change, because the line compares
+two contenders only when one joins, moves or loses its blocker.
 """
 
 from __future__ import annotations
@@ -36,6 +39,7 @@ class Needs:
     def conflicts_with(self, other: Needs) -> bool:
         """Whether one of the two transactions writes what the other reads or writes."""
         has_ranges = self.footprint.ranges or other.footprint.ranges
+        # A newcomer is compared with the whole line, so this common case must be fast.
         if not has_ranges and self.keys.isdisjoint(other.keys):
             return False
         # It is faster to look up the few keys among the many.
@@ -85,11 +89,7 @@ class Guard:
 
     def stops(self, prepared: Body) -> bool:
         """Whether the guard aborts the prepare of this body, the first phase of a two-phase commit."""
-        if self.needs.written_ranges:
-            conflicts = self.needs.conflicts_with(Needs(prepared))
-        else:  # This saves building a lock table for each prepare.
-            conflicts = not self.needs.locks.allows(*Footprint.of(prepared))
-        return conflicts and not self.may_be_committing(prepared)
+        return self.needs.conflicts_with(Needs(prepared)) and not self.may_be_committing(prepared)
 
 
 @dataclass(slots=True, eq=False)

@@ -13,6 +13,10 @@ directly or through others (`turn_contender.py`). `turns.py` has a timeline of t
    ones. Those that lose return to the line, but a clerk does not return after a slow attempt.
 3. **Probation.** For `PROBATION_SECONDS` after an overrun, that client's new transactions on these keys begin
    with such an attempt too.
+
+A change must keep two things true. This module changes the order only by dropping contenders and by giving them
+higher tickets, because a clerk ignores a lower one. And it never gives a new ticket to a contender of another
+client than the slow one.
 """
 
 from __future__ import annotations
@@ -65,7 +69,7 @@ class Fairness:
             return
         holder.usage.turn_began = None
         seconds = self._loop.time() - began - FREE_SECONDS
-        if seconds <= 0:
+        if seconds <= 0:  # A fast turn earns no credit for a later slow one.
             return
         charged = self._own_followers(holder)
         if not is_leaving:
@@ -95,8 +99,6 @@ class Fairness:
 
     def _own_followers(self, contender: Contender) -> list[Contender]:
         """The contenders of the same client that wait for this one."""
-        if self._line.clients[contender.client] == 1:  # This saves a walk over all followers.
-            return []
         return [each for each in contender.followers() if each.client == contender.client]
 
     def _move_to_end(self, contenders: list[Contender]) -> None:
@@ -108,8 +110,7 @@ class Fairness:
         moved: list[Contender] = []
         moved_locks = LockTable()
         for each in self._line.starting_at(first):
-            is_own_waiter = each.client == first.client and each.blocker is not None
-            if each in given or (is_own_waiter and not moved_locks.allows(*each.needs.footprint)):
+            if each in given or (each.client == first.client and not moved_locks.allows(*each.needs.footprint)):
                 moved.append(each)
                 moved_locks.add(*each.needs.footprint)
         self._line.move_to_end(moved)

@@ -9,6 +9,9 @@ through three steps:
 2. The holder announces its commit with `Action.COMMIT`. A commit does not name its contender, so the guard now
    lets every transaction pass that may be that commit. It still holds back the other writes.
 3. It ends when the holder loses its place, or no longer asks for it. Held writes go before the next turn.
+
+A guard must never hold back what its holder's turn needs in order to begin, or both would wait for a timer.
+That is why the steps of a two-phase commit, and writes to reserved keys, are never held.
 """
 
 from __future__ import annotations

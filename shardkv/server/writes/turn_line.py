@@ -67,6 +67,7 @@ class Line:
     # ---- Tickets
 
     def new_ticket(self) -> int:
+        """A ticket that no contender exceeds. It stops at `MAX_TICKET`, the highest that a request carries."""
         self._highest_ticket = min(self._highest_ticket + 1, MAX_TICKET)
         return self._highest_ticket
 

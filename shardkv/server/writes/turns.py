@@ -6,7 +6,19 @@ that it reads and writes. The order is by age, as in wound-wait: each contender 
 *turn* when no contender with a lower ticket needs a conflicting key. The clerk keeps the ticket across
 attempts, leader changes and migrations, because the line is only in the leader's memory.
 
-A turn is advice: the transaction still validates its reads, so safety never depends on this module.
+A turn is advice: the transaction still validates its reads, so safety never depends on this module. A mistake
+here can only delay or starve callers. So a change must preserve these invariants, which
+`tests/server/test_turn_invariants.py` checks after each step of random walks:
+
+1. The line is in the order of the tickets, and a contender's ticket never falls while it is in line.
+2. A poll returns the turn only if no contender ahead conflicts, and as soon as it has then settled (`Turns`).
+3. Only a contender that is first has a guard in effect, so two guards never conflict.
+4. Every wait is bounded: a poll by `POLL_SECONDS`, and a held write by the length of one turn.
+5. If the clerks fall silent, timers remove every contender, guard and probation, and free their room.
+
+The rules of `turn_fairness.py` only drop contenders and move them back, so they can be tuned without breaking
+these invariants. `tests/server/test_turn_rules.py` has a test for each rule, and `test_slow_and_wide_turns.py`
+beside it checks the delays that clients see.
 
 This file handles the requests, which are long polls (`wire/kv/reservations.py`). `Reservation` in
 `client/txn/reservations.py` sends them. This file uses five parts, which are all in this directory:
