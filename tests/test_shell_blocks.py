@@ -17,6 +17,7 @@ from tests.check.sources import ROOT
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 THREE_MACHINES = "tests/cluster/test_three_machines.py runs it in network namespaces."
 GUIDE = "tests/node/test_guide.py runs it in network namespaces."
+REPEATED = "^Before you begin|^A machine is dead|^The whole cluster is lost"
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
 NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
@@ -26,7 +27,14 @@ NOT_RUN = [
     ("docs/deploy.md", "^(?!One machine)", GUIDE),
     ("docs/backups.md", "^Schedule backups|^Restore drill|^Restore\n", GUIDE),
     ("docs/failures.md", "^All controllers lost|^Rebuild the map", GUIDE),
-    ("docs/failures.md", "^A disk is lost|^A majority is lost", "tests/node/test_failures.py runs it."),
+    ("docs/failures.md", REPEATED, "It repeats commands of other pages, which tests/node/test_guide.py runs."),
+    ("docs/failures.md", "^A disk is lost", "tests/node/test_failures.py runs it."),
+    ("docs/failures.md", "^A majority is lost", "tests/node/test_lost_majority.py runs it."),
+    (
+        "docs/failures.md",
+        "^A certificate has expired|^The name server|^Shut everything down",
+        "tests/node/test_renewal.py runs it.",
+    ),
     ("docs/security.md", "^Renew", GUIDE),
     ("docs/security.md", "^Automate the renewal", "tests/node/test_renewal_timer.py runs it."),
     (
@@ -45,8 +53,12 @@ SITUATIONS = {
     ("docs/failures.md", "A group lost all of its disks"): """
         shardkv put A stale && shardkv put orders/1 stale && shardkv put orders/2 kept
         shardkv backup key backup.key && shardkv backup create ./backups --key-file backup.key
-        shardkv put A lost && shardkv backup archive ./backups --key-file backup.key --once
+        shardkv put A lost && before=$(date -u +%FT%T.%NZ)
+        shardkv backup archive ./backups --key-file backup.key --once
         kill -9 $(jq '.processes[] | select(.gid == 1) | .pid' data/cluster.json)
+    """,
+    ("docs/failures.md", "Restore the time before an incident"): """
+        shardkv backup create ./backups --key-file backup.key
     """,
     ("docs/failures.md", "Keys were deleted by mistake"): """
         shardkv backup create ./backups --key-file backup.key && shardkv put orders/1 deleted
@@ -56,7 +68,12 @@ SITUATIONS = {
     ("docs/security.md", "Users"): "shardkv admin user add root --role admin && shardkv admin access enable",
 }
 # What must hold after all blocks of a page.
-OUTCOMES = {"docs/failures.md": '[ "$(shardkv get A) $(shardkv get orders/1)" = "lost deleted" ]'}
+OUTCOMES = {
+    "docs/failures.md": """
+        [ "$(shardkv get A) $(shardkv get orders/1)" = "lost deleted" ]
+        [ "$(jq -j .value earlier.jsonl)" = loststalekept ]
+    """
+}
 
 
 def matches(pattern: str, block: Block) -> bool:
@@ -85,9 +102,18 @@ def test_the_blocks_of_a_page_run_as_printed(page: str, tmp_path: Path) -> None:
         for block in blocks:
             if block.heading in situations:
                 shell.type(situations.pop(block.heading))
-            shell.run(Block(block.heading, block.text.replace("/var/lib/shardkv-backups", "./backups")))
+            store = str(tmp_path / "work/backups")
+            shell.run(Block(block.heading, block.text.replace("/var/lib/shardkv-backups", store)))
         assert not situations, "these headings have no block"
         shell.type(OUTCOMES.get(page, "true"))
+
+
+def test_the_procedures_repeat_the_commands_of_the_guide_exactly() -> None:
+    """An emergency needs no other page, so the page on failures has copies of these commands."""
+    guide = "".join(block.text for page in ("deploy", "backups") for block in shell_blocks(f"docs/{page}.md"))
+    copies = [block.text for block in shell_blocks("docs/failures.md") if matches(REPEATED, block)]
+    lines = "".join(copies).replace("--address 10.0.0.4", "--address 10.0.0.1").splitlines()
+    assert lines and set(lines) <= set(guide.splitlines())
 
 
 def test_outputs_may_differ_only_in_numbers_and_at_an_ellipsis() -> None:

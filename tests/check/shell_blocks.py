@@ -16,12 +16,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import dedent
 
 from shardkv.process.local_cluster import Cluster, free_port_base
 from tests import nursery
 from tests.check.sources import ROOT
 
-FENCE = re.compile(r"^```(\S*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+# A block is indented if it belongs to a step of a numbered list.
+FENCE = re.compile(r"^ *```(\S*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)
 # The pages use ports from 7400 and from 8400 on. Each of the two ranges is mapped to this many free ports.
 PORTS_PER_RANGE = 20
 PORT = re.compile(r"(?:(?<=127\.0\.0\.1:)|(?<=localhost:)|(?<=--port ))([78])4([01]\d)\b")
@@ -57,7 +59,7 @@ def shell_blocks(page: str) -> list[Block]:
     for found in FENCE.finditer(text):
         if found[1] in ("", "bash", "sh", "shell", "console"):
             headings = re.findall(r"^#+ (.+)$", FENCE.sub("", text[: found.start()]), re.MULTILINE)
-            blocks.append(Block(headings[-1], found[2]))
+            blocks.append(Block(headings[-1], dedent(found[2])))
     return blocks
 
 

@@ -43,6 +43,8 @@ RUN_NURSERY, RUN_SHARDKV = nursery.machine_scripts()
 # These programs replace what a real machine has and a test lacks. The service runs as root.
 PROGRAMS = {
     "shardkv": RUN_SHARDKV,
+    "pipx": 'wheel=${*: -1}; ls "${wheel%[*}" > installed',
+    "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to/://}"',
     "useradd": 'echo "${*: -1}:x:900:900::/:/bin/false" >> /etc/passwd',
     "sudo": '[ "$1" != -u ] || shift 2; exec "$@"',
     "runuser": 'shift 2; [ "$1" != -- ] || shift; exec "$@"',

@@ -74,9 +74,9 @@ class Operator:
         return [self.drill.host_of(address) for address in re.findall(rf"(?m)^{name} +(\S+:\d+)", self.shown)]
 
 
-def block(heading):
-    (text,) = [each.text for each in shell_blocks("docs/failures.md") if each.heading == heading]
-    return text
+def steps(heading):
+    """The shell blocks of a procedure."""
+    return [each.text for each in shell_blocks("docs/failures.md") if each.heading == heading]
 
 
 # ---- Causes
@@ -97,7 +97,7 @@ def decommission_and_switch_off(operator):
 
 def return_empty(operator):
     operator.drill.wipe(1)
-    operator.drill.run(1, block("A disk is lost"))
+    operator.drill.run(1, *steps("A disk is lost"))
 
 
 # ---- Remedies
@@ -116,7 +116,7 @@ def recover(operator):
     operator.follow()
     assert len(operator.outputs("shardkv recover")) == 1, "one command recovers both replicas"
     (ran,) = [command for command, _ in operator.history if "shardkv recover" in command]
-    shown = block("A majority is lost").strip()
+    shown = steps("A majority is lost")[0].strip()
     assert re.sub(r"\d+", "N", ran) == re.sub(r"\d+", "N", shown)
 
 

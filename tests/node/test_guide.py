@@ -54,10 +54,12 @@ PROGRAMS = {
     "useradd": 'echo "${*: -1}:x:900:900::/:/bin/false" >> /etc/passwd',
     "systemctl": """
         cd; is_active() { [ -f node.pid ] && [ -e "/proc/$(<node.pid)" ]; }
+        stop() { ! is_active || kill "$(<node.pid)"; while is_active; do sleep 0.05; done; }
         case $1 in
             is-active) is_active; exit ;;
             start) ! is_active || exit 0 ;;
-            restart) ! is_active || kill "$(<node.pid)"; while is_active; do sleep 0.05; done ;;
+            stop) stop; exit ;;
+            restart) stop ;;
             *) exit 0 ;;
         esac
         unset "${!SHARDKV_TLS_@}"  # A service does not inherit them, and they would override its own files.

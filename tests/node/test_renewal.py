@@ -1,4 +1,8 @@
-"""Follows docs/security.md through a renewal, a revocation and a new CA, while all kinds of clients run."""
+"""Follows docs/security.md through a renewal, a revocation and a new CA, while all kinds of clients run.
+
+The same cluster then goes through the procedures of docs/failures.md for a DNS outage, a planned shutdown and
+expired certificates.
+"""
 
 import json
 import re
@@ -16,6 +20,7 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.node.test_guide import ADMIN, Machines, blocks
+from tests.node.test_real_machines import expire
 from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), needs_namespaces[-1]]
@@ -108,20 +113,56 @@ class Cluster:
 
         until(is_met)
 
+    def is_archived(self, moment):
+        backups = json.loads(self.admin(f"shardkv backup list {STORE} -o json"))
+        end = backups and backups[-1]["archived_until"]
+        return end and datetime.fromisoformat(end) > moment
+
     def check_everyone_works(self):
         self._rounds += 1
         self.admin(f"shardkv put watched/{self._rounds} x")
         now, progress = datetime.now(UTC), {name: self.text(name) for name in ("clerk.done", "redis.done")}
 
-        def is_archived():
-            backups = json.loads(self.admin(f"shardkv backup list {STORE} -o json"))
-            end = backups and backups[-1]["archived_until"]
-            return end and datetime.fromisoformat(end) > now
-
         self.wait_for(lambda: f"watched/{self._rounds}" in self.text("watch.out"))
         self.wait_for(lambda: all(len(self.text(name)) > len(old) + 1 for name, old in progress.items()))
-        self.wait_for(is_archived)
+        self.wait_for(lambda: self.is_archived(now))
         assert self.admin("shardkv get job").split()[0] == self.text("holder.out").strip()
+
+
+def work_around_a_dns_outage(cluster):
+    add_names, remove_names = blocks("The name server", "failures")
+    (cluster.home / "etc/nsswitch.conf").write_text("hosts: files\n")
+    cluster.machines.publish()
+    assert "name server" in cluster.admin("! shardkv get watched/1 --timeout 1")
+    assert cluster.admin(f"{add_names}shardkv get watched/1") == "x"
+    cluster.admin(remove_names)
+    assert not cluster.text("etc/hosts")
+    cluster.machines.publish(0, 1, 2)
+
+
+def shut_down_until_all_certificates_have_expired(cluster):
+    """This is the worst case of an expiry: no connection is left open, and the CA has expired too."""
+    stop, start, resume = blocks("Shut everything down", "failures")
+    create, install_on_nodes, install_on_archiver, renew_app = blocks("A certificate has expired", "failures")
+    pki = cluster.home / "pki"
+    cluster.admin(stop)
+    for host in (0, 1, 2, ADMIN):
+        cluster.machines.type(host, "! systemctl is-active")
+        for file in cluster.machines.homes[host].glob("etc/shardkv/*/*.pem"):
+            expire(file, pki)
+    for name in ("ca.pem", "root.pem", "app.pem"):
+        expire(pki / name, pki)
+    cluster.admin(start)
+    assert "expired" in cluster.admin("! shardkv status --timeout 1").lower()
+
+    assert "the expired CA is renewed" in cluster.admin(create)
+    cluster.admin(install_on_nodes + install_on_archiver)
+    until(lambda: cluster.accepts("pki", "pki/ca.pem"))
+    cluster.admin(resume + renew_app)
+    assert cluster.admin("shardkv get watched/1 --tls-cert pki/app.pem --tls-key pki/app.key") == "x"
+    cluster.admin("shardkv put renewed yes")
+    now = datetime.now(UTC)
+    until(lambda: cluster.is_archived(now))
 
 
 def test_no_client_fails_or_restarts_during_a_renewal_a_revocation_and_the_replacement_of_the_ca(tmp_path):
@@ -194,3 +235,8 @@ def test_no_client_fails_or_restarts_during_a_renewal_a_revocation_and_the_repla
         cluster.machines.type(0, f"{change} 10.0.0.2:7400")
         assert tomllib.loads(config.read_text()) == before | {"join": ["10.0.0.2:7400"]}
         until(lambda: cluster.accepts("pki", "pki/ca.pem"))
+
+        for client in cluster.clients.values():
+            client.kill()
+        work_around_a_dns_outage(cluster)
+        shut_down_until_all_certificates_have_expired(cluster)
