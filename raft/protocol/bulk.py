@@ -8,8 +8,8 @@ messages fill it, and it drains at that link's rate. A *busy period* lasts until
 that is at least as fast, no message queues for longer than the busy period. For example, a leader that sends an
 entry of 500 kB to two followers begins a busy period of 4 s. A longer wait shows that its link is narrower.
 
-A *chunk* of a move, a backup or a restore fills the whole bucket, so these transfers are excused on narrower
-links too. A handover would only interrupt them, and they end by themselves, which a client's load need not.
+A *chunk* of a move, a backup or a restore fills the whole bucket, whatever its size, so these transfers are
+excused on any link. A handover would only interrupt them, and unlike a client's load, they end by themselves.
 
 The module is pure. All times are seconds on one monotonic clock.
 """
@@ -36,9 +36,8 @@ class BulkTraffic:
         if size >= MIN_BULK_BYTES:
             self._new_bytes += size
 
-    def on_chunk(self, size: int) -> None:
-        if size >= MIN_BULK_BYTES:
-            self._new_bytes = inf
+    def on_chunk(self) -> None:
+        self._new_bytes = inf
 
     def advance(self, now: float, max_seconds: float) -> None:
         """Add the recent messages to the bucket, which holds at most what drains in `max_seconds`.

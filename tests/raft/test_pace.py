@@ -438,12 +438,11 @@ def test_a_wait_for_the_link_counts_only_if_it_outlasts_the_leaders_own_messages
     assert (leader.run(14, is_unreplicated=True) < inf) == gives_way
 
 
-@pytest.mark.parametrize(("size", "seconds"), [(MIN_BULK_BYTES, 15), (MIN_BULK_BYTES - 1, 0)])
-def test_a_chunk_of_a_transfer_explains_the_longest_wait_unless_it_is_tiny(size, seconds):
+def test_a_chunk_of_a_transfer_explains_any_wait_for_a_bounded_time():
     bulk = BulkTraffic()
-    bulk.on_chunk(size)
+    bulk.on_chunk()
     bulk.advance(0, max_seconds=15)
-    assert bulk.busy_seconds(1) == seconds
+    assert bulk.busy_seconds(1) == 15
     bulk.advance(15, max_seconds=15)
     assert bulk.busy_seconds(15) == 0
 

@@ -203,7 +203,7 @@ class Target:
         await asyncio.sleep(COMMIT_MS / 1000)
         return self.apply(command)
 
-    def on_chunk_sent(self, size):
+    def on_chunk_sent(self):
         pass
 
     def apply(self, command):

@@ -50,5 +50,11 @@ class Console:
                     answers.put((await found(), None))
                 except Exception as error:
                     answers.put((None, error))
+                except BaseException:
+                    # The runner restores the environment and the standard streams only when its command ends.
+                    while not isinstance(found, Result):
+                        answers.put((None, RuntimeError("the command was cancelled")))
+                        found = handed.get()
+                    raise
         command.join()
         return found

@@ -75,9 +75,7 @@ def test_a_move_sizes_its_tables_by_the_links_within_the_target(monkeypatch, pag
         term = (await world.leader(target)).raft.term
         await world.move(SHARD, target)
         await world.settle()
-        # A leader cannot tell links that are all narrow from its own bad uplink, so it gives way once.
-        handovers = sum(process.raft.pace_status().handovers["link"] for process in world.of(target))
-        assert (await world.leader(target)).raft.term - term == handovers == (1 if largest == 1 else 0)
+        assert (await world.leader(target)).raft.term == term, "a move is no fault of the leader's link"
 
     scenario()
     assert sizes[0] == 1 and max(sizes) == largest
