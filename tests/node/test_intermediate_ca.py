@@ -92,7 +92,9 @@ def by_grpc(cluster, tls, seconds):
 
 def by_celery(cluster, tls, seconds):
     files = "&".join(f"tls_{name}={path}" for name, path in tls.files().items())
-    with Celery(broker=f"shardkv://{cluster.address}?timeout={seconds}&{files}", set_as_current=False) as app:
+    app = Celery(broker=f"shardkv://{cluster.address}?timeout={seconds}&{files}", set_as_current=False)
+    # The process shares this clerk among its apps, so it would keep dialling during all later tests.
+    with app, app.connection().transport.store.clerk:
         app.send_task("add", retry=False)
 
 

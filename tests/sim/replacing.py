@@ -55,7 +55,8 @@ async def change_users(world: World) -> None:
     while name not in [user["name"] for user in (await world.controller.users(60.0))["users"]]:
         # If sessions live only for seconds, the request may be too old.
         with contextlib.suppress(AdminRefused):
-            await world.controller.admin(request, 60.0)
+            # The controllers' wait would make the replicas fetch the users, and hide a poll that is stuck.
+            await world.controller.admin(request, 60.0, awaits_replicas=False)
     version = (await world.controller.users(60.0))["version"]
 
     def behind() -> list[str]:
