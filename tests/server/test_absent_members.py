@@ -17,7 +17,13 @@ from shardkv.shardctrler import oldest_member
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.oldest_member import OldestMember
 from shardkv.wire.calls import Code, ok_reply, reject
-from shardkv.wire.kv.features import LEVEL, begins_at_newest_level, founder_level, new_incarnation
+from shardkv.wire.kv.features import (
+    LEVEL,
+    RELEASE_LEVELS,
+    begins_at_newest_level,
+    founder_level,
+    new_incarnation,
+)
 from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.status import ReplicaStatus
 from tests.server.test_group_levels import request_level
@@ -106,11 +112,11 @@ def test_a_new_group_gets_its_shard_and_its_history_with_a_replica_down(is_froze
 
 @in_world(groups=(), controllers=1, shards=1)
 async def test_a_founder_of_an_older_release_may_start_last(world: World) -> None:
-    with replicas_reporting({"g1-3:1": LEVEL - 1}):
+    with replicas_reporting({"g1-3:1": RELEASE_LEVELS["0.9"]}):
         late = await start_without_last_replica(world, 1)
         assert await levels_of(world, 1) == {0}, "no member is skipped before the group joins"
         await world.start(late)
-        assert await levels_of(world, 1) == {LEVEL - 1}
+        assert await levels_of(world, 1) == {RELEASE_LEVELS["0.9"]}
 
 
 @in_world(groups=(), controllers=1, shards=1)

@@ -13,7 +13,7 @@ from shardkv.shardctrler.nodes.monitor import Callee, Monitor
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, parse_reply
-from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.kv.features import LEVEL, RELEASE_LEVELS
 from tests.cases import cases
 from tests.cluster.sharded_data import all_there, fill
 from tests.sim.node_world import OPTIONS, REPLACE_AFTER, with_nodes
@@ -228,12 +228,12 @@ async def test_a_group_checks_the_version_of_a_replica_that_starts_late_before_i
 @with_nodes()
 async def test_a_group_on_old_and_new_nodes_begins_at_the_level_that_all_know(world):
     keys = await fill(world)
-    await add_nodes(world, 1, level=LEVEL - 1, start_seconds=3.0)
+    await add_nodes(world, 1, level=RELEASE_LEVELS["0.9"], start_seconds=3.0)
     await add_nodes(world, 1, 1)
     await world.resume()
     await world.until(lambda: joined(world) == 2)
     await world.rest()
-    assert leader(world, 2).group.machine.level == LEVEL - 1 and not kept(world)
+    assert leader(world, 2).group.machine.level == RELEASE_LEVELS["0.9"] and not kept(world)
     await all_there(world, keys)
 
 
