@@ -243,7 +243,6 @@ def test_a_lost_majority_is_recovered_with_the_keys_that_only_the_archive_has(re
     give_empty_volume(reader, "shardkv-2")
     reader.type(f"ip link set {link} up")
 
-    noted_time = reader.type("date -u +%FT%TZ").strip()
     (recover,) = reader.advice("shardkv recover")
     reader.type(recover)
     reader.type(rebuild)
@@ -251,9 +250,7 @@ def test_a_lost_majority_is_recovered_with_the_keys_that_only_the_archive_has(re
         reader.advice(f"decommission {node_id}")
         reader.type(decommission_command(node_id))
     assert application.incomplete_batches() == ["majority"]
-    put_back = put_back.replace(FIRST_LOCATION, reader.location)
-    refusal = reader.attempt(put_back.replace("TIME", noted_time)).stderr
-    reader.type(put_back.replace("TIME", re.search(r"ends at (\S+Z)", refusal)[1]))
+    reader.type(put_back.replace(FIRST_LOCATION, reader.location))
     assert application.incomplete_batches() == []
     reader.wait_until_healthy()
 
