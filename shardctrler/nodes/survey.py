@@ -21,7 +21,6 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from math import inf
 
-from shardkv.raft.protocol.membership import majority
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS, NodeOptions
@@ -100,7 +99,9 @@ class PlacedGroup:
         voters = [member for member in self.members.values() if member.is_voter]
         dependable = [member.replica for member in voters if is_dependable(member)]
         renewal = renewal_needed(voters)
-        if renewal and replica in dependable and len(dependable) < majority(len(voters)):
+        # `status` imports this module, and must work without the packages that Raft's modules need.
+        has_majority = 2 * len(dependable) > len(voters)
+        if renewal and replica in dependable and not has_majority:
             return f"would have no majority without replica {replica}. {renewal}"
         return ""
 

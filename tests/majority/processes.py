@@ -7,7 +7,7 @@ import shutil
 import socket
 from contextlib import suppress
 
-from tests.majority.cells import Condition, Refusal, Row
+from tests.majority.cells import WORKS, Condition, Refusal, Row
 from tests.majority.cluster import CommandFailed, ErrorReply
 from tests.majority.commands import (
     ALWAYS,
@@ -22,7 +22,6 @@ from tests.majority.real import LocalProcesses, RealCluster, RealNodes
 
 MAY_NOT_CHECK = Refusal(REJECTED, "{faulty} does not reply", option="--force")
 MAY_BE_LOCKED_OUT = Refusal(REJECTED, "{faulty} does not answer", option="--force")
-IS_LOCKED_OUT = Refusal(REJECTED, "{faulty} rejects the login .*certificate has expired", option="--force")
 NO_RENEWAL = Refusal(REJECTED, "was not renewed: {faulty} does not answer", "[Ss]tart")
 OLD_SECRET_WORKS = Refusal(REJECTED, f"is (changed|deleted), but .*{NO_RENEWAL.cause}", is_partial=True)
 NO_MAP_FOR_REDIS = Refusal(ErrorReply, "controller")
@@ -101,7 +100,7 @@ ROWS = [
     command("certs pki --client --name stolen", ALWAYS, TLS),
     command(
         "admin revoke pki --for-user stolen",
-        with_every_machine(MAY_NOT_CHECK),
+        with_every_machine(MAY_NOT_CHECK)._replace(expired=WORKS),  # The leader's connections are open.
         TLS,
         shows=is_revoked,
         before=["admin user add stolen --role read-only --certificate-only"],
@@ -115,7 +114,7 @@ ROWS = [
         before=["backup create ./earlier", "delete-range '' ''", "admin user remove stolen"],
     ),
     command("admin access disable", WITH_CONTROLLERS, TLS),
-    command("admin access enable", with_every_machine(MAY_BE_LOCKED_OUT)._replace(expired=IS_LOCKED_OUT), TLS),
+    command("admin access enable", with_every_machine(MAY_BE_LOCKED_OUT)._replace(expired=WORKS), TLS),
     command("health {other_host}:{port}", ALWAYS, TLS, shows="SERVING"),
     command("lock nightly -- true", WITH_CONTROLLERS, TLS),
     command("bench --ops 20 --keys 20 --clients 2 --processes 1 --warm-up 0", WITH_CONTROLLERS, TLS),

@@ -164,6 +164,12 @@ class RealNodes(RealCluster):
     def _expire_first_machine(self) -> None:
         """Its connections date from the long-lived certificate, so its peers do not close them."""
         self.run("admin node pause")  # The planner would spread the leaderships again.
+        # Either other controller may take over. It has connections to the first machine only if it has led, so
+        # let each lead and change the users, which makes it call every process.
+        for address, status in self._statuses()[0].items():
+            if address not in self.faulty_addresses:
+                self.run(f"admin transfer-leader 0 {status['replica']}")
+                self.run(f"admin user add user{status['replica']} --role read-only --certificate-only")
         for gid, group in enumerate(self._statuses()):
             (replica,) = (status for address, status in group.items() if address in self.faulty_addresses)
             self.run(f"admin transfer-leader {gid} {replica['replica']}")
