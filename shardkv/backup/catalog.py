@@ -186,6 +186,7 @@ async def collect_garbage(store: Store) -> tuple[int, int] | None:
                 await lock.check()
                 await store.delete(item.name)
                 chunks += 1
+        await lock.check_no_new_backup()
         await prune_records(store, remaining)
         return chunks, await _prune_archive(store, remaining, lock)
 

@@ -15,9 +15,9 @@ separate object, because a suspended backup that renewed the flag itself could r
 A full store has no space for `cleaning/now`. Until it has, a deletion checks before every single removal that
 no backup has begun or ended.
 
-Limitation: if a deletion is suspended for that long between its last check and a removal, it removes one more
-object. In a full store, the duration of a backup is long enough. So a backup checks that all its chunks exist
-before it writes its manifest.
+A store cannot make a removal depend on the lock. So a deletion that is suspended between a check and its
+removal still removes that one object. A running backup notices this, because it checks that all its chunks
+exist before it writes its manifest. For a backup that has ended, the deletion warns (docs/backups.md).
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from datetime import UTC, datetime, timedelta
 
 from shardkv.backup.manifest import BackupError, Missing
 from shardkv.backup.store import ObjectInfo, Store, StoreFull
+from shardkv.wire.util import platform
 from shardkv.wire.util.tasks import cancel_and_wait
 
 MAX_PENDING_AGE = timedelta(days=1)  # An older `pending/<id>` belongs to a killed run.
@@ -47,6 +48,10 @@ WAIT_TIMEOUT_SECONDS = 600.0  # A run fails after waiting this long for a deleti
 HEARTBEAT_POLL_SECONDS = 1.0  # A schedule reads the heartbeats of pending backups at this interval.
 # The content of a `pending/<id>`. Versions before 0.9 write another one, and have no heartbeat.
 HAS_HEARTBEAT = b"has a heartbeat"
+VERIFY_ADVICE = (
+    "A backup from that time may lack a chunk, so check it with `shardkv backup verify`. Then run the deletion "
+    "again"
+)
 
 
 @contextlib.asynccontextmanager
@@ -165,54 +170,63 @@ class GcLock:
         self._store = store
         self._run = secrets.token_hex(8)  # This tells our values of the lock object from those of other runs.
         self._renewals = 0
-        self._renewed_at = 0.0  # The time of the last renewal, by the event loop's clock.
+        self._renewed_at = 0.0  # The time of the last renewal, by `boot_time`.
         self.value = b""  # The content of the lock object while this run holds it.
-        # While the store has no space for the lock, these are the manifests that existed at the start.
-        self._unlocked_manifests: set[str] | None = None
+        self._lacks_space = False  # The store has had no space for the lock object so far.
+        self._known_manifests: set[str] = set()
 
     async def acquire(self) -> None:
         try:
             while not await self._store.put_new(LOCK_NAME, self.next_value()):
                 await _wait_for_release(self._store, LOCK_NAME, WAIT_TIMEOUT_SECONDS)
         except StoreFull:
-            self._unlocked_manifests = await self._list_manifests()
+            self._lacks_space = True
 
     def next_value(self) -> bytes:
         """Return a new value for the lock object. Waiters detect a renewal by the changed value."""
         self._renewals += 1
-        self._renewed_at = asyncio.get_running_loop().time()
+        self._renewed_at = platform.boot_time()
         self.value = f"{self._run} {self._renewals}".encode()
         return self.value
 
+    async def record_backups(self) -> None:
+        """Remember which backups exist. This must precede the decision which objects are needed."""
+        self._known_manifests = await self._list_manifests()
+
     async def check(self) -> None:
         """Renew the lock if that is due. Call this before each removal. Raises BackupError if it is lost."""
-        if self._unlocked_manifests is not None:
-            await self._check_unlocked(self._unlocked_manifests)
+        if self._lacks_space:
+            with contextlib.suppress(StoreFull):
+                self._lacks_space = not await self._store.put_new(LOCK_NAME, self.next_value())
+        elif platform.boot_time() - self._renewed_at >= RENEW_SECONDS:
+            await self._renew()
+        else:
             return
-        if asyncio.get_running_loop().time() - self._renewed_at < RENEW_SECONDS:
-            return
+        # A renewal is not atomic, so a whole backup may have run between its read and its write. A backup
+        # writes its manifest before it removes its flag, so this order cannot miss both.
+        is_running = await _is_any_pending(self._store, remove_old=False)
+        await self.check_no_new_backup()
+        if is_running:
+            raise BackupError(f"{self._store.url}: a backup has started meanwhile: run the deletion again")
+
+    async def check_no_new_backup(self) -> None:
+        """Raise BackupError if a backup has ended since `record_backups`. Call this after the last removal."""
+        if not self._known_manifests.issuperset(await self._list_manifests()):
+            raise BackupError(
+                f"{self._store.url}: a backup has started and ended during this deletion. {VERIFY_ADVICE}"
+            )
+
+    async def _renew(self) -> None:
         try:
             is_held = await self._store.get(LOCK_NAME) == self.value
         except Missing:
             is_held = False
         if not is_held:
             raise BackupError(
-                f"{self._store.url}: this deletion was suspended, and another run has started meanwhile: run "
-                "it again"
+                f"{self._store.url}: this deletion was suspended, and another run has started meanwhile. "
+                f"{VERIFY_ADVICE}"
             )
         await self._store.put(LOCK_NAME, self.next_value())
-        if await _is_any_pending(self._store, remove_old=False):
-            raise BackupError(f"{self._store.url}: a backup has started meanwhile: run the deletion again")
-
-    async def _check_unlocked(self, known_manifests: set[str]) -> None:
-        """Take the lock if there is space by now, and check that no backup has run without it."""
-        with contextlib.suppress(StoreFull):
-            if await self._store.put_new(LOCK_NAME, self.next_value()):
-                self._unlocked_manifests = None
-        # A backup writes its manifest before it removes its flag, so this order cannot miss both.
-        is_running = await _is_any_pending(self._store, remove_old=False)
-        if is_running or not known_manifests.issuperset(await self._list_manifests()):
-            raise BackupError(f"{self._store.url}: a backup has started meanwhile: run the deletion again")
 
     async def _list_manifests(self) -> set[str]:
         return {item.name async for item in self._store.list("backups/")}
@@ -227,7 +241,11 @@ async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
     lock = GcLock(store)
     await lock.acquire()
     try:
-        yield None if await _is_any_pending(store, remove_old=True) else lock
+        if await _is_any_pending(store, remove_old=True):
+            yield None
+        else:
+            await lock.record_backups()
+            yield lock
     finally:
         with contextlib.suppress(Missing):
             if await store.get(LOCK_NAME) == lock.value:

@@ -1,0 +1,79 @@
+"""A deletion is suspended until its GC lock has expired, and a backup reuses the unneeded chunks meanwhile."""
+
+import asyncio
+
+import pytest
+
+from shardkv.backup import catalog, gc_lock
+from shardkv.backup.manifest import BackupError
+from shardkv.wire.util import platform
+from tests.backup.in_memory import InMemory
+from tests.sim.virtual_time import in_virtual_time
+
+
+class SuspendingStore(InMemory):
+    """Counts the removals and the requests for the lock, and runs a whole backup before the chosen one."""
+
+    def __init__(self, chunks, suspended_request, delete_seconds):
+        super().__init__()
+        self.objects = {f"chunks/aa/{number:064x}": b"unneeded" for number in range(chunks)}
+        self._requests_left = suspended_request
+        self._delete_seconds = delete_seconds
+        self.suspended_name = None
+        self.reused = set()
+
+    async def _before_request(self, name):
+        self._requests_left -= 1
+        if self._requests_left == 0:
+            self.suspended_name = name
+            async with gc_lock.pending_backup(self, "new"):
+                self.reused = {each for each in self.objects if each.startswith("chunks/")}
+                self.objects["backups/new.json"] = b"manifest"
+
+    async def get(self, name):
+        if name == gc_lock.LOCK_NAME:
+            await self._before_request(name)
+        return await super().get(name)
+
+    async def put(self, name, data):
+        await self._before_request(name)
+        await super().put(name, data)
+
+    async def delete(self, name):
+        await self._before_request(name)
+        await super().delete(name)
+        await asyncio.sleep(self._delete_seconds)
+
+
+# Six chunks take six removals, and two renewals of the lock with two requests each.
+@pytest.mark.parametrize("suspended_request", range(1, 11))
+@in_virtual_time
+async def test_only_a_removal_in_flight_can_hit_the_backup_and_the_deletion_warns_of_it(suspended_request):
+    store = SuspendingStore(6, suspended_request, delete_seconds=gc_lock.RENEW_SECONDS * 0.6)
+    with pytest.raises(BackupError, match="`shardkv backup verify`"):
+        await catalog.collect_garbage(store)
+    assert store.reused
+    assert store.reused - store.objects.keys() <= {store.suspended_name}
+
+
+@in_virtual_time
+async def test_the_lock_also_ages_while_the_machine_sleeps():
+    store = InMemory()
+    async with gc_lock.acquire_gc_lock(store) as lock:
+        del store.objects[gc_lock.LOCK_NAME]  # A backup on another machine has taken it for abandoned.
+        woke_at = platform.boot_time() + gc_lock.STALE_SECONDS
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(BackupError, match="was suspended"):
+            patch.setattr(platform, "boot_time", lambda: woke_at)
+            await lock.check()
+
+
+@in_virtual_time
+async def test_earlier_backups_do_not_stop_a_deletion_even_if_one_is_deleted():
+    store = InMemory()
+    store.objects = {"backups/first.json": b"manifest", "backups/second.json": b"manifest"}
+    async with gc_lock.acquire_gc_lock(store) as lock:
+        value = store.objects[gc_lock.LOCK_NAME]
+        del store.objects["backups/first.json"]
+        await asyncio.sleep(gc_lock.RENEW_SECONDS)
+        await lock.check()
+        assert store.objects[gc_lock.LOCK_NAME] != value
