@@ -198,9 +198,9 @@ class Survey:
             self._add_gap(gid, covered_from_ms)
             # The log drops (*trims*) its oldest part, so an arrival before `trimmed_ms` may be missing, and
             # with it the source. If `covered_from_ms` is later, changes are missing but no arrivals: a mere
-            # gap. It is earlier only if all that remains of the log is dated before `trimmed_ms`, which then
-            # comes from a clock that ran ahead. The server corrects `covered_from_ms` for that, to the end of
-            # the oldest remaining part (`complete_from_ms` in `state/change_log_reader.py`).
+            # gap. It is earlier only if `trimmed_ms` is in the future, and so comes from a clock that ran
+            # ahead. The server corrects `covered_from_ms` for that (`complete_from_ms` in
+            # `state/change_log_reader.py`).
             self._break_trail(gid, min(summary.trimmed_ms, covered_from_ms))
         return earlier
 

@@ -45,7 +45,7 @@ class HistoryService(Service):
     def status(self, request: StatusRequest) -> ReplicaStatus:
         if not self._machine.change_log.is_on:
             return ReplicaStatus()
-        return ReplicaStatus(change_log=change_log_status(self._machine))
+        return ReplicaStatus(change_log=change_log_status(self._machine, self._replica.wall_ms()))
 
     async def _on_history(self, payload: bytes) -> bytes:
         return await read_history(self._replica, self._machine, payload, self._levels)
@@ -84,7 +84,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
     if is_first_page:
         covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
     else:  # The caller has already accounted for the keys that came from elsewhere.
-        covered_from_ms = log.reader.covered_from_ms(request.span)
+        covered_from_ms = log.reader.covered_from_ms(request.span, replica.wall_ms())
     first_join = machine.ownership.joins[0]
     page = HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join, replica.wall_ms())
     wants_summary = request.after == LAST_ENTRY
@@ -144,7 +144,7 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
     """The time from which this group's log has no gap. Keys also have one if they came from a group whose log
     the caller does not read, because it has left the cluster, or if they came from a restore.
     """
-    times = [machine.change_log.reader.covered_from_ms(request.span)]
+    times = [machine.change_log.reader.covered_from_ms(request.span, now_ms)]
     # This maps each group whose log the caller reads to its earliest join, which the sort puts last. An even
     # earlier join of that id was another group's.
     first_joins = dict(sorted(request.joins, reverse=True))
@@ -155,7 +155,7 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
     return max(times)
 
 
-def change_log_status(machine: ShardMachine) -> ChangeLogStatus:
+def change_log_status(machine: ShardMachine, now_ms: int) -> ChangeLogStatus:
     """The size of the log, and the time from which it has all retained changes. The log must be on."""
     log = machine.change_log
     spans = [(prefix, after_prefix(prefix)) for prefix in log.rule.prefixes]
@@ -164,5 +164,6 @@ def change_log_status(machine: ShardMachine) -> ChangeLogStatus:
         for each in log.state.arrivals
         if not each.source and any(overlap(each.start, each.end, *span) for span in spans)
     ]
-    since_ms = max([*map(log.reader.complete_from_ms, log.state.coverage), *losses])
+    prefix_starts = [log.reader.complete_from_ms(each, now_ms) for each in log.state.coverage]
+    since_ms = max(prefix_starts + losses)
     return ChangeLogStatus(size_bytes=log.size_bytes, since_ms=since_ms, newest_ms=log.newest_ms)

@@ -99,24 +99,25 @@ class ChangeLogReader:
             skipped_through = current.last
         return skipped_through
 
-    def covered_from_ms(self, span: Span) -> int:
+    def covered_from_ms(self, span: Span, now_ms: int) -> int:
         """The wall time from which the log has all changes that this group has made to these keys."""
         # The span may need several prefixes. Add them from the oldest on, until together they cover it.
         prefixes_so_far: list[pb.ChangeLogState.Coverage] = []
-        for coverage in sorted(self._state.coverage, key=self.complete_from_ms):
+        for coverage in sorted(self._state.coverage, key=lambda each: self.complete_from_ms(each, now_ms)):
             prefixes_so_far.append(coverage)
             if _keys_of(prefixes_so_far).covers(*span):
-                return self.complete_from_ms(coverage)
+                return self.complete_from_ms(coverage, now_ms)
         return NOT_COVERED
 
-    def complete_from_ms(self, coverage: pb.ChangeLogState.Coverage) -> int:
+    def complete_from_ms(self, coverage: pb.ChangeLogState.Coverage, now_ms: int) -> int:
         """The wall time from which one prefix is both retained and untrimmed."""
         state = self._state
         untrimmed_from_ms = state.base_wall_ms
-        # If every remaining slice is dated before a trimmed one, that one was dated by a clock that ran ahead.
-        # Its date would hide all that remains, so the end of the oldest remaining slice takes its place.
-        if state.slices and all(each.wall_ms + 1 < untrimmed_from_ms for each in state.slices):
-            untrimmed_from_ms = state.slices[0].wall_ms + 1
+        # A trimmed slice with a date in the future was dated by a clock that ran ahead. That date would hide
+        # all that remains, so the end of the oldest remaining slice with a possible date takes its place.
+        if untrimmed_from_ms > now_ms + 1:
+            possible_ends = (each.wall_ms + 1 for each in state.slices if each.wall_ms <= now_ms)
+            untrimmed_from_ms = next(possible_ends, untrimmed_from_ms)
         if coverage.index < state.base:  # The prefix was retained before the log's oldest entry.
             return untrimmed_from_ms
         return max(coverage.wall_ms, untrimmed_from_ms)

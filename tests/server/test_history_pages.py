@@ -118,7 +118,9 @@ def test_a_shard_that_has_arrived_ends_a_gap_only_if_the_caller_misses_its_chang
     arrivals = machine.change_log.state.arrivals
     arrivals.add(start=span[0], end=span[1], source=source.gid, joined=source.joined, wall_ms=7000)
     assert history(machine).covered_from_ms == covered_from_ms
-    assert change_log_status(machine).since_ms == 0, "the source still has the earlier changes"
+    assert change_log_status(machine, REPLICA.wall_ms()).since_ms == 0, (
+        "the source still has the earlier changes"
+    )
 
 
 # ---- Watches

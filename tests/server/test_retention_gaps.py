@@ -12,7 +12,6 @@ from shardkv import ChangesLost
 from shardkv.admin.session import Session
 from shardkv.cli.commands import admin
 from shardkv.raft.protocol.space import Space
-from shardkv.server.history import change_log_status
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.state import commands
@@ -164,11 +163,11 @@ async def test_the_status_and_the_history_agree_on_the_gap_of_a_recovery(world: 
     await world.move(shard.id, gid := 3 - shard.gid)
     await world.settle()
     survivor = await world.leader(gid)
-    assert change_log_status(survivor.server.machine).since_ms < before * 1000  # A move leaves no gap.
+    assert survivor.server.status().change_log.since_ms < before * 1000  # A move leaves no gap.
 
     await world.recover(survivor, survivor.server.replica.wall_ms())
     await clerk.put("b", "1")
-    since_ms = change_log_status(survivor.server.machine).since_ms
+    since_ms = survivor.server.status().change_log.since_ms
     await listed(clerk, "a/", (since_ms + 0.5) / 1000)
     with pytest.raises(ChangesLost, match="only from"):
         await listed(clerk, "a/", (since_ms - 0.5) / 1000)

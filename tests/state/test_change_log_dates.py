@@ -11,7 +11,7 @@ from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.features import Feature
 from tests.sim.change_log_rules import check_change_log
-from tests.state.test_change_log_format import NOTHING, RETAINED, START_MS, Group
+from tests.state.test_change_log_format import NOTHING, NOW_MS, RETAINED, START_MS, Group
 
 LEVEL = Feature.SLICE_DATES.level
 FULL_SLICE = 10_000  # A value of this size ends its slice.
@@ -34,7 +34,7 @@ def test_a_trim_reports_the_changes_from_before_the_clock_was_set_back(level, co
     group.put(b"a/4", FULL_SLICE, wall_ms=200)
     group.apply(commands.trim_changes(15_000))
     assert group.logged_keys() == [b"a/4"]
-    assert group.log.reader.covered_from_ms(RETAINED) == START_MS + covered_from_ms
+    assert group.log.reader.covered_from_ms(RETAINED, NOW_MS) == START_MS + covered_from_ms
 
 
 @BOTH_LEVELS
@@ -42,7 +42,7 @@ def test_a_slice_that_ends_after_the_clock_was_set_back_has_the_date_of_its_row(
     group = Group(level)
     group.put(b"a/1", wall_ms=100)
     group.apply(commands.trim_changes(0), wall_ms=50)
-    assert group.log.reader.covered_from_ms(RETAINED) == START_MS + covered_from_ms
+    assert group.log.reader.covered_from_ms(RETAINED, NOW_MS) == START_MS + covered_from_ms
 
 
 def test_a_search_does_not_skip_a_change_from_before_the_clock_was_set_back():
@@ -61,7 +61,24 @@ def test_a_clock_that_ran_ahead_dates_only_its_own_slice_and_leaves_no_lasting_g
         group.put(b"a/%d" % wall_ms, FULL_SLICE, wall_ms=wall_ms)
     assert [each.wall_ms - START_MS for each in group.log.state.slices] == [10**9, 30, 40]
     group.apply(commands.trim_changes(25_000))
-    assert group.log.reader.covered_from_ms(RETAINED) == START_MS + 31
+    assert group.log.reader.covered_from_ms(RETAINED, NOW_MS) == START_MS + 31
+
+
+@pytest.mark.parametrize("dates", [(10**9 + 1, 30, 40), (30, 40, 10**9 + 1)])
+def test_more_slices_from_a_clock_that_ran_ahead_do_not_hide_the_rest_of_the_log(dates):
+    group = Group(LEVEL)
+    for wall_ms in (10**9, *dates):
+        group.put(b"a/%d" % wall_ms, FULL_SLICE, wall_ms=wall_ms)
+    group.apply(commands.trim_changes(35_000))
+    assert group.log.reader.covered_from_ms(RETAINED, NOW_MS) == START_MS + 31
+
+
+def test_a_gap_is_reported_although_all_remaining_slices_are_from_a_clock_that_was_set_back():
+    group = Group(LEVEL)
+    for wall_ms in 100, 40, 50:
+        group.put(b"a/%d" % wall_ms, FULL_SLICE, wall_ms=wall_ms)
+    group.apply(commands.trim_changes(15_000))
+    assert group.log.reader.covered_from_ms(RETAINED, NOW_MS) == START_MS + 101
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -20,6 +20,7 @@ from tests.state.one_machine import CREATED, LOST, ONE, TWO, learn
 from tests.state.test_change_log import RULE, new_machine, rows, writes
 
 START_MS = 1_790_000_000_000
+NOW_MS = START_MS + 1000  # The time at which the tests read the log.
 RETAINED = b"a/", b"a0"
 NOTHING = commands.learn([])
 
@@ -121,13 +122,13 @@ def test_a_trim_keeps_only_the_terms_in_which_a_watch_can_still_resume():
     group.log.reader.page_after([RETAINED], 3).check(3, 2)
 
 
-@pytest.mark.parametrize(("newest_ms", "covered_from_ms"), [(99, 51), (100, 101)])
-def test_the_date_of_a_trimmed_slice_is_doubted_only_if_all_others_are_earlier(newest_ms, covered_from_ms):
+@pytest.mark.parametrize(("now_ms", "covered_from_ms"), [(49, 101), (50, 51), (99, 51), (100, 101)])
+def test_the_date_of_a_trimmed_slice_is_doubted_only_while_it_is_in_the_future(now_ms, covered_from_ms):
     group = Group()
-    for key, wall_ms in (b"a/1", 100), (b"a/2", 50), (b"a/3", newest_ms):
+    for key, wall_ms in (b"a/1", 100), (b"a/2", 50), (b"a/3", 60):
         group.put(key, 10_000, wall_ms=wall_ms)
     group.apply(commands.trim_changes(25_000))
-    assert group.log.reader.covered_from_ms(RETAINED) == START_MS + covered_from_ms
+    assert group.log.reader.covered_from_ms(RETAINED, START_MS + now_ms) == START_MS + covered_from_ms
 
 
 @pytest.mark.parametrize(("missing_bytes", "indexes"), [(0, [3]), (1, [3, 4])])
@@ -202,9 +203,9 @@ def test_an_empty_rule_deletes_the_log_and_a_later_rule_begins_a_new_one():
     group.retain()
     assert group.stored_rows() == group.log.size_bytes == 0
     assert ShardMachine(1, group.machine.engine).change_log.size_bytes == 0
-    assert group.log.reader.covered_from_ms(RETAINED) == NOT_COVERED and not group.log.state.slices
+    assert group.log.reader.covered_from_ms(RETAINED, NOW_MS) == NOT_COVERED and not group.log.state.slices
     group.retain(b"a/", wall_ms=50)
-    assert group.log.reader.covered_from_ms(RETAINED) == START_MS + 50
+    assert group.log.reader.covered_from_ms(RETAINED, NOW_MS) == START_MS + 50
     with pytest.raises(ChangesGone):
         group.log.reader.page_after([RETAINED], 4)
 
@@ -212,7 +213,10 @@ def test_an_empty_rule_deletes_the_log_and_a_later_rule_begins_a_new_one():
 def test_a_narrower_rule_keeps_the_history_of_its_own_keys_only():
     group = Group()
     group.retain(b"a/1", wall_ms=50)
-    assert [group.log.reader.covered_from_ms(span) for span in [(b"a/1", b"a/2"), RETAINED]] == [0, NOT_COVERED]
+    assert [group.log.reader.covered_from_ms(span, NOW_MS) for span in [(b"a/1", b"a/2"), RETAINED]] == [
+        0,
+        NOT_COVERED,
+    ]
 
 
 @pytest.mark.parametrize(

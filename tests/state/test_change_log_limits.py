@@ -136,7 +136,7 @@ def test_the_status_ignores_the_loss_of_a_shard_without_retained_keys():
     for start, since_ms in (b"a/m", 3000), (b"b", 0):
         gained = Change(1, moves=(Move(1, start, b"", TWO, ONE),), retention=RULE)
         machine = restarted_after(BEGINNING[0], learn(gained), commands.empty(1, 1))
-        assert change_log_status(machine).since_ms == since_ms
+        assert change_log_status(machine, REPLICA.wall_ms()).since_ms == since_ms
 
 
 def with_wall_times(*steps):
@@ -167,4 +167,4 @@ def test_a_wall_time_in_the_future_leaves_no_lasting_gap():
     oldest_ms = rows(machine)[0].wall_ms
     assert oldest_ms < history(machine).covered_from_ms <= oldest_ms + 60_001
     assert history(machine, (b"b/", b"b0")).covered_from_ms == history(machine).covered_from_ms
-    assert change_log_status(machine).since_ms == history(machine).covered_from_ms
+    assert change_log_status(machine, REPLICA.wall_ms()).since_ms == history(machine).covered_from_ms
