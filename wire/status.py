@@ -491,6 +491,7 @@ class ReplicaStatus(Document):
     strangers: list[ForeignGroup] = []  # The groups that follow another shard map.
     departed: dict[int, list[str]] = {}  # The addresses of groups that have left.
     recently_departed: list[int] = []
+    has_lost_groups: bool = False  # An admin has declared the data of a group lost.
     users_age_seconds: float = 0.0
     backup_ms: int | None = None  # The Unix time of the latest backup that it knows, or 0 if it knows none.
     backups: dict[str, BackupStatus] = {}  # The keys are "backup" and "archive".

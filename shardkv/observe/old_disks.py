@@ -101,7 +101,8 @@ def judge_all_disks(overview: Overview) -> OldDisk:
     # `generation` counts the runs of `init --recover`, and `is_recovering` lasts until `rebuild-map`.
     has_new_controllers = any(report.generation or report.is_recovering for report in reports)
     has_recovered = has_new_controllers or overview.nodes.is_recovering or abandoned_replicas(overview)
-    return OldDisk.IN_DOUBT if has_recovered else OldDisk.WANTED
+    has_lost_groups = any(status.has_lost_groups for status in reachable(overview.controllers).values())
+    return OldDisk.IN_DOUBT if has_recovered or has_lost_groups else OldDisk.WANTED
 
 
 def empty_node_advice(disk: OldDisk, pod: Pod | None) -> str:

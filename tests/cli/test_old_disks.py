@@ -59,6 +59,7 @@ def test_the_verdict_on_each_disk_with_up_to_three_replicas(is_recovering, was_r
         {"reports": {"a:1": NodeReport(is_recovering=True)}},
         {"nodes": NodeList(is_recovering=True)},
         {"controllers": {"a:3": ReplicaStatus(lost_replicas=[ABANDONED])}},
+        {"controllers": {"a:3": ReplicaStatus(has_lost_groups=True)}},
         {"groups": {HEALTHY: {"a:4": ReplicaStatus(lost_replicas=[ABANDONED])}}},
     ],
 )

@@ -37,7 +37,9 @@ def test_the_shards_of_a_lost_group_begin_empty_and_all_others_stay(has_left: bo
         if has_left:  # An operator would try this first. The other groups then poll the lost one forever.
             await world.leave(2)
             await asyncio.sleep(1.0)
+        assert not any(each.server.status().has_lost_groups for each in world.of(0))
         lines = await give_up(world, 2)
+        assert any(each.server.status().has_lost_groups for each in world.of(0))
         lost = [shard for shard in before.shards() if shard.gid == 2]
         assert lost and len(lines) == len(lost) and all("is LOST, and begins empty" in line for line in lines)
         await world.settle()
