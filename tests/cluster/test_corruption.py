@@ -15,6 +15,7 @@ from shardkv.client import ShardClerk
 from shardkv.process.local_cluster import Process
 from tests import bad_sectors
 from tests.bad_sectors import BadSectors
+from tests.check.procedures import Procedure
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -98,6 +99,7 @@ def until_repaired(live: LiveCluster, *processes: Process) -> None:
 
 def test_corrupt_tables_are_repaired_under_load_and_nothing_is_lost() -> None:
     """First one replica is corrupted, and then the leader and another replica at once."""
+    procedure = Procedure("Corrupt files")
     with LiveCluster(groups=1, controllers=1, replicas=3, shards=2) as live, live.clerk() as clerk:
         fill(clerk)
         victim = of_group(live, 1, 2)
@@ -113,7 +115,7 @@ def test_corrupt_tables_are_repaired_under_load_and_nothing_is_lost() -> None:
         assert damage["history"][0]["repaired_from"] in (1, 2, 3)
         output = live.run("admin", "status")
         assert f"{table.name} was found corrupt" in output and "repaired from replica" in output, output
-        assert table.name in live.run("admin", "damage")
+        assert table.name in live.run(*procedure.arguments(step=1))
         listed = live.json("admin", "damage")
         assert [one["address"] for one in listed] == [victim.address] and listed[0]["repaired"] == 1
         assert not (Path(victim.data) / "rocks.damaged").exists()
@@ -134,7 +136,7 @@ def test_corrupt_tables_are_repaired_under_load_and_nothing_is_lost() -> None:
         assert appenders.stop() > 0
         appenders.verify()
         verify(clerk)
-        live.run("admin", "check")  # Exit code 0 means that all replicas are equal.
+        live.run(*procedure.arguments(step=4))  # Exit code 0 means that all replicas are equal.
 
 
 def test_a_flipped_bit_in_controller_state_and_a_bad_database_sector_are_repaired(

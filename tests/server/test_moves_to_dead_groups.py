@@ -12,6 +12,8 @@ import pytest
 from bench.live import LiveCluster, attempt, free_port_base
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
+from tests.check.procedures import Procedure
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -63,6 +65,29 @@ def test_a_shard_migrating_to_a_dead_group_is_still_served_and_can_be_moved_back
         assert attempt(live, "admin", "move", f"{first}", f"{gid}").returncode == 0
         assert attempt(live, "admin", "split", f"{first}", "'5").returncode == 0
         assert attempt(live, "get", "!").stdout == "v"
+
+
+@pytest.mark.timeout(180)
+def test_each_step_of_the_procedure_ends_a_move_to_a_dead_group():
+    procedure = Procedure("A move does not end")
+    symptom = procedure.symptom("lending")
+    with LiveCluster(groups=2, controllers=1, replicas=1) as live:
+        live.run("put", "!", "v")
+        shard = live.json("admin", "query")["shards"][0]
+        source, target = shard["gid"], 3 - shard["gid"]
+        cluster = live.cluster()
+        cluster.stop([each for each in cluster.processes if each.gid == target])
+
+        def cancel():
+            live.run(*procedure.arguments(step=2, SHARD=shard["id"], SOURCE=source))
+
+        for remedy, owner in (cancel, source), (live.up, target):
+            live.run("admin", "move", str(shard["id"]), str(target))
+            until(lambda: symptom in live.run("status"))
+            remedy()
+            until(lambda: symptom not in live.run("status"))
+            assert live.json("admin", "query")["shards"][0]["gid"] == owner
+            assert live.run("get", "!") == "v"
 
 
 @pytest.mark.timeout(180)

@@ -17,6 +17,7 @@ from shardkv.client.errors import OutcomeUnknown, OutOfSpace
 from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space
 from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
+from tests.check.procedures import Procedure
 from tests.sim.world import World, in_world
 from tests.waiting import eventually
 
@@ -177,9 +178,13 @@ def test_real_disks_fill_up_and_get_space_again(monkeypatch: pytest.MonkeyPatch)
         reported = cluster.run("admin", "status")
         assert "! group 1 is READ-ONLY except for deletes: the disks of a majority are nearly full" in reported
         assert any(reported["read_only"] for reported in cluster.replicas())
+        procedure = Procedure("A disk is full")
+        symptom = procedure.symptom("is READ-ONLY except for deletes")
+        assert symptom in cluster.run("status", check=False)
         for file in ballast:
             file.unlink()
         until_writes_are_accepted(clerk)
+        assert symptom not in cluster.run(*procedure.arguments(step=4))
 
         # The disk is filled to the last byte at once. That replica stops, waits, and restarts by itself.
         fill(cluster.disks[0], ballast[0], leave=0)
