@@ -296,7 +296,7 @@ def _next_steps_on_nodes(survivors: Sequence[_Survivor]) -> list[str]:
     if not of_nodes:
         return []
     is_running = all(each.has_running_node for each in of_nodes)
-    start = "The node starts what it has stopped" if is_running else "Start the node"
+    start = "The node now restarts these replicas" if is_running else "Start the node"
     return [
         f"Never start the other replicas' old disks again. {start}. Then `shardkv status` names the next step"
     ]
