@@ -143,3 +143,11 @@ def test_a_verification_finds_corruption_only_within_its_range(tmp_path):
 def test_a_backward_scan_of_a_view_does_not_take_corruption_for_its_end(tmp_path):
     with closing(reopened_after(tmp_path, corrupt_middle)) as engine, pytest.raises(CorruptState):
         list(engine.view().scan_back(b"e"))
+
+
+def test_a_scan_below_the_furthest_one_of_a_view_has_an_iterator_of_its_own(database):
+    with closing(RocksView(META, database, lambda error: error)) as view:
+        ahead = view.scan(b"e")
+        assert next(ahead) == (b"e", b"E")
+        assert next(view.scan(b"c")) == (b"c", b"C")
+        assert next(ahead) == (b"g", b"G")
