@@ -282,6 +282,7 @@ class IncarnationTracker:
         if not disks and addresses == membership.addresses:
             self.waited_ticks, self._complete = 0, membership
             return None
+        self._complete = None  # Otherwise later calls would return early, and the wait below would never end.
         unknown = [n for n in membership.members() if n not in disks and n not in membership.incarnations]
         if unknown and self.waited_ticks < RECORD_DELAY_TICKS:
             return None
