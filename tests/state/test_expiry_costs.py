@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.state import layout
 from shardkv.state.expiry import MAX_TICK_MS
+from shardkv.state.timers import MIN_RANGE_TOMBSTONE_KEYS
 from shardkv.wire.kv.features import Feature
 from tests.state.bare_expiry import BareExpiry
 
@@ -94,3 +95,13 @@ def test_a_tick_that_expires_nothing_causes_no_new_search_for_ttls():
     assert scans_for_ttls(group, group.left) == 1
     group.tick(3 * MAX_TICK_MS)
     assert scans_for_ttls(group, group.left) == 0
+
+
+@pytest.mark.parametrize(("missing_keys", "range_tombstones"), [(1, 0), (0, 1)])
+def test_a_tick_deletes_many_timers_with_one_range_tombstone(missing_keys, range_tombstones):
+    group = BareExpiry()
+    for number in range(MIN_RANGE_TOMBSTONE_KEYS - missing_keys):
+        group.put(b"a%d" % number, 10)
+    group.tick(10, max_keys=MIN_RANGE_TOMBSTONE_KEYS)
+    assert group.timers() == []
+    assert len(group.engine.range_tombstones) == range_tombstones
