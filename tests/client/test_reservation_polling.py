@@ -127,10 +127,11 @@ async def test_each_group_gets_its_own_share_of_the_footprint():
     }
 
 
+@pytest.mark.parametrize("body", [WIDE, body_of(reads=WIDE.keys)], ids=["writes", "reads"])
 @in_virtual_time
-async def test_a_wide_transaction_reserves_all_of_its_keys():
+async def test_a_wide_transaction_reserves_all_of_its_keys(body):
     queues = Queues()
-    await queues.reserve(WIDE)
+    await queues.reserve(body)
     assert unpack(queues.polls[0].request.footprint).keys == WIDE.keys
 
 
