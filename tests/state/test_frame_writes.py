@@ -134,9 +134,10 @@ def test_a_rejected_section_names_the_other_group_of_a_migration(group) -> None:
     ],
     ids=["transaction", "TTL", "prepare"],
 )
-def test_a_write_needs_a_frame_version_that_has_its_kind(group, write, first_version) -> None:
-    assert group.send(group.section(write), version=first_version - 1) == [Status.BAD_OPERATION]
-    assert group.send(group.section(write), version=first_version) == [OK]
+def test_a_write_needs_a_frame_version_that_has_its_kind(write, first_version) -> None:
+    for version, status in ((first_version - 1, Status.BAD_OPERATION), (first_version, OK)):
+        group = DrivenMachine()
+        assert group.send(group.section(write, seqs=[1]), version=version) == [status]
 
 
 def test_a_swap_may_write_a_value_up_to_the_limit(group) -> None:

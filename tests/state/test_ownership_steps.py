@@ -320,6 +320,13 @@ def test_a_merge_waits_for_its_right_half_and_takes_its_later_epoch_and_grace_pe
     assert (absorbed.start, absorbed.end, absorbed.floors) == (b"", b"", ())
 
 
+def test_a_merge_keeps_the_floors_of_both_halves() -> None:
+    ownership = after(CREATE, CREATE_NEIGHBOUR)
+    ownership.descriptors[2].floors = uniform_floors(25)
+    learn_change(ownership, merge=MERGE)
+    assert ownership.descriptors[1].floors == ((b"", 1), (b"m", 25))
+
+
 def test_a_merge_waits_for_an_earlier_split_of_its_right_half_and_for_that_session_copy() -> None:
     ownership = after(CREATE, GAIN_NEIGHBOUR, Split(2, b"p", 3, holder=1), MERGE)
     ownership.serve_empty(2, 2)
