@@ -85,3 +85,11 @@ def test_a_deleted_page_ends_with_its_last_key_and_is_reported(engine):
     assert not batch.is_empty()
     assert batch.first_keys(b"b", b"z", 10) == [b"c\0", b"d", b"e"]
     engine.on_deleted.assert_called_once_with(b"c", 2, 8)
+
+
+def test_a_commit_empties_the_batch(engine):
+    batch = WriteBatch(engine)
+    batch.put(b"k", b"new")
+    batch.delete_range(b"b", b"c")
+    batch.commit(META)
+    assert batch.is_empty()

@@ -91,3 +91,31 @@ def test_an_ingested_table_is_read_only_if_its_hash_was_forgotten(tmp_path, is_f
     checksums.refresh([TABLE], reads.append)
     assert reads == ([5] if is_forgotten else [])
     checksums.check(TABLE)
+
+
+@pytest.mark.parametrize(("old", "new"), [(b"SKVSUMS", b"SKVSUMZ"), (b"000009", b"000008")])
+def test_a_change_to_sums_itself_is_corruption(checksums, tmp_path, old, new):
+    path = tmp_path / "SUMS"
+    path.write_bytes(path.read_bytes().replace(old, new))
+    with pytest.raises(CorruptState, match="SUMS"):
+        Checksums.load(tmp_path)
+
+
+def test_a_refresh_finds_a_truncated_current(checksums, tmp_path):
+    (tmp_path / "CURRENT").write_text(MANIFEST)
+    with pytest.raises(CorruptState, match="CURRENT"):
+        checksums.refresh([])
+
+
+def test_only_rocksdicts_settings_may_be_truncated(checksums, tmp_path):
+    (tmp_path / ROCKSDICT_CONFIG).write_bytes(b"")
+    checksums.check_before_open()
+    (tmp_path / "IDENTITY").write_bytes(b"")
+    with pytest.raises(CorruptState, match="IDENTITY"):
+        checksums.check_before_open()
+
+
+def test_rocksdicts_settings_must_not_be_missing(checksums, tmp_path):
+    (tmp_path / ROCKSDICT_CONFIG).unlink()
+    with pytest.raises(CorruptState, match="is missing"):
+        checksums.check_before_open()

@@ -180,3 +180,29 @@ def test_a_cooldown_delays_the_check_until_it_ends_or_the_tombstones_reach_their
     counter.take()
     now = 2.0
     assert counter.add([b"d"] * OPTIONS.check_after_tombstones, 0)
+
+
+@pytest.mark.parametrize(("max_runs", "is_resumed"), [(1, False), (2, True)])
+def test_progress_is_remembered_for_a_limited_number_of_runs(monkeypatch, max_runs, is_resumed):
+    monkeypatch.setattr(tombstones, "OPTIONS", TombstoneOptions(pieces_per_call=1, max_tracked_runs=max_runs))
+    ends = []
+    skipper = TombstoneSkipper(EmptyRanges(), first=lambda start, end, limit: ends.append(end), last=None)
+    for start in b"d", b"m", b"d":
+        with pytest.raises(TooManyTombstones):
+            skipper.skip(start, b"z", in_pieces=True)
+    assert (ends[-1] < b"z") is is_resumed
+
+
+@pytest.mark.parametrize("direction", ["skip", "skip_back"])
+def test_a_piece_is_searched_without_a_limit_after_too_many_halvings(monkeypatch, direction):
+    monkeypatch.setattr(tombstones, "OPTIONS", TombstoneOptions(piece_tombstones=8, max_halvings=2))
+    limits = []
+
+    def first(start, end, max_tombstones):
+        limits.append(max_tombstones)
+        return None if max_tombstones else end
+
+    skipper = TombstoneSkipper(EmptyRanges(), first, last=lambda end, limit: None)
+    with suppress(TooManyTombstones):
+        getattr(skipper, direction)(b"d", b"z", in_pieces=True)
+    assert limits == [8, 8, 0]
