@@ -129,6 +129,19 @@ async def test_the_files_for_followers_end_with_the_leadership():
         assert not files(script)
 
 
+@pytest.mark.parametrize("spare_bytes", [None, 0])
+@in_virtual_time
+async def test_a_follower_that_has_exactly_the_compacted_entries_needs_no_space(spare_bytes):
+    async with with_lagging_follower() as script:
+        await entries_sent_after(script, 3)
+        script.progress(3).catching_up = True
+        script.node.spare_bytes = spare_bytes
+        before = script.disk.version
+        assert await script.replica.backlog.retain(3) == 3
+        assert script.disk.version == before
+        assert not script.progress(3).lag_reason
+
+
 # ---- Readers
 
 

@@ -11,6 +11,7 @@ import pytest
 from shardkv.raft.errors import CorruptState, NotLeader, Stopped
 from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.protocol.messages import Envelope, ReadIndex, ReadIndexReply
+from shardkv.raft.readiness import ReplicaReadiness
 from tests.raft.bare import TICK
 from tests.raft.envelopes import HEARTBEAT
 from tests.raft.scripted_replica import (
@@ -50,6 +51,7 @@ async def test_all_calls_and_tasks_end_with_the_replica(end):
         assert (replica.waiting_proposals, replica.waiting_reads) == (0, 0)
         assert asyncio.all_tasks() == other_tasks
         assert replica.is_stalled
+        assert b"has stopped" in await ReplicaReadiness(replica).handle()
         with pytest.raises(NotLeader):
             replica.check_leader()
         with pytest.raises(Stopped):

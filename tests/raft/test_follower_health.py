@@ -101,6 +101,7 @@ async def test_a_health_check_names_the_members_that_should_not_lead(reports, le
         await script.acknowledge(3, **reports)
         health = (await confirmed_check(script)).result()
         assert (health.slow, health.closed) == (slow, closed)
+        assert not health.is_changing
 
 
 @in_virtual_time

@@ -9,6 +9,8 @@ from unittest import mock
 
 import pytest
 
+from shardkv.raft.applier import Applier
+from shardkv.raft.certificate_monitor import RELOAD_SECONDS, monitor_certificate
 from shardkv.raft.incarnations import ABANDONED, RECORD_DELAY_TICKS, IncarnationTracker
 from shardkv.raft.node import (
     MAX_COUNTED_SENDERS,
@@ -29,6 +31,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
+from shardkv.wire.util.time_slice import SLICE_MS
 from tests.raft.bare import TICK
 from tests.raft.envelopes import ASK, HEARTBEAT
 from tests.raft.scripted_replica import (
@@ -112,6 +115,20 @@ async def test_entries_stay_in_order_if_sending_causes_another_ready():
         script.receive(HEARTBEAT)
         await script.append(1, commit=2)
         assert script.applied_indexes == [1, 2]
+
+
+@in_virtual_time
+async def test_other_tasks_run_between_all_slices_of_slow_entries():
+    async with as_follower() as script:
+        applied = []
+        applier = Applier(script.node, applied.extend, lambda: None, lambda: len(applied) * SLICE_MS)
+        applier.prepare = lambda entries: (1, None)
+        applier.add(script.next_append(4).entries)
+        counts = set()
+        for _ in range(10):
+            counts.add(len(applied))
+            await asyncio.sleep(0)
+        assert counts == {1, 2, 3, 4}
 
 
 # ---- Ticks
@@ -368,6 +385,18 @@ async def test_a_leader_that_returns_is_not_counted_as_a_change():
 async def test_an_arriving_message_is_useful_unless_its_term_is_older(term, is_useful):
     async with as_follower() as script:
         assert script.node.report_arriving(2, term) == is_useful
+
+
+@pytest.mark.parametrize(
+    ("seconds_left", "is_closed", "gives_way"),
+    [(RELOAD_SECONDS + 1, False, False), (RELOAD_SECONDS, True, False), (0, True, True)],
+)
+@in_virtual_time
+async def test_a_leader_reports_an_expiring_certificate_before_it_gives_way(seconds_left, is_closed, gives_way):
+    async with as_leader() as script:
+        await started(monitor_certificate(script.node, lambda: seconds_left))
+        assert script.core.closed_to_clients == is_closed
+        assert bool(script.take(TimeoutNow)) == gives_way
 
 
 # ---- Members
