@@ -83,9 +83,13 @@ def test_a_source_reports_the_restore_that_delays_a_migration():
     assert reply.restoring and not reply.ready
 
 
-def test_a_shard_with_ttls_is_sent_only_to_a_target_that_supports_them():
-    group = Group()
-    group.put(b"a", 5000)
+@pytest.mark.parametrize("feature", ["a TTL", "fencing tokens"])
+def test_a_shard_is_sent_only_to_a_target_that_supports_its_features(feature):
+    group = Group(Feature.TTLS.level)
+    if feature == "a TTL":
+        group.put(b"a", 5000)
+    else:
+        group.do(commands.skip_tokens())
     group.do(learn(LOST))
     assert pull(group, level=Feature.TTLS.level - 1) == pb.PullReply(needs_level=Feature.TTLS.level)
     assert pull(group, level=Feature.TTLS.level).ready
@@ -197,6 +201,7 @@ async def test_only_the_requested_target_reports_that_it_gave_up(addressee, is_t
         pytest.param({"joined": 9}, 0.1, False, id="another join"),
         pytest.param({"attempt": 1}, 0.1, False, id="another attempt"),
         pytest.param({"epoch": 1}, 0.1, False, id="another migration"),
+        pytest.param({"shard": 9}, 0.1, False, id="an unknown shard"),
     ],
 )
 @in_virtual_time

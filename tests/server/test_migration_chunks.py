@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest import mock
+
 import pytest
 
 from shardkv import shardkv_pb2 as pb
@@ -10,13 +13,15 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.state import commands
 from shardkv.state.codec import cursor_from_pb, items_of, table_from_pb
 from shardkv.state.ownership import DATA, JOURNAL, START, Cursor, ShardDescriptor, State
+from shardkv.state.values import HEADER_BYTES
 from shardkv.wire.kv.features import LEVEL
-from shardkv.wire.kv.frames import PUT
+from shardkv.wire.kv.frames import DELETE, PUT
 from tests.server.test_migration_source import ITEMS, request_from, with_changes
 from tests.sim import loop
 from tests.sim.engine import SimTableWriter, unpack_table
+from tests.sim.virtual_time import in_virtual_time
 from tests.state.expiring_group import Group
-from tests.state.one_machine import LOST, learn
+from tests.state.one_machine import LOST, learn, write
 from tests.state.test_journal import Source
 
 # ---- Pages
@@ -46,7 +51,49 @@ def test_the_estimate_of_the_remainder_counts_only_data_after_the_cursor():
     assert sessions == data > half > journal == 0
 
 
+@pytest.mark.parametrize("limit", [{"chunk_items": 2}, {"chunk_bytes": 2 * len(b"danew")}], ids=str)
+def test_a_full_page_of_the_journal_is_not_final_and_reports_what_remains(limit):
+    group = Source()
+    group.apply([write(seq, PUT, key, b"new") for seq, key in enumerate([b"a", b"b", b"c"], 1)])
+    group.apply([commands.freeze(1, LOST.num)])
+    reply = source.pull(group.machine, request_from(Cursor(JOURNAL)), MigrationOptions(**limit))
+    assert list(items_of(reply)) == ITEMS[:2]
+    assert reply.frozen and not reply.final
+    assert reply.next.position + reply.left_changes == group.machine.ownership.descriptors[1].journal_length
+
+
+def test_a_page_that_the_session_entries_fill_has_no_data():
+    reply = source.pull(with_changes(), request_from(START), MigrationOptions(chunk_bytes=1))
+    assert len(items_of(reply)) == 1
+    assert cursor_from_pb(reply.next) == Cursor(DATA)
+
+
+def test_a_changed_item_is_skipped_and_takes_no_room_in_a_page():
+    reply = source.pull(with_changes(b"b"), request_from(Cursor(DATA)), MigrationOptions(chunk_items=2))
+    assert list(items_of(reply)) == [b"da", b"dc"]
+
+
+def test_a_long_run_of_deleted_keys_is_read_only_up_to_the_scan_budget():
+    group, rows = Source(1), []
+    group.apply([write(seq, DELETE, b"%d" % seq, b"") for seq in range(10, 30)])
+    scan = group.machine.engine.scan
+
+    def recording_scan(start, end):
+        for row in scan(start, end):
+            rows.append(row)
+            yield row
+
+    options = MigrationOptions(chunk_items=2, scan_factor=2)
+    with mock.patch.multiple(group.machine.engine, scan=recording_scan, estimate_bytes=lambda *_: 0):
+        reply = source.pull(group.machine, request_from(Cursor(DATA)), options)
+    assert cursor_from_pb(reply.next) == Cursor(DATA, ITEMS[0])
+    assert len(rows) <= 2 * 2 + 2, "the first rows of the data and of the journal's index are free"
+
+
 # ---- Tables
+
+VALUE = bytes(100)
+STORED_BYTES = HEADER_BYTES + len(VALUE)
 
 
 def table_source(ttls=0):
@@ -55,9 +102,9 @@ def table_source(ttls=0):
     group.machine.engine.has_tables = True
     group.machine.engine.table_writer = SimTableWriter
     for item in ITEMS[:ttls]:
-        group.put(item[1:], 5000, bytes(100))
+        group.put(item[1:], 5000, VALUE)
     for item in ITEMS[ttls:]:
-        group.write(PUT, item[1:], bytes(100))
+        group.write(PUT, item[1:], VALUE)
     group.do(learn(LOST))
     return group
 
@@ -120,6 +167,34 @@ def test_a_table_lists_its_ttls_and_ends_once_they_exceed_half_a_page(ttls, coun
     assert len(reply.left_ms) == ttls
 
 
+@pytest.mark.parametrize(("spare_bytes", "count"), [(0, 1), (1, 2)])
+def test_a_table_ends_with_the_page_that_fills_it(spare_bytes, count):
+    chunk_bytes = (len(ITEMS[0]) + STORED_BYTES) // 2 + spare_bytes
+    items, _ = pull_table(table_source(), 2, table_pages=2, chunk_bytes=chunk_bytes)
+    assert list(items) == ITEMS[:count]
+
+
+@pytest.mark.parametrize(
+    ("ttls", "bytes_per_ttl", "is_table", "reads_ttls"),
+    [(0, STORED_BYTES + 1, True, False), (6, STORED_BYTES, True, False), (6, STORED_BYTES + 1, False, True)],
+)
+def test_ttls_are_sampled_only_if_they_may_rule_out_a_table(ttls, bytes_per_ttl, is_table, reads_ttls):
+    machine, request = table_source(ttls).machine, request_from(Cursor(DATA), table_pages=1)
+    options = MigrationOptions(ttl_sample_keys=4, min_table_bytes_per_ttl=bytes_per_ttl)
+    with mock.patch.object(machine.expiry, "entries", wraps=machine.expiry.entries) as entries:
+        assert source.sends_table(machine, request, options) == is_table
+    assert entries.called == reads_ttls
+
+
+@in_virtual_time
+async def test_a_write_is_applied_between_the_pages_of_a_table():
+    group, request = table_source(), request_from(Cursor(DATA), table_pages=8, level=LEVEL)
+    asyncio.get_running_loop().call_soon(group.write, DELETE, ITEMS[-1][1:])
+    body = await source.pull_table(group.machine, request, MigrationOptions(chunk_items=2), lambda: None)
+    _, packed = commands.split_table(body)
+    assert pb.PullReply.FromString(packed).table.last == ITEMS[-2]
+
+
 def test_a_table_is_dropped_if_the_migration_ends_between_its_pages():
     group = table_source()
 
@@ -172,3 +247,12 @@ def test_a_source_freezes_once_few_enough_bytes_remain(spare_bytes, freezes):
     size = sum(len(item) + len(value) for item, value in remainder.items())
     policy = source.FreezePolicy(MigrationOptions(freeze_bytes=size + spare_bytes))
     assert policy.should_freeze(machine.ownership.descriptors[1], request, machine.engine) == freezes
+
+
+def test_a_source_freezes_only_once_and_only_for_a_target_with_space():
+    group, policy = Source(), source.FreezePolicy(MigrationOptions())
+    descriptor, engine = group.machine.ownership.descriptors[1], group.machine.engine
+    assert not policy.should_freeze(descriptor, request_from(Cursor(JOURNAL), can_finish=False), engine)
+    assert policy.should_freeze(descriptor, request_from(Cursor(JOURNAL)), engine)
+    group.apply([commands.freeze(1, LOST.num)])
+    assert not policy.should_freeze(descriptor, request_from(Cursor(JOURNAL)), engine)

@@ -9,7 +9,17 @@ import pytest
 
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
-from tests.server.scripted_migration import COMMIT_MS, Target, changes, not_ready, page
+from tests.server.scripted_migration import (
+    COMMIT_MS,
+    LARGE,
+    PULL_MS,
+    Target,
+    changes,
+    not_ready,
+    page,
+    pages,
+    table,
+)
 from tests.sim.loop import world_time
 from tests.sim.virtual_time import in_virtual_time
 
@@ -88,3 +98,48 @@ async def test_the_backoff_grows_during_a_stall_and_starts_anew_after_progress()
         (install,) = target.installs()
         stalled_ms, retried_ms, *_ = (pull.ms for pull in target.pulls() if pull.ms > install.ms)
         assert retried_ms - stalled_ms < COMMIT_MS
+
+
+@in_virtual_time
+async def test_the_replica_is_notified_of_a_chunk_before_and_after_its_commit():
+    """A chunk may fill the uplink, which the replica must not take for a fault."""
+    async with Target() as target:
+        notified_ms = []
+        target.on_chunk_sent = lambda: notified_ms.append(target.now_ms())
+        await target.copy(page(0))
+        assert notified_ms == [PULL_MS, PULL_MS + COMMIT_MS]
+
+
+@in_virtual_time
+async def test_a_full_pipeline_prefetches_during_each_commit_but_the_first():
+    async with Target(MigrationOptions(max_chunks_in_flight=1)) as target:
+        await target.copy(*pages(0, 2))
+        first, second = target.installs()
+        assert [pull.ms for pull in target.pulls()] == [0, first.ms + COMMIT_MS, second.ms]
+
+
+@in_virtual_time
+async def test_tables_do_not_share_the_limit_for_chunks_in_flight_with_other_copies():
+    async with Target(MigrationOptions(max_chunks_in_flight=2, load_sample_seconds=0.001)) as target:
+        await target.copy(shard=2)
+        await target.copy(page(0, **LARGE), *map(table, range(1, 5)))
+        installs = target.installs()
+        assert installs[-1].ms - installs[-3].ms < 2 * COMMIT_MS
+
+
+@in_virtual_time
+async def test_a_lagging_archiver_does_not_delay_the_journal():
+    async with Target() as target:
+        await target.copy(changes(1), changes(2), seconds=COMMIT_MS / 1000)
+        target.backlog.has_lagging_reader = True
+        await asyncio.sleep(1.0)
+        assert len(target.installs()) == 2
+
+
+@pytest.mark.parametrize(("work", "is_slowed"), [(0, False), (10**6, True)])
+@in_virtual_time
+async def test_a_copy_idles_between_its_chunks_only_while_the_source_has_busy_clients(work, is_slowed):
+    async with Target(MigrationOptions(load_sample_seconds=0.001, min_bytes_per_second=1)) as target:
+        await target.copy(*(page(number, work=work * number) for number in range(4)), seconds=5.0)
+        *_, previous, last = target.installs()
+        assert (last.ms - previous.ms > PULL_MS + COMMIT_MS) == is_slowed

@@ -1,8 +1,9 @@
-"""What a leader proposes to release an outgoing shard, to claim a join, and to register its addresses."""
+"""The leader tasks that release outgoing shards, follow the shard map, and copy session entries."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from unittest import mock
@@ -14,11 +15,13 @@ from shardkv.raft.errors import Busy
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Change
-from shardkv.state import commands
+from shardkv.shardctrler.shard_map import Change, Retention, Split
+from shardkv.state import commands, deduplication
 from shardkv.state.ownership import State
+from shardkv.wire.kv import frames
+from shardkv.wire.kv.features import Feature
 from tests.doubles import controller_double
-from tests.server.scripted_migration import PULL_MS, Target, changes, not_ready
+from tests.server.scripted_migration import COMMIT_MS, PULL_MS, Target, changes, not_ready
 from tests.sim.virtual_time import in_virtual_time
 from tests.state.one_machine import ONE, TWO, learn
 
@@ -115,14 +118,40 @@ async def test_a_shard_that_is_released_during_a_poll_is_not_released_again():
         assert leader.other_commands() == []
 
 
+@in_virtual_time
+async def test_a_late_reply_does_not_count_for_the_next_migration_of_the_shard():
+    async with source_leader(pb.ServesReply(yes=True)) as leader:
+        await asyncio.sleep(PULL_MS / 2000)
+        leader.move(1, ONE, TWO)
+        leader.apply(commands.take_back(1, EPOCH))
+        leader.move(1, TWO, ONE)
+        leader.apply(commands.freeze(1, EPOCH + 2))
+        await asyncio.sleep(1.0)
+        assert leader.other_commands() == [commands.release(1, EPOCH + 2)]
+
+
 # ---- Errors and leadership
+
+
+@in_virtual_time
+async def test_a_leader_logs_the_duration_of_a_migration_from_its_latest_election(caplog):
+    caplog.set_level(logging.INFO)
+    async with Target() as leader:
+        await leader.copy(seconds=60.0)
+        leader.source.scripts[1] = [changes(1, final=True)]
+        for is_leader in False, True:
+            leader.is_leader = is_leader
+            leader.tasks.reconcile()
+        await asyncio.sleep(1.0)
+    assert "shard 1 arrived from group 1 after 0.1 s (configuration 2)" in caplog.messages
 
 
 @in_virtual_time
 async def test_a_task_reports_a_full_log_and_retries_until_it_succeeds():
     async with source_leader(pb.ServesReply(yes=True)) as leader:
-        with mock.patch.object(leader, "propose", side_effect=Busy("the log is full")):
+        with mock.patch.object(leader, "propose", side_effect=Busy("the log is full")) as propose:
             await asyncio.sleep(0.2)
+        assert propose.call_count <= 10, "it backs off between the attempts"
         assert "the log is full" in leader.status()["why"]
         await asyncio.sleep(1.0)
         assert leader.descriptor().state is State.ABSENT
@@ -152,12 +181,13 @@ async def test_a_leader_that_is_reelected_before_its_tasks_have_ended_runs_one_c
             leader.is_leader = is_leader
             leader.tasks.reconcile()
         await asyncio.sleep(1.0)
+        assert "copied_bytes" in leader.status()
         leader.tasks.reconcile()
         await asyncio.sleep(1.0)
         assert len(leader.pulls()) == 2, "each term has one pull"
 
 
-# ---- Joins and addresses
+# ---- The shard map
 
 REJOINED = Change(2, joined=(replace(TWO, joined=2),))
 
@@ -190,8 +220,10 @@ async def test_the_join_of_another_incarnation_is_recorded_once_and_never_learne
 @in_virtual_time
 async def test_a_group_registers_its_voters_until_the_map_has_them_and_logs_a_rejection_once(caplog):
     async with Target() as leader:
-        admin = controller_double(admin=AdminRefused("conflict", "the address is in use")).admin
+        admin = controller_double(admin=AdminRefused(RejectionCode.BAD_REQUEST, "the address is in use")).admin
         leader.controllers.admin = admin
+        await asyncio.sleep(1.0)
+        assert not admin.called, "the map does not list the group yet"
         leader.apply(learn(Change(2, readdressed=(replace(TWO, addresses=("old:1",)),))))
         await asyncio.sleep(1.0)
         calls = admin.call_count
@@ -201,3 +233,42 @@ async def test_a_group_registers_its_voters_until_the_map_has_them_and_logs_a_re
         leader.apply(learn(Change(3, readdressed=(TWO,))))
         await asyncio.sleep(1.0)
         assert admin.call_count == calls
+
+
+@in_virtual_time
+async def test_a_claim_that_is_rejected_for_another_reason_records_nothing():
+    async with Target() as leader:
+        rejection = AdminRefused(RejectionCode.BAD_REQUEST, "the group has left", REJOINED.num)
+        leader.controllers.claim = controller_double(claim=rejection).claim
+        leader.controllers.log.append(REJOINED)
+        await asyncio.sleep(1.0)
+        assert leader.controllers.claim.called and not leader.proposals
+
+
+@in_virtual_time
+async def test_a_change_that_retains_nothing_requests_no_upgrade():
+    async with Target(level=Feature.VERSIONS.level - 1) as leader:
+        leader.controllers.log.append(Change(2, retention=Retention((), 60, 1 << 20)))
+        await asyncio.sleep(1.0)
+        assert leader.machine.ownership.config_num == 2
+        assert not leader.levels.is_requested
+
+
+# ---- Session entries
+
+
+@in_virtual_time
+async def test_a_session_copy_recovers_from_an_error_and_leaves_half_of_the_time_to_clients(monkeypatch):
+    monkeypatch.setattr(deduplication, "COPY_PAGE_SESSIONS", 1)
+    async with Target(OPTIONS) as leader:
+        await leader.copy(changes(1, final=True))
+        for number in range(6):
+            section = frames.pack_section(1, b"%016d" % number, 0, bytes([frames.PUT]), [1], [b"a"], [b"1"])
+            leader.apply(commands.frame(frames.pack_frame(frames.WRITE, 0, 1000, [section]), 1 << 20))
+        with mock.patch.object(leader, "propose", side_effect=Busy("the log is full")):
+            leader.apply(learn(Change(3, split=Split(1, b"f", 3, holder=TWO.gid))))
+            await asyncio.sleep(0.05)
+        assert leader.status(3)["reason"] == "error"
+        await asyncio.sleep(3 * COMMIT_MS / 1000)
+        assert leader.descriptor(3).session_source and leader.status(3) == {}
+        assert leader.proposals[-1].ms - leader.proposals[-2].ms == 2 * COMMIT_MS

@@ -12,10 +12,12 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.progress import MigrationLog, StallReason, StallTracker
 from shardkv.server.peers import PeerClient
 from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.state import commands
 from shardkv.state.ownership import ShardDescriptor, State
 from tests.doubles import controller_double, double_of
+from tests.server.scripted_migration import PULL_MS, Target, changes, not_ready
 from tests.sim.virtual_time import in_virtual_time
-from tests.state.one_machine import ONE
+from tests.state.one_machine import ONE, TWO
 
 OPTIONS = MigrationOptions(stuck_seconds=10.0, lost_poll_seconds=2.0)
 SHARD = ShardDescriptor(1, State.PULLING, epoch=2, peer=ONE)
@@ -99,4 +101,51 @@ def test_a_cancelled_migration_is_not_logged_as_complete(before, after, outcome,
     log, migrating = MigrationLog(lambda: 0.0), replace(SHARD, state=before)
     log.update([migrating], {1: migrating})
     log.update([], {1: ShardDescriptor(1, after)})
+    log.update([], {1: ShardDescriptor(1, after)})  # The end is logged only once.
+    assert ("moves here" in caplog.messages[0]) == (before is State.PULLING)
     assert caplog.messages[1:] == [f"shard 1 {outcome} (configuration 2)"]
+
+
+# ---- At the target
+
+IMPATIENT = MigrationOptions(stuck_seconds=0.001)  # A stall shows in the status at once.
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"ended": True}, "taken_back"),
+        ({"needs_level": 1}, "not_learned"),
+        ({"needs_level": 2}, "needs_upgrade"),
+    ],
+)
+@in_virtual_time
+async def test_a_target_shows_the_reason_for_a_stall_until_a_chunk_arrives(fields, reason):
+    async with Target(IMPATIENT, level=1) as target:
+        await target.copy(not_ready(**fields))
+        assert target.status()["reason"] == reason
+        assert target.source.replica_changes and not target.proposals
+        target.source.scripts[1] = [changes(1, frozen=True)]
+        await asyncio.sleep(1.0)
+        assert "reason" not in target.status()
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@in_virtual_time
+async def test_a_target_gives_up_only_once_a_rejoined_source_has_taken_the_shard_back(has_ended):
+    async with Target() as target:
+        await target.copy(not_ready(ended=has_ended))
+        target.move(1, TWO, replace(ONE, joined=3))
+        await asyncio.sleep(1.0)
+        assert target.other_commands() == [commands.ended(1, 2)] * has_ended
+
+
+@in_virtual_time
+async def test_the_copy_of_a_cancelled_migration_does_not_continue_in_the_next_one():
+    async with Target() as target:
+        await target.copy(changes(1), seconds=PULL_MS / 2000)
+        target.move(1, TWO, ONE)
+        target.move(1, ONE, TWO)
+        target.apply(commands.give_up(1, 2))
+        await asyncio.sleep(1.0)
+        assert [each.install.epoch for each in target.installs()] == [4]
