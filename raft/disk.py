@@ -33,7 +33,7 @@ from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_
 
 log = logger_with_aliases(__name__, "raft.disk")
 
-SLOW_APPEND_SECONDS = 1.0  # An append that takes this long is logged.
+SLOW_APPEND_SECONDS = 1.0  # An append that takes longer than this is logged.
 TEMPORARY_SUFFIX = ".tmp"
 # A file is preallocated with up to this many bytes of zeros at a time (see `RealFile`).
 PREALLOCATE_BYTES = 1 << 20

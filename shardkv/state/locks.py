@@ -2,8 +2,9 @@
 
 A HOLD creates a key with a TTL, and assigns it the group's next fencing token. RENEW and RELEASE must present
 that token. So a holder needs no session, and a delayed message does no harm. Any other write to the key takes
-it away from its holder. The exception is INCR, which can only succeed on a registration whose value is a
-number. These locks belong to applications; the locks of transactions are in `txn/lock_table.py`.
+it away from its holder. The exception is an INCR outside a transaction, which can only succeed on a
+registration whose value is a number. These locks belong to applications; the locks of transactions are in
+`txn/lock_table.py`.
 
 The tokens of a key only grow. They follow the group's clock in microseconds, so that they exceed those of a
 group that has lost its disks or its newest entries. In a migration, the target continues above the source's
