@@ -77,3 +77,15 @@ async def test_earlier_backups_do_not_stop_a_deletion_even_if_one_is_deleted():
         await asyncio.sleep(gc_lock.RENEW_SECONDS)
         await lock.check()
         assert store.objects[gc_lock.LOCK_NAME] != value
+
+
+@in_virtual_time
+async def test_a_lock_is_not_renewed_before_that_is_due():
+    store = InMemory()
+    async with gc_lock.acquire_gc_lock(store) as lock:
+        await asyncio.sleep(gc_lock.RENEW_SECONDS)
+        await lock.check()
+        value = store.objects[gc_lock.LOCK_NAME]
+        await asyncio.sleep(gc_lock.RENEW_SECONDS - 1)
+        await lock.check()
+        assert store.objects[gc_lock.LOCK_NAME] == value

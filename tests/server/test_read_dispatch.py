@@ -111,3 +111,11 @@ def test_the_gateway_sends_and_authorizes_an_operation_as_a_read_only_if_its_kin
     assert METHODS[name].is_write != is_read
     if name in pb.BatchRequest.Operation.DESCRIPTOR.fields_by_name:
         assert (name in BATCH_READS) == is_read
+
+
+@pytest.mark.parametrize(
+    ("end", "status"), [(b"z", Status.OK), (b"z\0", Status.WRONG_SHARD), (b"", Status.WRONG_SHARD)]
+)
+@in_virtual_time
+async def test_a_reverse_scan_must_end_within_its_snapshot(end, status):
+    assert await read_snapshot(RANGE_BACK, end) == [status]
