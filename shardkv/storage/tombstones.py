@@ -33,9 +33,9 @@ class TombstoneOptions:
     piece_tombstones: int = 4000
     # This many pieces are tried before the caller must yield.
     pieces_per_call: int = 3
-    # After a piece was halved this often in a row, all remaining tombstones belong to one key, so they are
-    # skipped without a limit.
-    max_halvings: int = 64
+    # A piece that was halved this much more often than doubled is searched without a limit, so that every skip
+    # ends. Its keys share about 128 bytes, or differ only in trailing zeros, which no halving separates.
+    max_halvings: int = 1024
     # The cache of empty ranges is cleared when it exceeds this size.
     max_empty_ranges: int = 1000
     # Progress is remembered for this many runs that reads are skipping, or have given up on.
@@ -133,8 +133,8 @@ class TombstoneSkipper:
         none.
         """
         self._empty_ranges, self._first, self._last = empty_ranges, first, last
-        # For each run, by its start: the end of the last piece that was tried, and how often in a row it was
-        # halved. The next call resumes there, even if other runs were read in between. Backwards, a run is
+        # For each run, by its start: the end of the last piece that was tried, and its halvings minus its
+        # doublings. The next call resumes there, even if other runs were read in between. Backwards, a run is
         # identified by its end.
         self._progress: dict[bytes, tuple[bytes, int]] = {}
         self._progress_back: dict[bytes, tuple[bytes, int, bytes]] = {}
@@ -158,11 +158,12 @@ class TombstoneSkipper:
                 stop = midpoint(start, stop, by_bytes=start == run)
                 halvings += 1
                 continue
-            halvings = 0
             self._empty_ranges.add(start, found)
             if found < stop or stop == end:
                 return found
             start, stop = stop, extrapolate(start, stop, end)
+            if start < stop < end:  # The piece has doubled.
+                halvings -= 1
         _remember(self._progress, self._empty_ranges.before(start), (stop, halvings))
         raise TooManyTombstones
 
@@ -189,14 +190,17 @@ class TombstoneSkipper:
         for _ in range(OPTIONS.pieces_per_call):
             found = self._first(stop, end, OPTIONS.piece_tombstones if halvings < OPTIONS.max_halvings else 0)
             if found == end:
-                halvings = 0
                 self._empty_ranges.add(stop, end)
                 if stop == floor:
                     return floor
                 end, stop = stop, extrapolate(end, stop, floor)
+                if floor < stop < end:  # The piece has doubled.
+                    halvings -= 1
                 continue
             if found is not None:
                 stop = floor = found + b"\0"
+                if floor == end:
+                    return end
             stop = midpoint(end, stop, by_bytes=end == run)
             halvings += 1
         _remember(self._progress_back, run, (stop, halvings, floor))

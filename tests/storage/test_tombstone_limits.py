@@ -84,8 +84,8 @@ class KeySpace:
         return key + b"\0" if key else key
 
 
-def retry(skip, start, end, in_pieces):
-    for _ in range(200):
+def retry(skip, start, end, in_pieces, attempts=200):
+    for _ in range(attempts):
         with suppress(TooManyTombstones):
             return skip(start, end, in_pieces)
     pytest.fail("the skip makes too little progress")
@@ -206,3 +206,43 @@ def test_a_piece_is_searched_without_a_limit_after_too_many_halvings(monkeypatch
     with suppress(TooManyTombstones):
         getattr(skipper, direction)(b"d", b"z", in_pieces=True)
     assert limits == [8, 8, 0]
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        [b"d5" + bytes(length) for length in range(20)],
+        [b"d" + bytes(length) for length in range(20)],
+        [b"d/jobs"] * 20,
+        [b"d" + b"x" * 4000 + b"%02d" % number for number in range(20)],
+    ],
+    ids=["trailing zeros", "trailing zeros at the start", "one key", "very long prefix"],
+)
+@pytest.mark.parametrize(("direction", "bound"), [("skip", b"e"), ("skip_back", b"d")])
+def test_a_skip_ends_if_halving_cannot_divide_the_run(monkeypatch, run, direction, bound):
+    monkeypatch.setattr(tombstones, "OPTIONS", TombstoneOptions(piece_tombstones=8, max_halvings=64))
+    space = KeySpace(run, live=[])
+    skip = getattr(TombstoneSkipper(EmptyRanges(), space.first, space.last), direction)
+    assert retry(skip, b"d", b"e", in_pieces=True) == bound
+
+
+@pytest.mark.parametrize("prefix", [b"d" + b"x" * 100, b"d" + bytes(16)], ids=["text", "leading zeros"])
+@pytest.mark.parametrize(("direction", "bound"), [("skip", b"e"), ("skip_back", b"d")])
+def test_a_long_run_with_a_long_prefix_is_skipped_only_in_limited_pieces(monkeypatch, prefix, direction, bound):
+    monkeypatch.setattr(tombstones, "OPTIONS", TombstoneOptions(piece_tombstones=8))
+    space = KeySpace([prefix + number.to_bytes(2) for number in range(2000)], live=[])
+    skip = getattr(TombstoneSkipper(EmptyRanges(), space.first, space.last), direction)
+    assert retry(skip, b"d", b"e", in_pieces=True, attempts=2000) == bound
+    assert set(space.limits) == {8}
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_skips_find_live_keys_among_keys_with_trailing_zeros(monkeypatch, seed):
+    monkeypatch.setattr(tombstones, "OPTIONS", TombstoneOptions(piece_tombstones=8, max_halvings=32))
+    random = Random(seed)
+    prefixes = [b"d", b"d5", b"d5\1", b"d\xff"]
+    keys = sorted(random.choice(prefixes) + bytes(random.randrange(30)) for _ in range(100))
+    space = KeySpace(keys, live=random.sample(keys, 2))
+    skipper = TombstoneSkipper(EmptyRanges(), space.first, space.last)
+    assert retry(skipper.skip, b"d", b"z", in_pieces=True) == min(space.live)
+    assert retry(skipper.skip_back, b"d", b"z", in_pieces=True) == max(space.live) + b"\0"

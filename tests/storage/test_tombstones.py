@@ -280,3 +280,18 @@ def test_an_early_flush_is_delayed_while_earlier_ones_keep_compactions_busy() ->
     runs.start_cooldown(3600 * tombstones.OPTIONS.compaction_bytes_per_second)
     asked = [runs.add(keys, 0) for _ in range(10)]
     assert not any(asked[:-1]) and asked[-1], "a long run would delay the read that has to cross it"
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("direction", ["scan", "scan_back"])
+def test_a_read_crosses_tombstones_that_differ_only_in_trailing_zeros(tmp_path, direction):
+    engine = RocksEngine(tmp_path / "db")
+    keys = [b"d5" + bytes(length) for length in range(600)]
+    for _ in range(5):
+        put(engine, dict.fromkeys(keys, b""))
+        put(engine, dict.fromkeys(keys))
+    put(engine, {b"d1": b"first", b"d9": b"last"})
+    found, pauses = in_pieces(getattr(engine, direction), b"d", b"e")
+    engine.close()
+    assert dict(found) == {b"d1": b"first", b"d9": b"last"}
+    assert pauses > 0
