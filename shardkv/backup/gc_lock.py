@@ -16,8 +16,8 @@ A full store has no space for `cleaning/now`. Until it has, a deletion checks be
 no backup has begun or ended.
 
 A store cannot make a removal depend on the lock. So a deletion that is suspended between a check and its
-removal still removes that one object. A running backup notices this, because it checks that all its chunks
-exist before it writes its manifest. For a backup that has ended, the deletion warns (docs/backups.md).
+removal still removes that one object. Its next check then warns of any backup that may have run meanwhile
+(docs/backups.md).
 """
 
 from __future__ import annotations
@@ -48,10 +48,8 @@ WAIT_TIMEOUT_SECONDS = 600.0  # A run fails after waiting this long for a deleti
 HEARTBEAT_POLL_SECONDS = 1.0  # A schedule reads the heartbeats of pending backups at this interval.
 # The content of a `pending/<id>`. Versions before 0.9 write another one, and have no heartbeat.
 HAS_HEARTBEAT = b"has a heartbeat"
-VERIFY_ADVICE = (
-    "A backup from that time may lack a chunk, so check it with `shardkv backup verify`. Then run the deletion "
-    "again"
-)
+VERIFY_ADVICE = "A backup from that time may lack a chunk, so check it with `shardkv backup verify`"
+SPACE_ADVICE = "The next deletion of a backup frees the remaining space"
 
 
 @contextlib.asynccontextmanager
@@ -198,35 +196,45 @@ class GcLock:
         if self._lacks_space:
             with contextlib.suppress(StoreFull):
                 self._lacks_space = not await self._store.put_new(LOCK_NAME, self.next_value())
+            await self._check_no_backup_has_run()
         elif platform.boot_time() - self._renewed_at >= RENEW_SECONDS:
             await self._renew()
-        else:
-            return
-        # A renewal is not atomic, so a whole backup may have run between its read and its write. A backup
-        # writes its manifest before it removes its flag, so this order cannot miss both.
-        is_running = await _is_any_pending(self._store, remove_old=False)
-        await self.check_no_new_backup()
-        if is_running:
-            raise BackupError(f"{self._store.url}: a backup has started meanwhile: run the deletion again")
 
     async def check_no_new_backup(self) -> None:
-        """Raise BackupError if a backup has ended since `record_backups`. Call this after the last removal."""
-        if not self._known_manifests.issuperset(await self._list_manifests()):
-            raise BackupError(
-                f"{self._store.url}: a backup has started and ended during this deletion. {VERIFY_ADVICE}"
-            )
+        """Raise BackupError if a backup may have run during a removal. Call this after the last one."""
+        if not await self.is_held():
+            await self._check_no_backup_has_run()
+
+    async def _check_no_backup_has_run(self) -> None:
+        if await self._has_backup_started():
+            raise self._error(f"a backup has started during this deletion. {VERIFY_ADVICE}")
 
     async def _renew(self) -> None:
-        try:
-            is_held = await self._store.get(LOCK_NAME) == self.value
-        except Missing:
-            is_held = False
-        if not is_held:
-            raise BackupError(
-                f"{self._store.url}: this deletion was suspended, and another run has started meanwhile. "
-                f"{VERIFY_ADVICE}"
+        if not await self.is_held():
+            raise self._error(
+                f"this deletion was suspended, and another run has started meanwhile. {VERIFY_ADVICE}"
             )
         await self._store.put(LOCK_NAME, self.next_value())
+        # A renewal is not atomic, so a backup may have stopped waiting between its read and its write. All
+        # removals so far were made under the lock, but the next one could hit that backup.
+        if await self._has_backup_started():
+            raise self._error("a backup has started meanwhile")
+
+    async def is_held(self) -> bool:
+        try:
+            return await self._store.get(LOCK_NAME) == self.value
+        except Missing:
+            return False
+
+    async def _has_backup_started(self) -> bool:
+        """Whether a backup is running, or has ended since `record_backups`."""
+        # A backup writes its manifest before it removes its flag, so this order cannot miss both.
+        if await _is_any_pending(self._store, remove_old=False):
+            return True
+        return not self._known_manifests.issuperset(await self._list_manifests())
+
+    def _error(self, cause: str) -> BackupError:
+        return BackupError(f"{self._store.url}: {cause}. {SPACE_ADVICE}")
 
     async def _list_manifests(self) -> set[str]:
         return {item.name async for item in self._store.list("backups/")}
@@ -248,7 +256,7 @@ async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
             yield lock
     finally:
         with contextlib.suppress(Missing):
-            if await store.get(LOCK_NAME) == lock.value:
+            if await lock.is_held():
                 await store.delete(LOCK_NAME)
 
 

@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.backup import catalog, gc_lock
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.store import StoreFull
 from shardkv.wire.util import platform
 from tests.backup.in_memory import InMemory
 from tests.sim.virtual_time import in_virtual_time
@@ -50,10 +51,15 @@ class SuspendingStore(InMemory):
 @in_virtual_time
 async def test_only_a_removal_in_flight_can_hit_the_backup_and_the_deletion_warns_of_it(suspended_request):
     store = SuspendingStore(6, suspended_request, delete_seconds=gc_lock.RENEW_SECONDS * 0.6)
-    with pytest.raises(BackupError, match="`shardkv backup verify`"):
+    with pytest.raises(BackupError, match="has started") as stopped:
         await catalog.collect_garbage(store)
     assert store.reused
-    assert store.reused - store.objects.keys() <= {store.suspended_name}
+    lost = store.reused - store.objects.keys()
+    if store.suspended_name == gc_lock.LOCK_NAME:
+        assert not lost
+    else:
+        assert lost == {store.suspended_name}
+        assert "`shardkv backup verify`" in str(stopped.value)
 
 
 @in_virtual_time
@@ -89,3 +95,41 @@ async def test_a_lock_is_not_renewed_before_that_is_due():
         await asyncio.sleep(gc_lock.RENEW_SECONDS - 1)
         await lock.check()
         assert store.objects[gc_lock.LOCK_NAME] == value
+
+
+class StoreWithRunningBackup(InMemory):
+    """A backup begins during the first removal of a chunk, and is still running when the deletion ends."""
+
+    def __init__(self, chunks, lock):
+        super().__init__()
+        self.objects = {f"chunks/aa/{number:064x}": b"unneeded" for number in range(chunks)}
+        self._lock = lock
+
+    async def put_new(self, name, data):
+        if self._lock == "without space":
+            raise StoreFull("the store is full")
+        return await super().put_new(name, data)
+
+    async def delete(self, name):
+        if name.startswith("chunks/"):
+            await self.put("pending/new", gc_lock.HAS_HEARTBEAT)
+            await asyncio.sleep(gc_lock.RENEW_SECONDS)
+            if self._lock == "expired":
+                del self.objects[gc_lock.LOCK_NAME]
+        await super().delete(name)
+
+
+@pytest.mark.parametrize("chunks", [1, 2])
+@pytest.mark.parametrize("lock", ["expired", "without space"])
+@in_virtual_time
+async def test_a_deletion_warns_of_a_running_backup_that_has_not_waited(chunks, lock):
+    with pytest.raises(BackupError, match="`shardkv backup verify`"):
+        await catalog.collect_garbage(StoreWithRunningBackup(chunks, lock))
+
+
+@in_virtual_time
+async def test_a_deletion_does_not_warn_of_a_backup_that_waits_for_it():
+    assert await catalog.collect_garbage(StoreWithRunningBackup(1, "held")) == (1, 0)
+    with pytest.raises(BackupError, match="The next deletion of a backup frees") as stopped:
+        await catalog.collect_garbage(StoreWithRunningBackup(2, "held"))
+    assert "verify" not in str(stopped.value)
