@@ -113,6 +113,8 @@ def main() -> None:
         )
         return
     stores = installed(options.stores)
+    if Etcd in stores:
+        print(f"comparing with etcd {Etcd.version()}", file=sys.stderr)
     rounds: list[table.Round] = []
     if options.results is not None and options.results.exists():
         rounds = json.loads(options.results.read_text())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import subprocess
 from pathlib import Path
 
 from bench.vs_etcd.cluster import HOST, START_SECONDS, Cluster
@@ -15,6 +16,12 @@ class Etcd(Cluster):
     go_client = "go.etcd.io/etcd/clientv3"
     durable = "yes: synced on a majority"
     linearizable = "yes"
+
+    @staticmethod
+    def version() -> str:
+        """The version of the first `etcd` on the PATH, such as "3.5.16"."""
+        output = subprocess.check_output(["etcd", "--version"], text=True, timeout=START_SECONDS)
+        return output.splitlines()[0].removeprefix("etcd Version: ")
 
     def command(self, node: int, data: Path) -> list[str]:
         scheme = "https" if self.tls else "http"
