@@ -229,6 +229,7 @@ def test_the_guide_leads_to_a_cluster_that_grows_shrinks_and_repairs_itself(tmp_
 
         shown = admin(f"{retire}shardkv admin node list")
         assert "is decommissioned" in shown and "revoked 1" in shown and shown.count(" active ") == 4, shown
+        assert "once it is decommissioned" not in shown
         wait_until_settled(1, 2, 3, 4)
         machines.kill(0)
         wait_for_writes()

@@ -156,22 +156,23 @@ def decommission(
     is_shared = any(each.node.address == address for each in others)
     done = f"node {host} is decommissioned{'' if is_shared else ', and can be stopped'}"
     print_result(output, document, done if wait else goes_on)
-    print_line(_credentials_advice(address, host, others), err=output == "json")
+    print_line(_credentials_advice(address, host, others, is_done=wait), err=output == "json")
 
 
-def _credentials_advice(address: str, name: str, others: Sequence[pb.NodeStatus]) -> str:
+def _credentials_advice(address: str, name: str, others: Sequence[pb.NodeStatus], is_done: bool) -> str:
     """What to do about a retired node's credentials, which the `others` on its host may share."""
     host = host_of(address) if address else name
     if others:
         return f"keep its machine and its credentials, because its host also has {describe_identities(others)}"
+    when = "" if is_done else ", once it is decommissioned"
     if pod_of(address):
-        return "once it is decommissioned, remove its pod and its claim. Revoke no certificate that pods share"
+        return f"remove its pod and its claim{when}. Revoke no certificate that pods share"
     if find_tls() is not None:
         return (
-            f"its certificates work until an admin runs `shardkv admin revoke pki --node {host}`, once it is "
-            "decommissioned (pki is the directory of `shardkv certs`)"
+            f"its certificates work until an admin runs `shardkv admin revoke pki --node {host}`{when} "
+            "(pki is the directory of `shardkv certs`)"
         )
-    return "its secret works until you run `shardkv admin access renew-secret`, once it is decommissioned"
+    return f"its secret works until you run `shardkv admin access renew-secret`{when}"
 
 
 async def _wait_until_done(
