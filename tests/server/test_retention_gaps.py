@@ -24,6 +24,7 @@ from tests.server.test_retained_changes import listed, machines, passed_time, re
 from tests.sim.world import FREE_BYTES, World, in_world
 from tests.state.test_change_log import BEGINNING, entries
 from tests.state.test_change_log_limits import PUT_ONE
+from tests.waiting import until
 
 
 def fill_nearly(process):
@@ -111,6 +112,7 @@ def test_a_trim_for_space_is_compacted_at_once(tmp_path) -> None:
     engine = RocksEngine(tmp_path)
     with mock.patch.object(engine, "_compact_if_it_fits") as compact:
         asyncio.run(scenario(engine))
+    until(lambda: compact.called)  # A closing engine skips the compactions that have not begun.
     engine.close()
     compact.assert_called_once()
 
