@@ -255,7 +255,7 @@ async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
             await lock.record_backups()
             yield lock
     finally:
-        with contextlib.suppress(Missing):
+        with contextlib.suppress(BackupError):  # The lease expires, and the error must not replace another one.
             if await lock.is_held():
                 await store.delete(LOCK_NAME)
 

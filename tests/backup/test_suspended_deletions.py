@@ -1,6 +1,7 @@
 """A deletion is suspended until its GC lock has expired, and a backup reuses the unneeded chunks meanwhile."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -133,3 +134,12 @@ async def test_a_deletion_does_not_warn_of_a_backup_that_waits_for_it():
     with pytest.raises(BackupError, match="The next deletion of a backup frees") as stopped:
         await catalog.collect_garbage(StoreWithRunningBackup(2, "held"))
     assert "verify" not in str(stopped.value)
+
+
+@in_virtual_time
+async def test_a_failed_release_does_not_hide_the_warning():
+    store = InMemory()
+    with pytest.raises(BackupError, match="the warning"):
+        async with gc_lock.acquire_gc_lock(store):
+            store.get = AsyncMock(side_effect=BackupError("the store is down"))
+            raise BackupError("the warning")
