@@ -172,11 +172,23 @@ def restart_without_scrub(live: LiveCluster, *gids: int) -> None:
     for process, command in zip(replicas, commands, strict=True):
         process.started_as = [*command, "--scrub-rate", "0"]
         cluster.start(process)
-    live.up()  # This waits until every shard serves again.
 
 
-def servers_cpu(live: LiveCluster) -> float:
-    return sum(cpu_seconds(process.pid) for process in live.cluster().processes if process.running)
+def wait_until_listening(address: str, timeout: float = 60) -> None:
+    host, port = address.split(":")
+    deadline = time.monotonic() + timeout
+    while True:
+        with socket.socket() as probe:
+            if probe.connect_ex((host, int(port))) == 0:
+                return
+        assert time.monotonic() < deadline, f"the replica at {address} did not start"
+        time.sleep(0.2)
+
+
+def servers_cpu(live: LiveCluster, added_pids: Sequence[int] = ()) -> float:
+    """The CPU time of the servers of `shardkv up`, and of those that were added by hand."""
+    pids = [process.pid for process in live.cluster().processes if process.running]
+    return sum(cpu_seconds(pid) for pid in [*pids, *added_pids])
 
 
 def wait_until_idle(live: LiveCluster) -> None:
@@ -187,23 +199,23 @@ def wait_until_idle(live: LiveCluster) -> None:
         time.sleep(1)
 
 
-def timed(live: LiveCluster, size: int, *command: str) -> str:
+def timed(live: LiveCluster, size: int, *command: str, added_pids: Sequence[int] = ()) -> str:
     """Run a command that copies `size` bytes, and describe its rate and the servers' CPU time."""
-    began, cpu = time.monotonic(), servers_cpu(live)
+    began, cpu = time.monotonic(), servers_cpu(live, added_pids)
     subprocess.run(
         [*SHARDKV, *command], env=os.environ | live.environment, check=True, stdout=subprocess.DEVNULL
     )
-    seconds, cpu = time.monotonic() - began, servers_cpu(live) - cpu
+    seconds, cpu = time.monotonic() - began, servers_cpu(live, added_pids) - cpu
     mb = size / 1e6
     return f"{mb:,.0f} MB in {seconds:.1f} s, {mb / seconds:.1f} MB/s, {cpu / mb * 1000:.0f} CPU s/GB"
 
 
-def later_merges(live: LiveCluster, size: int) -> str:
+def later_merges(live: LiveCluster, size: int, added_pids: Sequence[int] = ()) -> str:
     """Wait for the work that the servers postpone after copying `size` bytes, and describe its CPU time."""
-    before = servers_cpu(live)
+    before = servers_cpu(live, added_pids)
     time.sleep(max(RECLAIM_DELAY_SECONDS))
     wait_until_idle(live)
-    cpu = servers_cpu(live) - before
+    cpu = servers_cpu(live, added_pids) - before
     return f"; then {cpu / size * 1e9:.0f} CPU s/GB for merges and compactions"
 
 
@@ -291,18 +303,21 @@ def run_large(live: LiveCluster, stack: ExitStack, megabytes: int, value_bytes: 
     parts = [Part(f"m{chr(ord('a') + n)}", megabytes / LARGE_SHARDS, value_bytes) for n in range(LARGE_SHARDS)]
     arrange(live, {part: 1 + n % 2 for n, part in enumerate(parts)})
     wait_until_idle(live)
+    added_pids: list[int] = []
 
     def step(name: str, *command: str) -> None:
         """Each step copies a third of the data."""
         size = sum(part.bytes for part in parts) // 3
         with calling(live, *(parts[n::3] for n in range(3))) as callers:
-            text = timed(live, size, "admin", *command)
-        text += later_merges(live, size)
+            text = timed(live, size, "admin", *command, added_pids=added_pids)
+        text += later_merges(live, size, added_pids)
         p99, longest = (max(caller.milliseconds(share) for caller in callers) for share in (0.99, 1))
         print(f"{name}: {text}; puts have a p99 of {p99:.0f} ms, and take at most {longest:.0f} ms", flush=True)
 
     joining = live.start_group(3)
     restart_without_scrub(live, 3)
+    for address in joining:
+        wait_until_listening(address)
     wait_until_idle(live)
     step("join", "join", "3", ",".join(joining), "--wait")
     cluster, leader, port = live.cluster(), live.leader(2), free_port_base()
@@ -317,9 +332,8 @@ def run_large(live: LiveCluster, stack: ExitStack, megabytes: int, value_bytes: 
     serve += ["--scrub-rate", "0"]
     new = stack.enter_context(subprocess.Popen([*SHARDKV, *map(str, serve)], stderr=subprocess.DEVNULL))
     stack.callback(new.kill)
-    with socket.socket() as probe:
-        while new.poll() is None and probe.connect_ex(("127.0.0.1", port)):
-            time.sleep(0.2)
+    added_pids.append(new.pid)
+    wait_until_listening(address)
     step("replace", "member", "replace", "2", str(lost.index + 1), f"4={address}")
     step("leave", "leave", "1", "--wait")
     return parts
@@ -339,6 +353,7 @@ def main() -> None:
         ExitStack() as stack,
     ):
         restart_without_scrub(live, 1, 2)
+        live.up()  # This waits until every shard serves again.
         if names == ["large"]:
             parts = run_large(live, stack, options.megabytes, options.value_bytes)
         else:

@@ -91,3 +91,19 @@ finally:
     command.send_signal(number)
     assert command.communicate(timeout=60)[0] == "removed\n"
     assert command.returncode == 128 + number
+
+
+@pytest.mark.processes
+def test_the_large_migration_benchmark_runs_all_of_its_steps() -> None:
+    code = """
+from bench import migration
+migration.RECLAIM_DELAY_SECONDS = (0, 0)
+migration.IDLE_CORES = 100
+migration.main()
+"""
+    command = [sys.executable, "-c", code, "large", "--megabytes", "3"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    *steps, check = done.stdout.splitlines()
+    assert [step.partition(":")[0] for step in steps] == ["join", "replace", "leave"]
+    assert check.endswith("keys are right")
