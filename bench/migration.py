@@ -253,6 +253,7 @@ def beside_saturation(live: LiveCluster, parts: Sequence[Part], work: Callable[[
 def restore(live: LiveCluster, parts: Sequence[Part]) -> str:
     with tempfile.TemporaryDirectory() as store, LiveCluster(groups=2, controllers=1, shards=1) as new:
         restart_without_scrub(new, 1, 2)
+        new.up()
         live.run("backup", "create", f"file://{store}")
         size = sum(part.bytes for part in parts)
         text = timed(new, size, "restore", f"file://{store}")
