@@ -134,6 +134,7 @@ def test_entries_after_the_last_watermark_of_a_replaced_log_can_be_restored(tmp_
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 def test_each_of_two_recoveries_has_its_own_rejected_interval(tmp_path: Path) -> None:
     async def scenario() -> None:
         store, cluster, ends = InMemory(), Cluster(single_group_log()), []

@@ -135,6 +135,7 @@ def test_ten_times_as_many_writes_before_the_time_need_about_the_same_memory():
 # ---- Clocks
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("wrong_ms", [0, HOUR, -HOUR])
 def test_a_leader_with_a_wrong_clock_neither_ends_the_reading_nor_blurs_the_time(wrong_ms):
     group = BackedUpLog()
@@ -212,6 +213,7 @@ def test_the_samples_around_a_change_are_kept(term, step_ms, is_kept):
 # ---- Damage
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", DAMAGE)
 @pytest.mark.parametrize("end", [7, None], ids=["one segment", "all later segments"])
 @pytest.mark.parametrize("every_ms", [3000, HOUR], ids=["busy", "idle"])

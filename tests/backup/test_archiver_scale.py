@@ -161,6 +161,7 @@ class LargeCluster:
 # ---- Costs
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("groups", "age"), [(15, 1), (150, 1), (15, 10)])
 @in_virtual_time
 async def test_a_round_costs_the_same_per_group_whatever_their_number_and_the_age_of_the_archive(groups, age):
@@ -233,6 +234,7 @@ async def test_the_controllers_omit_only_the_shards(world):
 # ---- Slow and unreachable groups
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_service", [False, True])
 @in_virtual_time
 async def test_silent_groups_do_not_delay_another_but_end_the_reports_until_they_return(is_service):
@@ -259,6 +261,7 @@ async def test_groups_whose_every_read_is_slow_do_not_delay_another():
     assert len(cluster.reports) == 1
 
 
+@pytest.mark.costly
 @in_virtual_time
 async def test_long_backlogs_do_not_delay_another_group_and_are_copied_once():
     idle = MAX_TRANSFERS + 1
@@ -301,6 +304,7 @@ async def test_nothing_is_written_after_the_archiver_has_stopped(is_round_cancel
     assert not cluster.store.watermark_times
 
 
+@pytest.mark.costly
 @in_virtual_time
 async def test_without_controllers_the_service_continues_for_as_long_as_a_slow_group_replies():
     cluster = LargeCluster(1)

@@ -72,6 +72,7 @@ def destination(store: ObjectStore) -> tuple[str, str]:
     return url.netloc, parse_qs(url.query)["X-Amz-Credential"][0].split("/")[2]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("environment", "options", "expected"),
     [

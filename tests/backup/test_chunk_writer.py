@@ -93,6 +93,7 @@ def back_up_like_release_0_9(store, id):
     asyncio.run(store.put(manifest_name(id), json.dumps(document).encode()))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("earlier", [1, 10])
 def test_an_unchanged_backup_reads_one_manifest_and_compresses_nothing(store, earlier):
     assert back_up(store, "a", CONTENTS[:3]) == {"written": 3, "compressed": 3}
@@ -101,6 +102,7 @@ def test_an_unchanged_backup_reads_one_manifest_and_compresses_nothing(store, ea
     assert back_up(store, "c") == {"backups": 1}
 
 
+@pytest.mark.costly
 def test_the_chunks_of_another_compressor_are_read_once_and_never_rewritten(store, library):
     back_up_like_release_0_9(store, "a")
     assert back_up(store, "b") == {"backups": 1, "compressed": 10, "chunks": 10}
@@ -120,6 +122,7 @@ def test_newer_backups_of_other_data_and_corrupt_manifests_are_passed_over(store
     assert back_up(store, "d") == {"backups": 3}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("make_first", [back_up, back_up_like_release_0_9])
 @pytest.mark.parametrize(("chunks", "kept_bytes"), [(1, -1), (1, 0), (10, 0)])
 def test_truncated_chunks_are_written_again(store, make_first, chunks, kept_bytes):

@@ -183,6 +183,7 @@ def test_a_step_of_all_clocks_is_followed_unless_it_is_undone(step_ms, is_undone
     assert group.errors_ms() == pytest.approx([0] * 25 + [group.common_error_ms] * 60, abs=100)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(5))
 def test_with_readings_no_entry_is_misdated_by_more_than_a_round(seed):
     rng = Random(seed)

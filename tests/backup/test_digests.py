@@ -303,6 +303,7 @@ async def test_a_backup_names_the_full_disks_that_keep_it_from_beginning(world: 
     assert sum(found.pairs for found in manifest.groups[1].ranges) == 100
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, replicas=2)
 async def test_no_backup_is_made_without_an_agreeing_majority(world: World) -> None:
     await filled(world)

@@ -42,6 +42,7 @@ async def two_groups():
     return store, one, two, point, names
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("forked", [0, 1, 2])
 def test_a_rejection_names_only_the_earliest_end(tmp_path, forked):
     async def scenario():

@@ -85,6 +85,7 @@ def test_backups_are_exact_while_the_map_keeps_changing(seed):
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("ahead", [1, 2])
 def test_a_handover_is_whole_although_the_clocks_put_it_on_both_sides_of_the_time(ahead):
     @two_groups

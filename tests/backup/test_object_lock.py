@@ -59,6 +59,7 @@ def test_a_locked_bucket_rejects_only_the_first_upload():
     assert list(kept.values()) == [b"", b"first", b"second"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("bucket", "size"), [(LockedBucket, 1), (LockedBucket, 6 << 20), (BucketWithoutChecksums, 1)]
 )

@@ -87,6 +87,7 @@ def test_a_time_before_a_gap_can_be_restored(scenario: TwoGroups) -> None:
         scenario.at(times[first - 1])  # An entry in the gap may have been written by then.
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("what", ["gone", "an older one", "of another term", "format 1", "damaged"])
 def test_a_watermark_that_does_not_prove_the_end_is_not_trusted(scenario: TwoGroups, what: str) -> None:
     times = [scenario.one.put(f"k{n:02}") for n in range(20)]

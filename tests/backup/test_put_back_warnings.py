@@ -40,6 +40,7 @@ async def test_only_a_loss_after_the_backup_is_reported(world: World) -> None:
     assert await lost_groups(world.controller, foreign, 30) == []
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2), replicas=1, controllers=1)
 async def test_without_an_archive_the_last_backup_before_the_loss_is_chosen(world: World) -> None:
     backups = [replace(await manifest_of(world), time_ms=time_ms) for time_ms in (1, 2)]

@@ -216,6 +216,7 @@ def test_a_restore_fetches_the_map_twice_and_sends_its_steps_in_parallel(shards)
     assert at_first_shard == [1, 2 * shards, 3 * shards], "it is locked first, and sealed and opened last"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("shards", SIZES)
 @pytest.mark.parametrize("end", [restore_nothing, lambda cluster: abort(cluster, cluster)])
 def test_an_interrupted_run_is_taken_over_in_parallel(shards, end):
@@ -277,6 +278,7 @@ def test_the_parallel_steps_of_a_replaced_run_take_no_lock_from_its_successor(mo
     assert cluster.lock_holders() == {"successor": 10}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("dead_gid", [None, 3])
 def test_locking_stops_at_a_shard_with_data_and_leaves_no_lock(dead_gid):
     cluster = Cluster(3, 200)
@@ -295,6 +297,7 @@ def test_a_dead_group_is_named():
         simulate(cluster.begin("new"))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seconds_apart", [25, 35])
 def test_a_run_waits_for_migrating_shards_as_long_as_some_arrive(seconds_apart):
     cluster = Cluster(1, 4)

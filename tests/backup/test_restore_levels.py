@@ -46,6 +46,7 @@ async def test_a_restore_waits_for_a_new_group_to_reach_its_level(world):
     assert 1 < len(times) <= 1 + 1 / OPTIONS.retry_seconds
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("level", "seconds"), [(None, 0), (5, 0), (0, OPTIONS.migration_timeout_seconds)])
 def test_a_restore_fails_at_once_at_an_old_group_and_in_the_end_at_a_new_one(level, seconds):
     @with_one_group

@@ -77,6 +77,7 @@ def test_a_backup_waits_for_a_store_that_has_replied_before() -> None:
     assert len(reasons) == 1 and "onnection refused" in reasons[0], reasons
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "error",
     [
@@ -120,6 +121,7 @@ def test_an_error_names_its_cause_at_once(tmp_path: Path, monkeypatch: pytest.Mo
         asyncio.run(look(open_store("s3://none/place", f"http://127.0.0.1:{port}", "us-east-1")))
 
 
+@pytest.mark.costly
 def test_a_certificate_of_an_unknown_authority_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

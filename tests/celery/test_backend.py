@@ -56,6 +56,7 @@ def test_a_result_that_is_too_large_is_an_error_and_such_a_failure_is_shortened(
         app.GroupResult("big", [app.AsyncResult("x" * (1 << 20))]).save(app.backend)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("count", "kept"), [(10, 10), (11, 0)])
 @pytest.mark.parametrize(
     ("state", "value"), [("SUCCESS", "sent"), ("FAILURE", KeyError("own")), ("PROGRESS", 1)]

@@ -153,5 +153,6 @@ def test_kombu_sees_the_prefetch_limit(connection):
     assert connection.default_channel.qos.prefetch_count == 7
 
 
+@pytest.mark.costly
 def test_a_wait_needs_no_interval(app):
     assert list(app.backend.get_many(["absent"], interval=None, max_iterations=2)) == []

@@ -118,6 +118,7 @@ def set_deliveries_of_last_job(clerk, count):
 # ---- Slots and claims
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("name", "stored"), [(EARLY, 2), (LATE, 3)])
 def test_only_a_task_with_a_slot_is_acknowledged_and_started(app, new_worker, clerk, name, stored):
     send(app, name, "abc")
@@ -174,6 +175,7 @@ def test_a_task_that_is_revoked_or_ends_without_a_callback_frees_its_slot(app, n
     worker.expect("bcd")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("name", "is_noticed"), [(EARLY, False), (EARLY, True), (LATE, True)])
 def test_a_task_that_another_worker_has_run_is_dropped(app, new_worker, clerk, monkeypatch, name, is_noticed):
     send(app, name, "abc")
@@ -188,6 +190,7 @@ def test_a_task_that_another_worker_has_run_is_dropped(app, new_worker, clerk, m
     assert "b" not in worker_state.requests and worker.requests["b"] not in worker_state.reserved_requests
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", [EARLY, LATE])
 def test_a_task_whose_claim_has_merely_expired_is_delivered_again(app, new_worker, monkeypatch, name):
     send(app, name, "a")
@@ -201,6 +204,7 @@ def test_a_task_whose_claim_has_merely_expired_is_delivered_again(app, new_worke
     assert worker.requests["a"] is not first and not worker.requests["a"].delivery_info["redelivered"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("finisher", "answer", "started"),
     [
@@ -249,6 +253,7 @@ def test_a_shutdown_returns_an_acknowledged_task_unless_it_has_started(app, new_
     new_worker(slots=3).expect("cb")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("is_committed", [False, True])
 def test_a_shutdown_returns_an_acknowledged_task_while_others_still_run(app, new_worker, is_committed):
     send(app, LATE, "a")
@@ -326,6 +331,7 @@ def test_a_last_attempt_runs_alone_and_is_acknowledged_before_the_next_start(app
     assert worker.stored_at_start["c"] == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("name", "max_attempts"), [(EARLY, 2), (LATE, 1), (LATE, 3)])
 def test_other_redeliveries_share_the_worker(app, new_worker, clerk, name, max_attempts):
     for task_id in "ab":
@@ -334,6 +340,7 @@ def test_other_redeliveries_share_the_worker(app, new_worker, clerk, name, max_a
     new_worker(slots=2, max_attempts=max_attempts).expect("ab")
 
 
+@pytest.mark.costly
 def test_a_last_attempt_joins_a_long_task_but_is_buried_only_for_a_crash_of_its_own(
     app, new_worker, clerk, clock
 ):
@@ -360,6 +367,7 @@ def test_a_last_attempt_joins_a_long_task_but_is_buried_only_for_a_crash_of_its_
     new_worker().run_until(lambda: stats(app).buried == 1)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("slots", [1, 2])
 def test_others_join_a_long_last_attempt_which_then_gets_another_one(app, new_worker, clerk, clock, slots):
     send(app, LATE, "a")

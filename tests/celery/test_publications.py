@@ -81,6 +81,7 @@ def interrupt_commit(group, monkeypatch):
 # ---- Outside a task
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("policy", POLICIES)
 def test_the_clerk_repeats_a_write_whose_reply_is_lost(app, group, policy):
     fates = iter([MUTE, LOST])
@@ -89,6 +90,7 @@ def test_the_clerk_repeats_a_write_whose_reply_is_lost(app, group, policy):
     assert stats(app).waiting == 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("policy", POLICIES)
 def test_an_unknown_outcome_is_reported_and_not_published_again(app, lose_replies, policy):
     with pytest.raises(OperationalError, match=r"may have stored .* add\[id\], so the task may run") as raised:
@@ -142,6 +144,7 @@ def test_programs_that_use_kombu_directly_get_its_usual_errors(app, connection, 
     assert stats(app).waiting == 2
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("policy", "seconds"),
     [
@@ -240,6 +243,7 @@ def test_two_publications_of_one_task_id_are_two_jobs(app):
 # ---- Inside a task
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fate", [MUTE, LOST, LATE])
 def test_a_task_waits_until_it_knows_the_outcome(app, group, interrupt_commit, fail, fate):
     interrupt_commit(fate)

@@ -86,6 +86,7 @@ def test_a_consumer_without_acknowledgements_removes_what_it_receives(app, conne
     until(lambda: stats(app) == EMPTY)
 
 
+@pytest.mark.costly
 def test_the_queues_of_a_channel_share_its_prefetch_limit_and_take_turns(app, connection):
     send(app, 6, queue="a"), send(app, 6, queue="b")
     receiver = Receiver(connection, "a", "b", "idle", prefetch=1)
@@ -203,6 +204,7 @@ def test_getting_counting_and_purging(app, connection):
     until(lambda: stats(app) == EMPTY)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "payload", [b"\xff", b"[]", b"{}", b'{"headers": 1, "properties": {"delivery_info": {}}}', b"[" * 10_000]
 )
@@ -312,6 +314,7 @@ def test_a_channel_closes_during_an_outage(app, connection, fail, caplog):
     assert "return only when their claims expire" in caplog.text
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("caller", ["program", "eager task", "task", "task in a cold shutdown"])
 def test_only_a_running_task_waits_out_an_outage_when_it_sends_another(app, fail, monkeypatch, caller):
     fail(shardkv.Queue, "put", Unavailable("down"), times=2)

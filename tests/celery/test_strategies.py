@@ -92,6 +92,7 @@ def crash(new_worker, max_attempts, task_ids):
     worker.die()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("max_attempts", "crashes", "protocol"), [(1, 1, 2), (2, 3, 1), (3, 4, 2)])
 def test_a_task_is_buried_after_its_attempts_and_a_shared_one(app, new_worker, max_attempts, crashes, protocol):
     app.conf.task_protocol = protocol
@@ -102,6 +103,7 @@ def test_a_task_is_buried_after_its_attempts_and_a_shared_one(app, new_worker, m
     until(lambda: stats(app).buried == 1)
 
 
+@pytest.mark.costly
 def test_a_task_does_not_bury_the_rest_of_its_batch(app, new_worker, clerk):
     send(app, BATCHED, "abc")
     for _ in range(2):
@@ -146,6 +148,7 @@ def test_the_timer_wakes_the_dispatcher_too(new_worker):
     worker.step._dispatcher.wake.assert_called()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_the_delivery_of_an_ordinary_task_does_not_count(app, new_worker, clerk, protocol):
     app.conf.task_protocol = protocol

@@ -148,6 +148,7 @@ def test_a_long_list_of_buried_jobs_is_checked_less_often(app, burials, clerk, m
     assert marks == [1, 2, 2, 4]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("end", ["stop", "shutdown"])
 def test_the_step_checks_through_failures_until_it_ends(app, consumer, fail, monkeypatch, end):
     monkeypatch.setattr(worker, "BURIAL_CHECK_SHARE", 0.005)

@@ -88,6 +88,7 @@ async def test_another_group_at_the_same_address_is_not_reported_as_stoppable(wo
         assert "group 2" not in (await console.type("status")).stdout
 
 
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
 async def test_a_group_that_left_long_ago_is_queried_only_while_it_may_be_needed(world: World) -> None:
     console = Console(world)
@@ -141,6 +142,7 @@ async def test_a_move_to_a_group_that_is_electing_needs_no_advice(world: World) 
     assert "waits for an election in group 2" in moved.stderr and "undo the move" not in moved.stderr
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=3, shards=1)
 async def test_a_removed_controller_is_not_shown_although_the_command_names_it(world: World) -> None:
     console, removed = Console(world), world.of(0)[0]

@@ -37,6 +37,7 @@ async def start_archiver(world, store):
     return archiver
 
 
+@pytest.mark.costly
 @two_groups
 async def test_leave_waits_for_the_next_round_of_an_archiver(world):
     console, archiver = Console(world), await start_archiver(world, InMemory())

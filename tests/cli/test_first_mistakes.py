@@ -246,6 +246,7 @@ def test_an_argument_that_is_not_text_causes_no_internal_error() -> None:
     assert explain_error(error.value) == (r"'caf\udce9' is not UTF-8", 2)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("word", ["x" * 5000, "x\nshardkv: backup 42 is complete", "\n" * 300])
 @pytest.mark.parametrize(
     "line", [["get", "{}"], ["{}"], ["get", "k", "--limit={}"], ["serve", "group", "--id", "{}"]]

@@ -113,6 +113,7 @@ def test_force_ignores_a_member_that_accepts_connections(replica, peer):
     assert recover(replica(1), "--force").exit_code == 0
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("errno", "is_gone"), [(socket.EAI_AGAIN, False), (socket.EAI_NONAME, True)])
 def test_a_member_counts_as_gone_if_its_name_is_but_not_if_the_lookup_fails(
     replica, monkeypatch, errno, is_gone

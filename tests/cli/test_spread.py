@@ -42,6 +42,7 @@ async def test_join_splits_the_largest_shard_at_its_median(world: World) -> None
     assert not world.of(0)[0].controller.machine.auto.manual_boundaries, "the balancer may remove this boundary"
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), replicas=1, controllers=1, shards=2)
 async def test_several_groups_join_an_empty_cluster(world: World) -> None:
     joined = await Console(world).type(*await join(world, 2, 3, 4, 5), "--wait")

@@ -192,6 +192,7 @@ def test_two_commands_do_not_plan_one_cluster_at_once(tmp_path: Path, monkeypatc
     assert not directory.exists()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("during", ["the start of the processes", "the wait for the shards"])
 def test_ctrl_c_during_the_start_is_an_interruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, during: str

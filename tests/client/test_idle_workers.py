@@ -95,6 +95,7 @@ def test_a_job_costs_fifty_idle_workers_at_most_three_times_the_requests_of_one(
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("get_jobs", [take, wait_and_take])
 def test_jobs_go_round_the_idle_workers_which_keep_their_places(get_jobs) -> None:
     @in_small_world
@@ -106,6 +107,7 @@ def test_jobs_go_round_the_idle_workers_which_keep_their_places(get_jobs) -> Non
     scenario()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, replicas=3)
 async def test_workers_watch_at_the_leader_which_knows_of_a_job_first(world: World) -> None:
     crew = await Crew(world).add(3)
@@ -150,6 +152,7 @@ async def test_only_one_worker_wakes_for_a_delayed_job(world: World) -> None:
     assert len({call.args[0] for call in requests.call_args_list if call.args[2] == "kv.read"}) == 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("fate", "others", "delay"),
     [

@@ -45,6 +45,7 @@ FAILURES = [
 ]
 
 
+@pytest.mark.costly
 @in_world(controllers=1, replicas=1, shards=2)
 async def test_an_error_of_the_clerk_reaches_the_caller_only_after_consistent_reads(world):
     clerk, other = world.clerk(), world.clerk()

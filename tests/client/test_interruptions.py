@@ -159,6 +159,7 @@ def test_interrupted_snapshots_do_not_use_up_the_limit_of_open_ones(cluster):
         gc.enable()
 
 
+@pytest.mark.costly
 def test_a_clerk_whose_closing_was_interrupted_can_be_closed(group):
     interrupter = Interrupter(EVERY_LINE)
     with ShardClerk(["c:1"]) as other:

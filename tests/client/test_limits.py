@@ -101,6 +101,7 @@ def test_an_async_worker_moves_jobs_above_the_limits_that_it_knows(raised: Throw
         queue.finish(job)
 
 
+@pytest.mark.costly
 def test_learning_the_limits_uses_the_timeout_of_the_call() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

@@ -351,6 +351,7 @@ async def test_a_waiter_follows_its_lock_to_another_group_at_once(world: World) 
     assert await waiter < released_at + 1
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_lock_whose_reply_comes_after_its_ttl_is_acquired_again(world: World) -> None:
     clerk = world.clerk()

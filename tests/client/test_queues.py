@@ -781,6 +781,7 @@ async def test_a_job_that_kills_its_workers_does_not_bury_its_batch(world: World
     assert (await queue.stats()).buried == 0
 
 
+@pytest.mark.costly
 @in_small_world
 async def test_a_last_attempt_shares_its_batch_with_neither_older_nor_newer_jobs(world: World) -> None:
     queue = world.clerk().queue("q", max_attempts=2)

@@ -81,6 +81,7 @@ def refuse(address):
     raise Unreachable(f"{address}: connection refused", was_sent=False)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("replicas", "failed_rounds", "error"),
     [

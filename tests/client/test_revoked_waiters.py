@@ -104,6 +104,7 @@ async def test_a_waiter_that_is_revoked_during_its_turn_is_denied_promptly(world
     await assert_denied_promptly(await revoke_during_an_acquisition(world, world.clerk()))
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_renewal_during_a_turn_does_not_leave_the_lock_with_nobody(world):
     waiter = await revoke_during_an_acquisition(world, world.clerk())
@@ -144,6 +145,7 @@ async def test_a_waiter_whose_write_waits_behind_an_abandoned_one_is_denied_prom
     await assert_denied_promptly(waiter)
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_waiter_outlasts_an_outage_in_which_one_replica_rejects_it(world):
     holder, clerk = world.clerk(), world.clerk(timeout=5)
@@ -161,6 +163,7 @@ async def test_a_waiter_outlasts_an_outage_in_which_one_replica_rejects_it(world
     assert await waiter
 
 
+@pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_calls_that_do_not_wait_for_others_keep_their_whole_timeout(world):
     clerk = world.clerk(timeout=5)

@@ -206,6 +206,7 @@ def test_a_new_replica_without_tls_soon_reports_why_the_controllers_are_unreacha
     assert line.startswith("waits for the controllers") and "it may use TLS" in line
 
 
+@pytest.mark.costly
 def test_corruption_that_a_full_disk_cannot_record_is_recorded_before_the_next_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,7 @@ async def assert_stays(leader, seconds=10.0):
     assert leader.raft.is_leader and leader.raft.term == term
 
 
+@pytest.mark.costly
 @with_certificates
 async def test_new_clients_work_after_the_certificates_of_the_leaders_have_expired(world):
     leaders = [await world.leader(CONTROLLER), await world.leader(1)]
@@ -67,6 +68,7 @@ async def test_the_successor_is_the_only_replica_with_a_valid_certificate(world)
     assert valid.raft.is_leader and valid.raft.term == term + 1
 
 
+@pytest.mark.costly
 @with_certificates
 async def test_the_leader_stays_if_all_certificates_expire_within_seconds(world):
     clerk = world.clerk(timeout=1)
@@ -91,6 +93,7 @@ async def test_an_expired_certificate_is_worse_than_a_disk_that_is_low_on_space(
     await world.clerk(timeout=2).put(b"key", b"value")
 
 
+@pytest.mark.costly
 @with_certificates
 async def test_writes_go_on_if_the_only_valid_replica_cannot_take_over(world):
     clerk = world.clerk(timeout=0.2)
@@ -106,6 +109,7 @@ async def test_writes_go_on_if_the_only_valid_replica_cannot_take_over(world):
     await eventually(lambda: full.raft.is_leader, 3)
 
 
+@pytest.mark.costly
 @with_certificates
 async def test_a_replica_with_a_valid_certificate_wins_the_election(world):
     for dies_silently in (False, True) * 2:
@@ -134,6 +138,7 @@ async def test_an_expired_replica_wins_if_no_other_can_and_then_gives_way(world)
     assert lagging.raft.is_leader
 
 
+@pytest.mark.costly
 @with_certificates
 async def test_the_preferred_leader_returns_only_after_its_renewal(world):
     leader, preferred, _ = await replicas_of(world)
@@ -154,6 +159,7 @@ async def test_a_requested_transfer_avoids_an_expired_replica(world):
     await eventually(lambda: valid.raft.is_leader, 0.2)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("dies_silently", [False, True])
 def test_a_leader_that_stops_falls_back_on_an_expired_replica(dies_silently):
     @with_certificates
@@ -191,6 +197,7 @@ async def test_a_leader_whose_disk_hangs_gives_way_to_the_valid_replica(world):
     leader.disk.faults.hang = False
 
 
+@pytest.mark.costly
 @with_certificates
 async def test_an_expired_replica_replaces_a_hung_leader_if_no_other_can(world):
     leader, *others = await replicas_of(world)
@@ -203,6 +210,7 @@ async def test_an_expired_replica_replaces_a_hung_leader_if_no_other_can(world):
     await eventually(lambda: leader.raft.is_leader, 5)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("fault", [hung_read, partial(slow_syncs, 2)], ids=["a hung read", "syncs of 2 s"])
 def test_the_leadership_does_not_return_to_a_hung_replica_that_still_stores_entries(fault):
     @with_certificates
@@ -219,6 +227,7 @@ def test_the_leadership_does_not_return_to_a_hung_replica_that_still_stores_entr
     scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("expired_count", [1, 2])
 def test_a_slow_leader_gives_way_only_to_a_valid_replica(expired_count):
     @with_certificates

@@ -35,6 +35,7 @@ async def test_operations_on_one_key_take_effect_in_order(world: World) -> None:
     assert reply == pb.BatchReply(results=[result for _, result in steps])
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_rejected_operation_does_not_affect_the_others(world: World) -> None:
     await world.clerk().put(THERE, "text")

@@ -473,6 +473,7 @@ def test_up_stays_until_ctrl_c_and_resumes_with_its_data(tmp_path: Path) -> None
         assert not any(process.running for process in Cluster.load(tmp_path / "d").processes)
 
 
+@pytest.mark.costly
 def test_unknown_controllers_are_unavailable() -> None:
     with ShardClerk(["127.0.0.1:1"], timeout=0.2) as clerk, pytest.raises(Unavailable, match=r"127\.0\.0\.1:1"):
         clerk.get("k")

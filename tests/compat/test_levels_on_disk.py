@@ -102,6 +102,7 @@ def test_older_versions_reject_the_directories_of_a_new_cluster(
             assert refused.returncode == 1 and "start the version that wrote it" in refused.stderr
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("gid", "ephemeral"), [(0, False), (1, False), (1, True)])
 @pytest.mark.parametrize(("had", "arrives", "recorded"), [(0, 0, 0), (0, 2, 2), (2, 2, 0), (2, 3, 3)])
 def test_a_level_is_recorded_before_its_snapshot_is_installed(
@@ -211,6 +212,7 @@ def random_entry(rng, gid, index, newest):
     return Entry(index, 1, kind, STAMP.pack(1, 1) + command)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("gid", [0, 1])
 def test_the_recorded_level_is_the_highest_that_a_stored_log_has_reached_beyond_the_inherited_one(
     gid, tmp_path, monkeypatch

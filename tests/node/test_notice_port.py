@@ -58,6 +58,7 @@ async def port_and_dialer(server, client):
         yield address, lambda method: dialer.call(address, method, b"", 10.0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("by_list", [False, True])
 def test_a_revoked_node_may_ask_and_nothing_else(tmp_path, by_list):
     async def scenario():

@@ -257,6 +257,7 @@ def test_a_line_of_the_log_is_one_line(place: tuple[logging.Logger, queue.Queue[
         assert len(text) < logs.MAX_MESSAGE_CHARS + 200
 
 
+@pytest.mark.costly
 def test_a_flood_of_one_line_is_counted_and_hides_no_other(
     place: tuple[logging.Logger, queue.Queue[logging.LogRecord]],
 ) -> None:

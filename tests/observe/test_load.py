@@ -67,6 +67,7 @@ def test_histograms_add_up_across_processes(parts: list[list[float]]) -> None:
     assert merged.encode() == whole.encode() and merged.count == sum(map(len, parts))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", sorted(WORKLOADS))
 def test_a_workload_draws_its_shares_from_its_keys(name: str) -> None:
     mix, distribution = WORKLOADS[name]

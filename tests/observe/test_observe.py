@@ -251,6 +251,7 @@ def test_a_process_that_waits_for_the_users_has_not_rejected_the_login(in_handsh
     assert "waiting for the users" in str(problem) and "rejects" not in str(problem)
 
 
+@pytest.mark.costly
 def test_a_leader_that_rejects_every_client_does_not_serve() -> None:
     """Otherwise `up` reports all shards as served while the first put still waits up to 2 s for the users to
     load.

@@ -186,6 +186,7 @@ async def test_a_slow_leader_shows_in_the_status_on_the_page_and_in_the_metrics(
     assert 0 < exported(await world.leader(1), "follower_rtt_seconds")[str(slow.replica)] < 0.05
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_the_slow_link_of_an_idle_controller_is_named(world):
     leader = await world.leader(0)
@@ -212,6 +213,7 @@ def test_slowness_does_not_fail_a_start_that_only_waits_for_a_move(monkeypatch, 
         asyncio.run(waiting)
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, compact_bytes=64 << 20)
 async def test_a_follower_behind_a_narrow_link_is_named_although_heartbeats_bypass_the_queue(world):
     leader = await world.leader(1)

@@ -297,6 +297,7 @@ def test_unreadable_metadata_files_are_named_too(tmp_path: Path, bad: BadSectors
 # ---- A group in virtual time
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_a_replica_on_a_bad_sector_is_repaired_by_its_peers(world: RaftWorld) -> None:
     await fill(world)

@@ -161,6 +161,7 @@ def test_an_incarnation_is_taken_only_from_the_replica_itself(reconfigure, reply
     assert phrase in reason
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("fields", "if_old", "if_unreachable"),
     [

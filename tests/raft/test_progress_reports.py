@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.health import Replication, check_health
 from shardkv.raft.machine import STATE_FILE
@@ -29,6 +31,7 @@ async def test_a_follower_is_listed_as_silent_from_an_election_timeout_until_its
     assert status(leader).silent_followers == [] and not status(leader).forgot
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_both_ends_report_the_progress_of_a_repair(world: RaftWorld) -> None:
     leader = world.replicas[await world.propose("x" * 100_000)]

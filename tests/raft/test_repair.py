@@ -136,6 +136,7 @@ async def test_only_a_replica_with_a_state_leads(world: RaftWorld) -> None:
     await world.converge()
 
 
+@pytest.mark.costly
 @in_world(3, compact_bytes=100)
 async def test_a_membership_that_was_compacted_away_with_the_state_comes_back_with_it(world: RaftWorld) -> None:
     """The corrupt replica began with the members 1, 2, 3. Now they are 2, 3, 4, but its log does not show

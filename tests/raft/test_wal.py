@@ -112,6 +112,7 @@ def test_every_torn_tail_is_truncated_and_the_rest_kept(tmp_path: Path) -> None:
     loop.run(main())
 
 
+@pytest.mark.costly
 def test_every_flipped_bit_before_the_tail_is_detected(tmp_path: Path) -> None:
     on_disk(tmp_path, write_five)
     (segment,) = segments(tmp_path)

@@ -18,6 +18,7 @@ from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_keys_of_one_group_are_read_in_one_frame(world):
     await spread(world)
@@ -99,6 +100,7 @@ def test_a_write_between_two_slices_of_a_frame_is_noticed(cause):
     scenario()
 
 
+@pytest.mark.costly
 @in_world(shards=1, controllers=1)
 async def test_exists_works_on_values_that_are_too_large_to_validate(world):
     await spread(world)

@@ -54,6 +54,7 @@ def test_a_connection_that_has_sent_nothing_outlives_the_default_login_deadline(
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("timeout", [0.5, 4.0])
 def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(timeout, monkeypatch):
     @in_world(groups=(1,), replicas=1, controllers=1)

@@ -106,6 +106,7 @@ def test_transactions_that_wait_for_a_dead_group_do_not_block_others(monkeypatch
     assert run(leader.work(10.0)) == {b"a%d" % clerk for clerk in range(5)}
 
 
+@pytest.mark.costly
 def test_the_many_transactions_of_a_dead_clerk_are_resolved_in_sequence(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -126,6 +126,7 @@ async def test_an_operator_need_not_wait_for_the_absent_replica_of_a_new_group(w
     assert await request_level(await world.leader(1)) == (Code.OK, "0")
 
 
+@pytest.mark.costly
 @in_world(groups=(), controllers=1, shards=1)
 async def test_a_new_group_stops_at_the_level_of_an_older_member_even_after_that_is_gone(world: World) -> None:
     with replicas_reporting({"g1-2:1": 5}):

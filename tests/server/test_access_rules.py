@@ -376,6 +376,7 @@ def test_the_last_access_rules_are_known_even_if_they_are_empty() -> None:
     )
 
 
+@pytest.mark.costly
 def test_a_flipped_bit_in_the_stored_users_grants_no_access() -> None:
     """Without a checksum, one flipped bit of `enabled` would switch off a group's access control."""
 

@@ -74,6 +74,7 @@ class Leader:
         return self
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("callers", "costs"),
     [(1000, {}), (10_000, {}), (1000, {"key_seconds": 40e-6}), (10_000, {"sync_seconds": 0.2})],

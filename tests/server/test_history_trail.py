@@ -99,6 +99,7 @@ async def test_busy_keys_are_listed_although_no_snapshot_can_be_taken(world):
     take.assert_called_once()
 
 
+@pytest.mark.costly
 @three_groups
 async def test_no_listing_ends_within_a_concurrent_transaction(world):
     clerk, since = await begin(world)
@@ -117,6 +118,7 @@ async def test_no_listing_ends_within_a_concurrent_transaction(world):
     assert not world.of(1)[0].server.status().read_snapshots.open
 
 
+@pytest.mark.costly
 @three_groups
 async def test_a_move_just_after_the_cut_leaves_no_hole_in_a_keys_changes(world):
     clerk, since = await begin(world)
@@ -133,6 +135,7 @@ async def test_a_move_just_after_the_cut_leaves_no_hole_in_a_keys_changes(world)
         assert await values(clerk, "a", since) == b"123"
 
 
+@pytest.mark.costly
 @three_groups
 async def test_a_listing_of_quiet_keys_writes_nothing(world):
     clerk, since = await begin(world)
@@ -161,6 +164,7 @@ async def test_a_group_that_never_held_the_keys_causes_no_gap_and_no_wait(world)
         assert await values(clerk, "a", since) == b"1"
 
 
+@pytest.mark.costly
 @three_groups
 async def test_a_former_holder_matters_only_for_the_time_before_the_move(world):
     clerk, since = await begin(world)
@@ -197,6 +201,7 @@ async def test_the_trail_follows_splits_merges_and_returns_and_ignores_a_trim_be
     assert await values(clerk, "a1", since) == b"014"
 
 
+@pytest.mark.costly
 @three_groups
 async def test_with_gaps_allowed_the_changes_beyond_a_trimmed_arrival_are_listed(world):
     clerk, since = await begin(world)

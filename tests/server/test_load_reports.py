@@ -47,6 +47,7 @@ def put(load: ShardWork, key: bytes, count: int = 1) -> None:
     )
 
 
+@pytest.mark.costly
 def test_after_a_burst_the_normal_load_is_sampled_again() -> None:
     """The sampling interval that a burst has set must shrink again, or no key would be sampled for minutes."""
     load = ShardWork()

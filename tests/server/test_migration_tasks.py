@@ -174,6 +174,7 @@ def test_a_chunk_has_nothing_of_other_shards(other: bytes) -> None:
         assert not layout.all_belong([*some, other], 1, b"a", b"m")
 
 
+@pytest.mark.costly
 def test_a_briefly_delayed_task_is_not_reported_as_stuck_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     """One rejection by a full log, while session entries are copied after a split, must not stay in the
     status.

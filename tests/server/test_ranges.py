@@ -115,6 +115,7 @@ async def test_scans_go_both_ways_with_and_without_values(group: OneGroup, clerk
         await clerk.count("a", prefix="b")
 
 
+@pytest.mark.costly
 @against_one_group
 async def test_pages_are_small_and_none_is_lost_between_them(group: OneGroup, clerk: AsyncShardClerk) -> None:
     keys = [b"%c%05d" % (letter, n) for letter in b"!5Bm" for n in range(1300)]
@@ -496,6 +497,7 @@ def test_a_page_ends_when_its_time_is_up(engine: Engine) -> None:
     engine.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(5))
 def test_a_batch_shows_its_changes_in_order_however_they_came(seed: int) -> None:
     """Reads and changes alternate, and each read reuses what earlier ones have sorted."""

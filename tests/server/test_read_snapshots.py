@@ -67,6 +67,7 @@ async def test_reads_ignore_later_writes_moves_and_elections(world):
         await snapshot.get(KEYS[0])
 
 
+@pytest.mark.costly
 @in_world()
 async def test_a_read_outside_the_range_is_an_error(world):
     clerk, _ = await fill(world)
@@ -149,6 +150,7 @@ async def test_a_barrier_delays_writes_expiry_and_migration_but_not_reads(world)
     assert await snapshot.multi_get(KEYS) == dict.fromkeys(KEYS, b"0")
 
 
+@pytest.mark.costly
 @in_world(controllers=1)
 async def test_a_write_does_not_overtake_a_transaction_that_a_barrier_blocks_at_its_last_key(world):
     clerk, keys = await fill(world)
@@ -166,6 +168,7 @@ async def test_a_write_does_not_overtake_a_transaction_that_a_barrier_blocks_at_
     assert await clerk.multi_get([outside, frozen]) == {outside: b"2", frozen: b"1"}
 
 
+@pytest.mark.costly
 @in_world(controllers=1)
 async def test_a_key_that_comes_due_under_a_barrier_expires_at_its_release(world):
     clerk, _ = await fill(world)

@@ -32,6 +32,7 @@ async def test_status_shows_the_current_sizes(world: World) -> None:
         assert json.loads(body)["shards"]["1"]["keys"] == count
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_command_gets_the_sizes_unless_it_only_waits(world: World) -> None:
     session = Session(tuple(world.controllers), world._dialer)
@@ -98,6 +99,7 @@ def test_a_large_shard_is_estimated_until_it_is_scanned(small_limits, monkeypatc
     scenario()
 
 
+@pytest.mark.costly
 def test_the_first_status_after_a_load_or_its_expiry_is_exact(small_limits) -> None:
     @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
     async def scenario(world: World) -> None:
@@ -181,6 +183,7 @@ def test_all_shards_are_measured_in_turn_and_large_values_one_at_a_time(
     scenario()
 
 
+@pytest.mark.costly
 def test_a_size_that_is_still_being_summed_is_marked_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sizes, "STEP_PAIRS", 1)
 

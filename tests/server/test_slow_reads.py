@@ -161,6 +161,7 @@ async def test_a_restarted_follower_prefetches_for_the_entries_that_it_has_misse
     world.compare_replicas()
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), controllers=1, shards=1)
 async def test_a_frame_that_turns_cold_after_its_first_slice_is_prefetched_from_then_on(world: World) -> None:
     clerk, absent = await store_cold(world), [b"absent %d" % number for number in range(SLICE_PAIRS)]

@@ -97,6 +97,7 @@ async def test_a_slow_group_gets_only_a_window_of_writes(world: World) -> None:
     leader.host.resume()
 
 
+@pytest.mark.costly
 @in_one_group
 async def test_a_leader_that_is_deposed_with_a_hung_disk_reports_no_base_latency(world: World) -> None:
     leader = await world.leader(1)
@@ -107,6 +108,7 @@ async def test_a_leader_that_is_deposed_with_a_hung_disk_reports_no_base_latency
     leader.disk.faults.hang = False
 
 
+@pytest.mark.costly
 @in_one_group
 async def test_a_lone_put_waits_for_one_sync(world: World) -> None:
     set_syncs(world.of(1), 1.0)
@@ -224,6 +226,7 @@ async def test_busy_replicas_with_fast_disks_apply_few_writes_that_have_timed_ou
     assert mean(answered) > 0.4 * capacity and errors["OutcomeUnknown"] < 0.05 * errors.total()
 
 
+@pytest.mark.costly
 @in_one_group
 async def test_the_base_latency_lasts_while_admitted_writes_are_applied(world: World) -> None:
     """The leader syncs nothing meanwhile. Clerks would take the loss of the estimate for a long queue."""
@@ -243,6 +246,7 @@ async def test_the_base_latency_lasts_while_admitted_writes_are_applied(world: W
     assert not backlog.base_latency
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("size", "is_slow"), [(1000, True), (1_000_000, False)])
 def test_a_sync_counts_as_base_latency_unless_its_bytes_explain_it(size: int, is_slow: bool) -> None:
     @in_one_group

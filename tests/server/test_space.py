@@ -42,6 +42,7 @@ def test_disk_space_is_read_from_the_status_of_an_older_version(status: dict[str
     assert ReplicaStatus.parse(status).space == space
 
 
+@pytest.mark.costly
 @in_world(groups=(1,))
 async def test_a_quorum_without_space_accepts_only_deletes_and_recovers(world: World) -> None:
     clerk = world.clerk()

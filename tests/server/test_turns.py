@@ -373,6 +373,7 @@ def test_waiters_that_have_left_take_no_room_in_the_line(monkeypatch):
     scenario()
 
 
+@pytest.mark.costly
 def test_the_line_is_bounded_and_malformed_requests_are_rejected(monkeypatch):
     monkeypatch.setattr(turn_line, "MAX_WAITERS", 8)
 

@@ -196,6 +196,7 @@ def test_the_reservation_of_a_client_that_gave_up_expires() -> None:
     run(main())
 
 
+@pytest.mark.costly
 def test_waiters_are_bounded_and_malformed_reports_are_rejected() -> None:
     async def main() -> None:
         reports = list[bytes]()

@@ -48,6 +48,7 @@ async def next_pairs(changes: AsyncIterator[Event], count: int) -> list[tuple[by
     return found
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_a_watch_reports_the_current_pairs_and_then_each_change(world: World) -> None:
     clerk = world.clerk()
@@ -67,6 +68,7 @@ def test_watchers_receive_each_count_once_while_shards_move(seed: int) -> None:
     loop.run(watching.scenario(seed), 5000)
 
 
+@pytest.mark.costly
 @in_world(shards=1)
 async def test_each_token_leads_to_the_next_change(world: World) -> None:
     """This also holds in the middle of writes that were applied together."""
@@ -194,6 +196,7 @@ async def test_a_token_belongs_to_its_keys_and_its_cluster(world: World) -> None
     assert isinstance(await anext(clerk.watch("a/", after=other)), Reset)
 
 
+@pytest.mark.costly
 @in_world(shards=2)
 async def test_a_mirror_has_what_the_cluster_has(world: World) -> None:
     clerk = world.clerk()

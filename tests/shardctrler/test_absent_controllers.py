@@ -80,6 +80,7 @@ async def test_a_new_cluster_begins_at_the_newest_level(world: World) -> None:
     assert await levels(world, 0.5) == {LEVEL}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("needs_it_first", [False, True])
 def test_a_new_cluster_skips_an_absent_founder_once_a_group_or_a_feature_needs_it(needs_it_first: bool) -> None:
     @in_world(groups=(), controllers=3, replicas=1)
@@ -92,6 +93,7 @@ def test_a_new_cluster_skips_an_absent_founder_once_a_group_or_a_feature_needs_i
         scenario()
 
 
+@pytest.mark.costly
 def test_a_cluster_that_is_founded_with_an_older_controller_can_be_rolled_back() -> None:
     reported = {LAST: OLDER}
 
@@ -126,6 +128,7 @@ def test_a_cluster_of_the_last_release_rises_only_at_a_first_use_and_with_a_majo
         scenario()
 
 
+@pytest.mark.costly
 def test_an_upgraded_cluster_needs_every_controller_unless_a_revocation_is_forced() -> None:
     @in_world(groups=(1,), controllers=3, replicas=1)
     async def scenario(world: World) -> None:

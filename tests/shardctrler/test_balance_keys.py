@@ -43,11 +43,13 @@ def test_keys_of_any_shape_are_spread_and_stay_so(shape: str, seed: int, seconds
     loaded_used_and_swept(shape, seed, seconds)
 
 
+@pytest.mark.costly
 def test_a_sweep_through_all_keys_moves_nothing() -> None:
     """The next test shows that this depends on the planner's check of each window."""
     loaded_used_and_swept("big-endian", seed=1, seconds=6)
 
 
+@pytest.mark.costly
 def test_shards_chase_a_sweep_without_the_per_window_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ClusterView, "helps", lambda *_: True)
     with pytest.raises(AssertionError):

@@ -245,6 +245,7 @@ def test_sampled_keys_are_few_and_cover_the_whole_load(counts: list[int], size: 
     assert load.writes == written + 1
 
 
+@pytest.mark.costly
 def test_a_window_has_enough_keys_whatever_the_load_is() -> None:
     for sections, count in ((40, 1), (1000, 3), (50, 2000), (20_000, 1)):
         load = measured.ShardWork()

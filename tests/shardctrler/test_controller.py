@@ -57,6 +57,7 @@ def level(config: Config) -> bool:
     return not counts or max(counts) - min(counts) <= 1
 
 
+@pytest.mark.costly
 @in_world(groups=(), shards=10)
 async def test_many_admins_join_and_leave_at_once(world: World) -> None:
     admins = [

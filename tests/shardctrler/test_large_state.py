@@ -140,6 +140,7 @@ def test_an_installation_takes_over_the_whole_state_that_the_verification_has_lo
     run(scenario())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "operation",
     [

@@ -78,6 +78,7 @@ def slow_long_polls(seconds):
         yield
 
 
+@pytest.mark.costly
 @in_world(groups=(1,), users=True)
 async def test_every_kind_of_change_is_enforced_everywhere_when_it_returns(world):
     operations = [
@@ -212,6 +213,7 @@ async def test_the_supervisor_of_an_older_version_cannot_be_checked_and_is_not_n
         assert await UsersWait(server, dialer, MAX_SECONDS).unconfirmed() == []
 
 
+@pytest.mark.costly
 @in_world(users=True)
 async def test_a_group_that_has_left_is_awaited_only_if_it_replies(world):
     await world.leave(2)

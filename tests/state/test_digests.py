@@ -173,6 +173,7 @@ def test_a_reply_does_not_depend_on_whether_a_view_was_opened(tmp_path: Path) ->
     asyncio.run(scenario())
 
 
+@pytest.mark.costly
 def test_checks_are_limited_and_expire_unless_they_are_polled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(vars(state_views.OPTIONS), "idle_seconds", 0.05)
 

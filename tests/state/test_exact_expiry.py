@@ -293,6 +293,7 @@ def test_a_group_rounds_up_until_its_last_replica_is_upgraded_and_then_raises_it
         scenario()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("rounds_up", [True, False])
 def test_a_restore_into_a_group_below_level_3_needs_ttls_of_one_second(rounds_up: bool) -> None:
     """Replicas of 0.3 reject a chunk with a shorter TTL, so newer ones must reject it too."""

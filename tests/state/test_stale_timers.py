@@ -98,6 +98,7 @@ def test_a_parked_key_between_stale_timers_still_expires():
     assert group.machine.engine.get(b"da") is None
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", range(4))
 def test_replicas_agree_and_keep_the_live_timers_whatever_happens_during_a_sweep(seed):
     states = []

@@ -71,12 +71,14 @@ def table_size(tmp_path: Path) -> int:
     return table_of(tmp_path / "sized").stat().st_size
 
 
+@pytest.mark.costly
 def test_a_sender_finds_the_corruption_for_which_its_table_is_rejected(tmp_path: Path) -> None:
     filled(tmp_path / "sender").close()
     flip(table_of(tmp_path / "sender"), 100_000, 1)
     assert_that_the_sender_finds(table_of(tmp_path / "sender"), "does not match its hash", tmp_path / "new")
 
 
+@pytest.mark.costly
 def test_a_sender_finds_damage_that_is_older_than_its_hash_once_the_receiver_refuses(tmp_path: Path) -> None:
     filled(tmp_path / "sender").close()
     table = table_of(tmp_path / "sender")

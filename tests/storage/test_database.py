@@ -135,6 +135,7 @@ def test_a_crash_while_a_table_is_read_would_leave_no_scratch_files(
     assert list(pairs) == [(b"db", b"2")]
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts the reads of a thread")
 @pytest.mark.parametrize("kind", ["scan", "keys", "view", "view, behind another reader"])
 def test_a_cold_scan_reads_many_blocks_at_once(tmp_path: Path, kind: str) -> None:

@@ -164,6 +164,7 @@ def test_ranges_that_are_deleted_one_after_the_other_are_compacted_together(
     engine.close()
 
 
+@pytest.mark.costly
 def test_a_table_is_rewritten_once_after_several_ranges_in_it_were_deleted(tmp_path: Path) -> None:
     """Rewriting it once per range would make client writes wait for the disk."""
     engine = RocksEngine(tmp_path)

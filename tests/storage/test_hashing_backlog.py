@@ -113,6 +113,7 @@ def test_the_verification_ends_once_the_table_is_compacted_away(tmp_path, queued
         assert not queued
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("offset", [10_000, 100_000, 200_000])
 def test_corruption_is_found_in_any_step(tmp_path, unhashed, offset):
     flip(unhashed, offset)

@@ -143,6 +143,7 @@ def test_kept_tables_are_deleted_when_the_log_overtakes_them(tmp_path: Path) -> 
     run(tmp_path, scenario)
 
 
+@pytest.mark.costly
 def test_a_full_disk_gives_up_the_kept_tables(tmp_path: Path) -> None:
     """A FULL replica accepts neither entries nor snapshots, so nothing else would ever delete them."""
 

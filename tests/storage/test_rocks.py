@@ -24,6 +24,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.versions
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("read", READS.values(), ids=READS.keys())
 def test_a_read_that_meets_corruption_raises_and_never_ends_early(
     tmp_path: Path, read: Callable[[RocksEngine], object]
@@ -135,6 +136,7 @@ def test_every_flipped_byte_of_every_file_is_found_by_the_scrub_and_named(tmp_pa
     engine.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "name", ["CURRENT", "IDENTITY", "MANIFEST", "OPTIONS", "rocksdict-config", "SUMS", "*"]
 )

@@ -104,6 +104,7 @@ def test_a_get_reads_a_few_blocks_although_the_metadata_exceeds_the_cache(tmp_pa
         assert (estimate == 0) == is_partitioned
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("whole_tables", "fitting_tables", "open_files"),
     [

@@ -162,6 +162,7 @@ def test_interleaved_reads_over_different_runs_do_not_delay_each_other(tmp_path:
     engine.close()
 
 
+@pytest.mark.costly
 def test_cached_empty_ranges_are_dropped_with_their_database(tmp_path: Path):
     """A snapshot brings keys into a range that this replica had cached as empty."""
     sending_engine, target = filled(tmp_path / "sender"), RocksEngine(tmp_path / "receiver")
@@ -218,6 +219,7 @@ def test_taking_the_first_key_costs_the_same_however_many_were_taken_before(tmp_
     engine.close()
 
 
+@pytest.mark.costly
 def test_a_table_with_a_long_run_of_tombstones_is_compacted_automatically(tmp_path: Path):
     engine = RocksEngine(tmp_path / "db")
     names = [b"djob/%08d" % n for n in range(2 * tombstones.OPTIONS.check_after_tombstones)]

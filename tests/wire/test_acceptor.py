@@ -93,6 +93,7 @@ def test_idle_callers_and_those_that_do_not_log_in_in_time_are_disconnected() ->
     run_scenario(work)
 
 
+@pytest.mark.costly
 def test_a_caller_that_logs_in_before_a_replica_has_loaded_its_users_stays(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

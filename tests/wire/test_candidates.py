@@ -211,6 +211,7 @@ def test_a_silent_machine_does_not_hide_why_the_others_fail(certificates):
     run_scenario(scenario)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("ips", [("::1", "127.0.62.1"), ("127.0.62.1", "::1")])
 def test_one_family_stands_in_for_the_other(ips):
     try:
@@ -314,6 +315,7 @@ USELESS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("one_at_a_time")
 @pytest.mark.parametrize("reply", USELESS.values(), ids=USELESS)
 def test_the_controllers_are_found_behind_a_useless_machine_and_a_foreign_one(reply):
@@ -338,6 +340,7 @@ def test_a_denial_by_the_machines_behind_a_useless_one_is_final():
     run_scenario(scenario)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("one_at_a_time")
 def test_a_call_to_the_controllers_leaves_a_machine_that_falls_silent():
     async def scenario():
@@ -363,6 +366,7 @@ def test_a_machine_that_is_added_to_the_name_is_found(monkeypatch):
     run_scenario(scenario)
 
 
+@pytest.mark.costly
 @pytest.mark.usefixtures("one_at_a_time")
 def test_the_controllers_are_checked_behind_a_useless_machine():
     digest = OK + b'{"index": 7, "digest": "00", "members": ["%s"]}'

@@ -40,6 +40,7 @@ def dates(lifetime, left):
     return {"begins": left - lifetime, "days": left}
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("lifetime", "left", "warns"), CASES)
 def test_the_log_the_status_and_the_metric_of_a_server_agree(tmp_path, caplog, lifetime, left, warns):
     process = Process(tmp_path, [new_leaf(ROOT, **dates(lifetime, left))])

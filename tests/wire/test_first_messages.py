@@ -165,6 +165,7 @@ def test_a_user_with_too_many_connections_does_not_make_the_address_a_suspect() 
     run_scenario(work)
 
 
+@pytest.mark.costly
 def test_a_client_that_is_late_once_makes_no_suspect_of_an_address_where_others_log_in() -> None:
     async def work(scene: Scene) -> None:
         await scene.open()
@@ -216,6 +217,7 @@ def unread_bytes(connection: socket.socket | None) -> int:
     return int.from_bytes(fcntl.ioctl(connection, termios.FIONREAD, bytes(4)), sys.byteorder)
 
 
+@pytest.mark.costly
 def test_most_callers_of_a_crowd_with_another_protocol_wait_for_the_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -598,6 +598,7 @@ def test_ten_thousand_idle_streams_hardly_wake_the_loop_of_their_server() -> Non
     run(scenario())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("address", ["", "host", "host:", ":1", "host:0", "host:65536", "host:x", "a b:1"])
 def test_a_malformed_address_ends_its_stream_and_queues_nothing(address: str) -> None:
     """Otherwise the stream would try to connect forever, with up to 64 MiB queued."""

@@ -56,6 +56,7 @@ def test_a_taken_port_leaks_nothing_and_a_free_one_accepts_both_address_families
         runner.run(main())
 
 
+@pytest.mark.costly
 def test_a_listener_without_a_free_descriptor_tries_again_a_few_times_a_second() -> None:
     async def main() -> None:
         recorder = RecordingAcceptor()

@@ -97,6 +97,7 @@ def test_a_replica_without_a_leader_is_alive(server):
     assert (result.exit_code, result.stdout) == (0, "NOT_SERVING\n")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("option", ["--alive", "--ready"])
 def test_a_blocked_event_loop_fails_the_probe_although_the_kernel_accepts_it(server, option):
     released = threading.Event()

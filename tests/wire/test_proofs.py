@@ -270,6 +270,7 @@ class Changing(AllowAll):
         return self.still
 
 
+@pytest.mark.costly
 def test_the_stream_of_a_caller_who_has_lost_access_is_ended() -> None:
     async def scenario() -> None:
         authorizer = Changing()

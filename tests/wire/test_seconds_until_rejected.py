@@ -16,6 +16,7 @@ def days_left(process):
     return process.files.seconds_until_rejected() / DAY
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("chain", "crl_days", "days"),
     [

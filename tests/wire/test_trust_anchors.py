@@ -22,6 +22,7 @@ def defect_kind(tls):
     return defect and defect.kind
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("issuers", "trusted", "is_trusted"),
     [
