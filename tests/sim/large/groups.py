@@ -15,7 +15,7 @@ from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.status import ReplicaStatus
 from tests.sim.large.reports import Reporter
 
-COPY_RATE = 32e6  # The bytes per second of one Raft snapshot, as measured in docs/performance.md.
+COPY_RATE = 32e6  # The bytes per second of one Raft snapshot.
 CALL_SECONDS = 60.0
 
 
