@@ -124,8 +124,10 @@ class StoreWithRunningBackup(InMemory):
 @pytest.mark.parametrize("lock", ["expired", "without space"])
 @in_virtual_time
 async def test_a_deletion_warns_of_a_running_backup_that_has_not_waited(chunks, lock):
+    store = StoreWithRunningBackup(chunks, lock)
     with pytest.raises(BackupError, match="`shardkv backup verify`"):
-        await catalog.collect_garbage(StoreWithRunningBackup(chunks, lock))
+        await catalog.collect_garbage(store)
+    assert sum(name.startswith("chunks/") for name in store.objects) == chunks - 1
 
 
 @in_virtual_time

@@ -246,3 +246,11 @@ def test_skips_find_live_keys_among_keys_with_trailing_zeros(monkeypatch, seed):
     skipper = TombstoneSkipper(EmptyRanges(), space.first, space.last)
     assert retry(skipper.skip, b"d", b"z", in_pieces=True) == min(space.live)
     assert retry(skipper.skip_back, b"d", b"z", in_pieces=True) == max(space.live) + b"\0"
+
+
+def test_a_skip_ends_if_each_doubling_is_cut_short_by_the_end_of_the_range(monkeypatch):
+    monkeypatch.setattr(tombstones, "OPTIONS", TombstoneOptions(piece_tombstones=8, max_halvings=64))
+    space = KeySpace([b"e" + bytes(length) for length in range(20)], live=[])
+    skipper = TombstoneSkipper(EmptyRanges(), space.first, space.last)
+    end = b"e" + bytes(20)
+    assert retry(skipper.skip, b"d", end, in_pieces=True) == end
