@@ -225,9 +225,10 @@ class Faults:
             except RaftError:
                 pass  # The replica has just lost its leadership.
             except ValueError:
-                # A replica that is being repaired cannot lead. For any other, this error is a bug.
+                # This error is a bug, unless the replica is being repaired, or its certificate has expired.
                 role = replica.core.role
-                assert isinstance(role, Leader) and role.progress[to].state_lost
+                assert isinstance(role, Leader)
+                assert role.progress[to].state_lost or to in role.closed_followers
 
     # ---- The network
 
