@@ -112,6 +112,10 @@ def settings_of(rng: Random) -> Settings:
     )
 
 
+def has_distant_sites(seed: int) -> bool:
+    return seed % 3 == 1
+
+
 async def scenario(
     seed: int, steps: int = STEPS, printing: Callable[[str], None] | None = None, auto: bool = False
 ) -> Outcome:
@@ -124,7 +128,7 @@ async def scenario(
     settings = replace(
         settings_of(rng), auto=ON if auto else "", narrow_links=seed % 5 == 4, certificates=seed % 4 == 2
     )
-    is_distant = seed % 3 == 1
+    is_distant = has_distant_sites(seed)
     # Each chunk takes a round trip. If that is long and the chunks are tiny, a snapshot outlasts the log that
     # is kept for it, and a migration takes minutes.
     if is_distant or settings.narrow_links:
@@ -210,7 +214,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
             mortal = _start_crashing_clerk(world, transacting)
         world.check_failures()
     amid_faults = len(work.history)
-    is_distant = seed % 3 == 1
+    is_distant = has_distant_sites(seed)
     if _keeps_full_load(world.settings, rng, seed):
         faults.counts["distant seeds under full load" if is_distant else "local seeds under full load"] += 1
     else:
