@@ -6,6 +6,7 @@ cluster. Group 2 already has data on both sides of these shards. A scenario may 
     idle       `admin move` without clients
     load       `admin move` beside 300 puts a second: to the moving shard, to the source and to the target
     saturated  `admin move` while 64 callers put to the two groups as fast as they can
+    bulk       `admin move` while batches rewrite the moving shard as fast as they can, and a caller reads it
     leave      `admin leave 1` beside 300 puts a second; this must be the last scenario
     restore    a backup of the whole cluster, and its `restore` into a new one
 
@@ -27,7 +28,8 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import count
 from math import inf
@@ -36,19 +38,21 @@ from random import Random
 from bench.command import Command, one_of, positive
 from bench.cpu import cpu_seconds
 from bench.live import SHARDKV, LiveCluster, free_port_base
+from shardkv import ShardClerk
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.storage.rocks import RECLAIM_DELAY_SECONDS
 from shardkv.wire.rpc.dialer import TcpDialer
 
-SCENARIOS = ("idle", "load", "saturated", "leave", "restore", "large")
+SCENARIOS = ("idle", "load", "saturated", "bulk", "leave", "restore", "large")
 KEY_BYTES, KEY_SPACE, STRIDE = 16, 1 << 52, 0x9E3779B97F4A7
 NEIGHBOUR_SHARE = 0.2  # The size of the target's data on each side of the moving shards, relative to one.
 BASELINE_SECONDS = 3.0
 IDLE_CORES = 0.3  # Idle servers use less than this.
 CALL_SECONDS = 30.0
 SATURATING_CALLERS = 64
+BULK_WRITERS = 4
 LARGE_SHARDS = 12
 POOL = Random(1).randbytes(16 << 20)
 
@@ -69,13 +73,20 @@ class Part:
         at = int(key[-13:], 16) % (len(POOL) - self._value_bytes)
         return POOL[at : at + self._value_bytes]
 
+    @property
+    def batch_keys(self) -> int:
+        return max(1, min(8000, (2 << 20) // self._value_bytes))
+
+    def put_batch(self, clerk: ShardClerk, keys: Iterable[bytes]) -> None:
+        with clerk.batch() as batch:
+            for key in keys:
+                batch.put(key, self._value(key))
+
     def load(self, live: LiveCluster) -> None:
-        keys, step = sorted(map(self.key, range(self.count))), max(1, min(8000, (2 << 20) // self._value_bytes))
+        keys = sorted(map(self.key, range(self.count)))
         with live.clerk() as clerk:
-            for first in range(0, self.count, step):
-                with clerk.batch() as batch:
-                    for key in keys[first : first + step]:
-                        batch.put(key, self._value(key))
+            for first in range(0, self.count, self.batch_keys):
+                self.put_batch(clerk, keys[first : first + self.batch_keys])
 
     def check(self, live: LiveCluster) -> int:
         """Assert that the cluster has exactly this part's pairs, and return their number."""
@@ -250,6 +261,48 @@ def beside_saturation(live: LiveCluster, parts: Sequence[Part], work: Callable[[
     return asyncio.run(run())
 
 
+def beside_bulk_load(live: LiveCluster, part: Part, work: Callable[[], str]) -> str:
+    """Run `work` while batches rewrite this part with the default timeout, and a caller reads it."""
+    stopping = threading.Event()
+    batch_numbers = count()
+    read_seconds: list[float] = []
+    batches_done: list[int] = []
+
+    def rewrite() -> None:
+        with live.clerk() as clerk:
+            while not stopping.is_set():
+                first = next(batch_numbers) * part.batch_keys
+                numbers = range(first, first + part.batch_keys)
+                part.put_batch(clerk, (part.key(number % part.count) for number in numbers))
+                batches_done.append(first)
+
+    def read() -> None:
+        with live.clerk() as clerk:
+            while not stopping.wait(0.01):
+                began = time.monotonic()
+                clerk.get(part.key(0))
+                read_seconds.append(time.monotonic() - began)
+
+    def rate_during(function: Callable[[], object]) -> tuple[float, object]:
+        began, batches_before = time.monotonic(), len(batches_done)
+        result = function()
+        keys = (len(batches_done) - batches_before) * part.batch_keys
+        return keys / (time.monotonic() - began), result
+
+    with ThreadPoolExecutor(BULK_WRITERS + 1) as threads:
+        callers = [threads.submit(caller) for caller in [read, *[rewrite] * BULK_WRITERS]]
+        try:
+            time.sleep(1)  # The first calls connect.
+            before, _ = rate_during(lambda: time.sleep(BASELINE_SECONDS))
+            during, text = rate_during(work)
+        finally:
+            stopping.set()
+    for caller in callers:
+        caller.result()  # This raises the error of a failed call.
+    kept = f"writers keep {during / before:.0%} of {before:,.0f} keys/s"
+    return f"{text}; {kept}; longest get {1000 * max(read_seconds):.0f} ms"
+
+
 def restore(live: LiveCluster, parts: Sequence[Part]) -> str:
     with tempfile.TemporaryDirectory() as store, LiveCluster(groups=2, controllers=1, shards=1) as new:
         restart_without_scrub(new, 1, 2)
@@ -286,6 +339,8 @@ def run_scenarios(live: LiveCluster, names: Sequence[str], megabytes: int, value
             text = restore(live, list(shards))
         elif name == "saturated":
             text = beside_saturation(live, [source, neighbours[1]], migrate)
+        elif name == "bulk":
+            text = beside_bulk_load(live, part, migrate)
         else:
             with calling(live, [part], [source], neighbours[1:]) as (paused, at_source, at_target):
                 text = migrate()
@@ -346,7 +401,7 @@ def main() -> None:
     command.add_argument("--megabytes", type=positive, default=200, metavar="N")
     command.add_argument("--value-bytes", type=positive, default=1000, metavar="N")
     options = command.parse()
-    names = options.names or ["idle", "load", "saturated", "leave"]
+    names = options.names or ["idle", "load", "saturated", "bulk", "leave"]
     if "leave" in names[:-1] or ("large" in names and len(names) > 1):
         command.error("leave must be the last scenario, and large must be the only one")
     with (

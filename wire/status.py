@@ -262,6 +262,13 @@ class Throttling(Document):
     age_seconds: int = 0  # The time since the last rejection.
 
 
+class SlowedWrites(Document):
+    """A reason for which a leader has slowed writers in the last few seconds (`shardkv/server/throttle.py`)."""
+
+    reason: str = ""  # "expiry", "compaction" or "migration".
+    shard: int = 0  # The shard that is moving. It is 0 for the other reasons.
+
+
 class Expiry(Document):
     """When a certificate, one of its CAs or a revocation list expires."""
 
@@ -479,6 +486,7 @@ class ReplicaStatus(Document):
     watch_window_seconds: int | None = None
     change_log: ChangeLogStatus | None = None  # Only a group that has a retention rule sends it.
     expiry_late_ms: int = 0
+    slowed_writes: list[SlowedWrites] = []
     read_snapshots: ReadSnapshots = ReadSnapshots()
     backup_views: int = 0  # The number of backups that are reading from this replica.
     archive: ArchiveProgress | None = None  # Only a departed group that knows of an archiver sends it.

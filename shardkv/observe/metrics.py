@@ -36,6 +36,7 @@ from shardkv.observe.replica_problems import ProblemKind
 from shardkv.raft.replica import Replica, raft_stats, voters
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.snapshots.service import SnapshotService
+from shardkv.server.throttle import WriteThrottle
 from shardkv.server.watching import WatchService
 from shardkv.server.writes.group_commit import GroupCommit
 from shardkv.shardctrler.machine import ControllerMachine
@@ -167,6 +168,25 @@ class Metrics:
                 _counter("group_commit_entries", "Log entries of those batches", commits.entries),
                 _counter("batched_get_frames", "Frames with a single get served in batches", gets.frames),
                 _counter("batched_get_barriers", "Read barriers of those batches", gets.barriers),
+            ]
+        )
+
+    def export_throttle(self, throttle: WriteThrottle) -> None:
+        """Export how much writers were slowed, and why."""
+        self.export(
+            lambda: [
+                _labeled_counter(
+                    "write_throttle_seconds",
+                    "Time for which replies to write frames were held, by the work that could not keep up",
+                    "reason",
+                    {reason.value: seconds for reason, seconds in throttle.held_seconds.items()},
+                ),
+                _labeled_counter(
+                    "write_throttle_rejections",
+                    "Write frames rejected as busy, by the work that could not keep up",
+                    "reason",
+                    {reason.value: float(count) for reason, count in throttle.rejections.items()},
+                ),
             ]
         )
 

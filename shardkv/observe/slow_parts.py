@@ -24,6 +24,7 @@ from shardkv.wire.status import (
     LinkStatus,
     PaceStatus,
     ReplicaStatus,
+    SlowedWrites,
     Statuses,
     leader_among,
     reachable,
@@ -79,12 +80,14 @@ def slow_problems(name: str, replicas: Statuses, has_nodes: bool) -> list[Proble
 
 
 def slow_notes(replicas: Statuses) -> list[str]:
-    """Describe recent handovers, and followers that are far away or have had a slow link from the start."""
+    """Describe recent handovers, slowed writers, and followers that are far away or have a slow link."""
     lines = [
         f"{address} {_describe_handover(pace.gave_way)}"
         for address, pace in _paces(replicas).items()
         if pace.gave_way and pace.gave_way.reason != Reason.LINK
     ]
+    if leader := leader_among(replicas.values()):
+        lines += map(_describe_slowed_writes, leader.slowed_writes)
     min_rtts = {address: link.min_rtt_seconds for address, link in _links(replicas).items()}
     for address, seconds in min_rtts.items():
         if _is_outlier(seconds, _others(min_rtts, address), OPTIONS.link_margin_seconds):
@@ -93,6 +96,17 @@ def slow_notes(replicas: Statuses) -> list[str]:
                 f"{_compare(min_rtts, address)}"
             )
     return lines
+
+
+def _describe_slowed_writes(slowed: SlowedWrites) -> str:
+    match slowed.reason:
+        case "migration":
+            return f"writes to shard {slowed.shard} are slowed until its move has caught up with them"
+        case "expiry":
+            return "bulk writes with TTLs are slowed to the rate at which keys can expire"
+        case "compaction":
+            return "bulk writes are slowed until compactions have caught up with them"
+    return f"writes are slowed because of {slowed.reason}"  # A later release may have further reasons.
 
 
 # ---- Disks

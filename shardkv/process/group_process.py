@@ -72,6 +72,7 @@ class GroupProcess(ServerProcess):
 
         metrics.export_resolved(server.resolver.decided)
         metrics.export_batching(server.group_commit, server.batched_gets)
+        metrics.export_throttle(server.throttle)
         metrics.export_watches(server.watches)
         metrics.export_read_snapshots(server.snapshots)
 

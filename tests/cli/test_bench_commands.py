@@ -94,16 +94,19 @@ finally:
 
 
 @pytest.mark.processes
-def test_the_large_migration_benchmark_runs_all_of_its_steps() -> None:
+@pytest.mark.parametrize(
+    ("scenario", "expected"), [("large", ["join", "replace", "leave"]), ("bulk", ["bulk"])]
+)
+def test_a_migration_benchmark_runs_all_of_its_steps(scenario: str, expected: list[str]) -> None:
     code = """
 from bench import migration
 migration.RECLAIM_DELAY_SECONDS = (0, 0)
 migration.IDLE_CORES = 100
 migration.main()
 """
-    command = [sys.executable, "-c", code, "large", "--megabytes", "3"]
+    command = [sys.executable, "-c", code, scenario, "--megabytes", "3"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     *steps, check = done.stdout.splitlines()
-    assert [step.partition(":")[0] for step in steps] == ["join", "replace", "leave"]
+    assert [step.partition(":")[0] for step in steps] == expected
     assert check.endswith("keys are right")

@@ -162,7 +162,7 @@ async def test_a_source_does_not_close_for_a_target_without_space(world: World) 
     assert any("have no space" in line for line in problems(await world.overview()))
 
 
-@in_world(migration=MigrationOptions(freeze_items=-1, max_pulls_without_progress=1_000_000_000))
+@in_world(migration=MigrationOptions(freeze_items=-1))
 async def test_a_source_does_not_close_for_a_target_that_runs_out_of_space_at_the_end_of_the_copy(
     world: World,
 ) -> None:

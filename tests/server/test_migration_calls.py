@@ -9,6 +9,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import Busy, RaftError
+from shardkv.raft.protocol.log import Log
 from shardkv.raft.retention import RetentionLeases
 from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS
@@ -42,7 +43,8 @@ for_each_addressee = pytest.mark.parametrize(
 
 def service_for(machine, tasks=None, **replica_members):
     backlog = SimpleNamespace(leases=RetentionLeases())
-    replica = replica_double(wall_ms=lambda: 0, backlog=backlog, **replica_members)
+    core = SimpleNamespace(log=Log())
+    replica = replica_double(wall_ms=lambda: 0, backlog=backlog, core=core, **replica_members)
     return MigrationService(replica, machine, tasks, DEFAULT_OPTIONS)
 
 

@@ -10,7 +10,7 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions
-from shardkv.state import commands
+from shardkv.state import commands, journal
 from shardkv.state.codec import cursor_from_pb, items_of, table_from_pb
 from shardkv.state.ownership import DATA, JOURNAL, START, Cursor, ShardDescriptor, State
 from shardkv.state.values import HEADER_BYTES
@@ -51,7 +51,7 @@ def test_the_estimate_of_the_remainder_counts_only_data_after_the_cursor():
     assert sessions == data > half > journal == 0
 
 
-@pytest.mark.parametrize("limit", [{"chunk_items": 2}, {"chunk_bytes": 2 * len(b"danew")}], ids=str)
+@pytest.mark.parametrize("limit", [{"chunk_items": 2}, {"freeze_bytes": len(b"danew")}], ids=str)
 def test_a_full_page_of_the_journal_is_not_final_and_reports_what_remains(limit):
     group = Source()
     group.apply([write(seq, PUT, key, b"new") for seq, key in enumerate([b"a", b"b", b"c"], 1)])
@@ -60,6 +60,21 @@ def test_a_full_page_of_the_journal_is_not_final_and_reports_what_remains(limit)
     assert list(items_of(reply)) == ITEMS[:2]
     assert reply.frozen and not reply.final
     assert reply.next.position + reply.left_changes == group.machine.ownership.descriptors[1].journal_length
+
+
+@pytest.mark.parametrize(("value_bytes", "max_sent"), [(100, 300), (20_000, 15)])
+def test_a_large_value_is_not_sent_for_each_of_its_journal_entries(value_bytes, max_sent, monkeypatch):
+    monkeypatch.setattr(journal, "MAX_GROUPED_CHANGES", 1 << 20)
+    group, options = Source(level=LEVEL), MigrationOptions(chunk_bytes=value_bytes)
+    keys = [b"%d" % n for n in range(10)]
+    group.apply([write(seq, PUT, keys[seq % 10], b"%*d" % (value_bytes, seq)) for seq in range(1, 101)])
+    cursor, sent, copied = Cursor(JOURNAL), 0, {}
+    while cursor.position < group.machine.ownership.descriptors[1].journal_length:
+        reply = source.pull(group.machine, request_from(cursor, level=LEVEL), options)
+        cursor, sent = cursor_from_pb(reply.next), sent + sum(item[:1] == b"d" for item in items_of(reply))
+        copied |= items_of(reply)
+    assert sent <= max_sent
+    assert copied == {item: group.machine.engine.get(item) for _, item in group.journal()}
 
 
 def test_a_page_that_the_session_entries_fill_has_no_data():
@@ -209,24 +224,19 @@ def test_a_table_is_dropped_if_the_migration_ends_between_its_pages():
 # ---- Freezing
 
 
-@pytest.mark.parametrize(
-    "remainders",
-    [
-        pytest.param([10, 10, 10, 10, 10], id="no progress"),
-        pytest.param([10, 10, 9, 9, 9, 9, 9], id="a new minimum is progress"),
-        pytest.param([10, 20, 21], id="more than twice the minimum"),
-        pytest.param([10, 21, 21, 21, 21, 21], id="an interruption"),
-        pytest.param([10, 21, 10, 42], id="a second interruption"),
-        pytest.param([10, 21, 10, 43, 43, 43, 43, 43], id="a much longer second interruption"),
-    ],
-)
-def test_a_source_freezes_once_the_target_has_stopped_catching_up(remainders):
-    policy = source.FreezePolicy(MigrationOptions(freeze_items=0, max_pulls_without_progress=4))
-    engine, decisions = Source().machine.engine, []
-    for remaining in remainders:
-        descriptor = ShardDescriptor(1, State.LENDING, LOST.num, journal_length=remaining)
-        decisions.append(policy.should_freeze(descriptor, request_from(Cursor(JOURNAL)), engine))
-    assert decisions == [False] * (len(remainders) - 1) + [True]
+@pytest.mark.parametrize("growth", [0, 1, 1000])
+def test_a_source_never_freezes_for_a_large_remainder(growth):
+    policy, engine = source.FreezePolicy(MigrationOptions(freeze_items=9)), Source().machine.engine
+    for pull in range(100):
+        descriptor = ShardDescriptor(1, State.LENDING, LOST.num, journal_length=10 + growth * pull)
+        assert not policy.should_freeze(descriptor, request_from(Cursor(JOURNAL)), engine)
+
+
+def test_one_page_has_the_whole_remainder_of_a_frozen_shard():
+    group, options = Source(), MigrationOptions(chunk_bytes=10, freeze_bytes=1000)
+    group.apply([write(seq, PUT, b"%d" % (seq % 4), bytes(400)) for seq in range(1, 40)])
+    group.apply([commands.freeze(1, LOST.num)])
+    assert source.pull(group.machine, request_from(Cursor(JOURNAL), is_busy=True), options).final
 
 
 @pytest.mark.parametrize(("position", "freezes"), [(4, True), (5, False)])

@@ -5,8 +5,19 @@ import asyncio
 import pytest
 
 from shardkv.raft.errors import Busy
-from shardkv.server.expiry.throttle import TtlThrottle, weight_of
-from shardkv.wire.kv.frames import EXPIRE, PUT, RENEW, WITH_TTL, WRITE, pack_frame, pack_section
+from shardkv.server.expiry.throttle import ExpiryMeter, count_ttls
+from shardkv.server.throttle import WriteThrottle
+from shardkv.wire.kv.frames import (
+    EXPIRE,
+    PUT,
+    RENEW,
+    TTL_VERSION,
+    WITH_TTL,
+    WRITE,
+    pack_frame,
+    pack_section,
+    read_header,
+)
 from tests.sim.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 from tests.state.expiring_group import Group
@@ -19,11 +30,26 @@ async def duration_of(call):
     return clock() - began
 
 
-async def write(throttle, machine, keys):
-    for _ in range(keys // 1000):
-        throttle.admit(1.0)
-        machine.expiry.new_timers += 1000
-        await throttle.hold_reply(1.0)
+def frame_of(*kinds_of_sections):
+    sections = [
+        pack_section(1, bytes(16), 0, bytes(kinds), range(len(kinds)), *2 * [[bytes([WITH_TTL])] * len(kinds)])
+        for kinds in kinds_of_sections
+    ]
+    return pack_frame(WRITE, 0, 0, sections, version=TTL_VERSION)
+
+
+class Leader:
+    def __init__(self):
+        self.machine = Group().machine
+        self.meter = ExpiryMeter(self.machine)
+        self.throttle = WriteThrottle([self.meter.bills])
+
+    async def write(self, keys, frames=1, are_new=True):
+        frame = frame_of([WITH_TTL] * keys)
+        for _ in range(frames):
+            holds = self.throttle.admit(frame, read_header(frame))
+            self.machine.expiry.new_timers += keys if are_new else 0
+            await self.throttle.hold_reply(holds)
 
 
 @pytest.mark.parametrize(
@@ -31,56 +57,44 @@ async def write(throttle, machine, keys):
 )
 @in_virtual_time
 async def test_the_rate_follows_the_recent_cost_of_expiry(key_seconds, quiet_seconds, rate):
-    machine = Group().machine
-    throttle = TtlThrottle(machine)
+    leader = Leader()
     await asyncio.sleep(600)
-    throttle.record_expiry(10**8, 10**8 * key_seconds)
+    leader.meter.record_expiry(10**8, 10**8 * key_seconds)
     await asyncio.sleep(quiet_seconds)
-    assert await duration_of(write(throttle, machine, rate)) < 0.01, "one second's worth is free"
-    assert await duration_of(write(throttle, machine, 3 * rate)) == pytest.approx(3, rel=0.01)
+    assert await duration_of(leader.write(1000, rate // 1000 + 1)) < 0.01, "one second's worth is free"
+    assert await duration_of(leader.write(1000, 3 * rate // 1000)) == pytest.approx(3, rel=0.01)
 
 
 @in_virtual_time
-async def test_a_large_debt_rejects_frames_for_a_bounded_time():
-    machine = Group().machine
-    throttle = TtlThrottle(machine)
-    machine.expiry.new_timers += 10**9
-    assert await duration_of(throttle.hold_reply(1.0)) == pytest.approx(0.5)
-    await asyncio.sleep(0.99)
+async def test_a_large_debt_rejects_bulk_frames_for_a_bounded_time():
+    leader = Leader()
+    leader.machine.expiry.new_timers += 10**9
     with pytest.raises(Busy, match="faster than this group can expire them; come back in"):
-        throttle.admit(1.0)
-    await asyncio.sleep(0.02)
-    throttle.admit(1.0)
+        await leader.write(4000)
+    assert 0 < await duration_of(leader.write(10)) < 0.01, "a frame with few TTLs waits only for its share"
+    await asyncio.sleep(2.01)
+    assert await duration_of(leader.write(4000, frames=2)) == pytest.approx(0.2, abs=0.02)
+
+
+@in_virtual_time
+async def test_extended_ttls_are_not_slowed():
+    assert await duration_of(Leader().write(1000, frames=100, are_new=False)) == 0
 
 
 @pytest.mark.parametrize(
-    ("kinds", "weight"),
-    [([PUT], 0), ([WITH_TTL, PUT, EXPIRE], 4 / 256), ([WITH_TTL] * 129, 1), ([WITH_TTL, RENEW], 0)],
+    ("kinds", "ttls"),
+    [([PUT], 0), ([WITH_TTL, PUT, EXPIRE], 4), ([WITH_TTL] * 129, 258), ([WITH_TTL, RENEW], 0)],
 )
-def test_the_weight_of_a_frame_grows_with_the_ttls_of_all_its_sections(kinds, weight):
-    keys = [bytes([WITH_TTL])] * len(kinds)
-    section = pack_section(1, bytes(16), 0, bytes(kinds), range(len(kinds)), keys, keys)
-    assert weight_of(pack_frame(WRITE, 0, 0, [section, section])) == weight
-
-
-@in_virtual_time
-async def test_a_light_frame_waits_for_its_part_of_the_debt():
-    machine = Group().machine
-    throttle = TtlThrottle(machine)
-    machine.expiry.new_timers += 10**9
-    throttle.admit(0.24)
-    with pytest.raises(Busy):
-        throttle.admit(0.26)
-    assert await duration_of(throttle.hold_reply(0.1)) == pytest.approx(0.2)
+def test_the_ttls_of_all_sections_count(kinds, ttls):
+    assert count_ttls(frame_of(kinds, kinds)) == ttls
 
 
 @in_virtual_time
 async def test_a_new_leader_owes_nothing_for_the_moderate_load_that_it_has_followed():
-    machine = Group().machine
-    throttle = TtlThrottle(machine)
+    leader = Leader()
     await asyncio.sleep(100)
-    machine.expiry.new_timers += 1_000_000
-    assert await duration_of(write(throttle, machine, 1000)) == 0
+    leader.machine.expiry.new_timers += 1_000_000
+    assert await duration_of(leader.write(1000)) == 0
 
 
 def test_a_renewal_is_not_charged():
@@ -97,8 +111,8 @@ async def test_only_bulk_frames_with_ttls_wait(world: World):
     await clerk.put("first", "1", ttl=60)
     expiry = (await world.leader(1)).group.machine.expiry
 
-    async def put_many(ttl):
-        await asyncio.gather(*(clerk.put(b"%d" % n, "1", ttl=ttl) for n in range(256)))
+    async def put_many(ttl, keys=256):
+        await asyncio.gather(*(clerk.put(b"%d" % n, "1", ttl=ttl) for n in range(keys)))
 
     async def lock():
         async with clerk.lock("lock"):
@@ -110,7 +124,7 @@ async def test_only_bulk_frames_with_ttls_wait(world: World):
     renew_claim = clerk.atomic().put("claim", "", ttl=60).commit
     for call in (lambda: put_many(None), lambda: clerk.expire("first", 60), renew_claim, lock):
         assert await duration_of(call()) < 0.2
-    bulk = asyncio.ensure_future(duration_of(put_many(60)))
+    bulk = asyncio.ensure_future(duration_of(put_many(60, keys=8000)))
     await asyncio.sleep(0.1)
     other_claim = world.clerk().atomic().put("claim", "", ttl=60).commit
     for call in (held.release, lambda: clerk.get("first"), other_claim):

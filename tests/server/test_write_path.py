@@ -10,6 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.raft.errors import Busy, NotLeader
+from shardkv.server.migration.catch_up import CatchUpMeter
+from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.writes import large_writes
 from shardkv.server.writes.admission import Admission
 from shardkv.server.writes.backpressure import WriteBacklog
@@ -124,7 +126,10 @@ class Server(OneReplica):
             SimpleNamespace(queues={}, on_proposal=lambda frame: False),
         )
         waiters = Waiters(lambda payload: None)
-        self.path = WritePath(self, self.machine, Limits(), self, full_quorum, waiters, queues, WriteBacklog())
+        catch_ups = CatchUpMeter(self, self.machine, DEFAULT_OPTIONS)
+        self.path = WritePath(
+            self, self.machine, Limits(), self, full_quorum, waiters, queues, WriteBacklog(), catch_ups
+        )
 
     def request(self):
         self.upgrade_requests += 1

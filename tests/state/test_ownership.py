@@ -133,25 +133,6 @@ def test_a_split_and_a_merge_wait_for_both_descriptors() -> None:
         assert decode_descriptor(encode_descriptor(one)) == one
 
 
-def test_a_move_ends_although_clients_write_faster_than_it_copies() -> None:
-    """The source must close the shard even if the remainder of the copy never becomes small."""
-    options = MigrationOptions()
-    closing, descriptor = FreezePolicy(options), ShardDescriptor(1, State.LENDING, epoch=5)
-    requests = 0
-    for position in range(0, 10**9, 10):
-        descriptor.journal_length = 1000 * options.freeze_items + 20 * position
-        request = pb.PullRequest(shard=1, epoch=5, gid=2, joined=1, can_finish=True)
-        getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(JOURNAL, b"", position)))
-        requests += 1
-        if closing.should_freeze(descriptor, request, EMPTY):
-            break
-    assert requests == options.max_pulls_without_progress + 1
-    descriptor.epoch = request.epoch = 7
-    assert not closing.should_freeze(descriptor, request, EMPTY), (
-        "the next copy starts with a fresh freeze policy"
-    )
-
-
 def test_an_interrupted_copy_resumes_before_the_source_closes() -> None:
     """The target has no leader or no space for a minute. The source must not close with that whole backlog left
     to copy.
@@ -171,28 +152,6 @@ def test_an_interrupted_copy_resumes_before_the_source_closes() -> None:
         position += options.chunk_items
         descriptor.journal_length += options.chunk_items // 2
     assert descriptor.journal_length - position <= options.freeze_items
-
-
-def test_a_source_closes_soon_if_the_remainder_of_a_copy_only_grows() -> None:
-    options = MigrationOptions()
-    closing, descriptor = FreezePolicy(options), ShardDescriptor(1, State.LENDING, epoch=5, journal_length=600)
-    request = pb.PullRequest(shard=1, epoch=5, gid=2, joined=1, can_finish=True)
-    getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(JOURNAL, b"", 0)))
-    while not closing.should_freeze(descriptor, request, EMPTY):
-        descriptor.journal_length += 750
-    assert descriptor.journal_length < 4 * options.chunk_items
-
-
-def test_a_fluctuating_remainder_does_not_keep_a_source_from_closing() -> None:
-    options = MigrationOptions()
-    closing, descriptor = FreezePolicy(options), ShardDescriptor(1, State.LENDING, epoch=5)
-    request = pb.PullRequest(shard=1, epoch=5, gid=2, joined=1, can_finish=True)
-    getattr(request, "from").CopyFrom(cursor_to_pb(Cursor(JOURNAL, b"", 0)))
-    for n in range(2 * options.max_pulls_without_progress):
-        descriptor.journal_length = (1300, 1250, 600)[n % 3]
-        if closing.should_freeze(descriptor, request, EMPTY):
-            return
-    raise AssertionError("the source never closes")
 
 
 def test_after_a_merge_no_older_copy_of_either_half_counts_as_the_newest() -> None:

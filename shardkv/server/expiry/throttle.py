@@ -1,28 +1,22 @@
-"""A token bucket that keeps bulk writers from creating TTLs faster than the group will be able to expire them.
+"""The write throttle's meter for expiry: bulk writers create TTLs no faster than the group can expire them.
 
 In a large batch, a key takes less time to write than to expire. `pacing.py` slows the writers only once their
 keys are due. With a TTL of an hour, the group would by then have accepted more than an hour's work.
 
-So each new timer is charged the time that its expiry will take. While the bucket is in debt, the leader holds
-the replies to *bulk frames*, which set TTLs and are too large for group commit. Holding a reply, unlike holding
-a request, cannot reorder writes. If the debt grows nevertheless, further bulk frames are rejected.
-
-A frame with few TTLs waits for only a part of the debt. It may come from a clerk that many callers share, as in
-the Redis proxy, and their other writes must not pay for somebody else's bulk load.
-
-A frame with a lock operation or a transaction is never held, because it may renew a lock or a claim. Those
-writes, like small frames, take the leader longer than their expiry.
+So each new timer is charged the time that its expiry will take, whatever has created it. But only frames that
+set TTLs and are too large for group commit wait for that debt (`server/throttle.py`). A frame with a lock
+operation or a transaction never does, because it may renew a lock or a claim. Those writes, like small frames,
+take the leader longer than their expiry.
 """
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
 
-from shardkv.raft.errors import Busy
+from shardkv.server.throttle import Bill, Bucket, ThrottleReason
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import busy_text
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.frames import FrameHeader
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,10 +32,6 @@ class ThrottleOptions:
     half_life_seconds: float = 10.0
     # After a quiet time, writers may be this far ahead of the rate.
     credit_seconds: float = 1.0
-    # A reply is held for at most this long, because early clients retry after a second.
-    max_hold_seconds: float = 0.5
-    # A frame with this many TTLs waits for the whole debt, and one with fewer for a proportional part.
-    full_weight_ttls: int = 256
     # Any further debt is forgiven. It comes from writes that are not throttled, such as a restore's.
     max_debt_seconds: float = 2.0
 
@@ -49,21 +39,20 @@ class ThrottleOptions:
 OPTIONS = ThrottleOptions()
 
 
-def weight_of(frame: bytes) -> float:
-    """The part of the debt for which a well-formed frame waits. It is 0 if it may renew a lock or a claim."""
+def count_ttls(frame: bytes) -> int:
+    """The operations of a well-formed frame that set a TTL. It is 0 if the frame may renew a lock or claim."""
     if frames.has_kind(frame, frames.LEASE_KINDS):
-        return 0.0
+        return 0
     kinds = b"".join(frame[start:end] for start, end in frames.section_spans(frame))
-    ttls = kinds.count(frames.WITH_TTL) + kinds.count(frames.EXPIRE)
-    return min(ttls / OPTIONS.full_weight_ttls, 1.0)
+    return kinds.count(frames.WITH_TTL) + kinds.count(frames.EXPIRE)
 
 
-class TtlThrottle:
-    """The bucket of one replica, kept as the time until which the new timers have used up the rate."""
+class ExpiryMeter(Bucket):
+    """Prices frames by their TTLs. It is its own bucket, because only the state tells which TTLs are new."""
 
     def __init__(self, machine: ShardMachine) -> None:
+        super().__init__(ThrottleReason.EXPIRY, credit_seconds=OPTIONS.credit_seconds)
         self._machine = machine
-        self._now = asyncio.get_running_loop().time
         self._paid_until = self._now() - OPTIONS.credit_seconds
         self._charged_timers = machine.expiry.new_timers
         # The sums over the recent full rounds of ticks, with the weights that they had at `_decayed_at`.
@@ -77,36 +66,32 @@ class TtlThrottle:
         self._keys += keys
         self._seconds += seconds
 
-    def admit(self, weight: float) -> None:
-        """Raise Busy if holding the reply to a frame of this weight would not be enough."""
-        excess_seconds = self._charge() - OPTIONS.max_hold_seconds / weight
-        if excess_seconds > 0:
-            reason = "overloaded: keys get TTLs faster than this group can expire them"
-            raise Busy(busy_text(reason, excess_seconds))
+    def bills(self, frame: bytes, header: FrameHeader) -> list[Bill]:
+        ttls = count_ttls(frame) if header.version >= frames.TTL_VERSION else 0
+        if not ttls:
+            return []
+        self._charge_new_timers()
+        return [Bill(self, ttls * self._timer_price())]
 
-    async def hold_reply(self, weight: float) -> None:
-        """Wait for its part of the debt to be paid, after a frame of this weight was applied."""
-        debt_seconds = self._charge()
-        if debt_seconds > 0:
-            await asyncio.sleep(min(weight * debt_seconds, OPTIONS.max_hold_seconds))
+    def charge(self, price: float) -> None:
+        """Charge nothing yet. A key whose TTL is extended needs no new timer, so the price only sets a frame's
+        share of the rate. The timers that it has really created are charged before the next frame.
+        """
 
-    def _charge(self) -> float:
-        """Charge the timers since the last call. Returns the debt in seconds, which is negative for credit."""
+    def _charge_new_timers(self) -> None:
         total = self._machine.expiry.new_timers
         timers = max(0, total - self._charged_timers)  # A snapshot resets the counter.
         self._charged_timers = total
         # The timers may be from any time since the last call, so they are charged before the credit is limited.
-        now = self._now()
-        debt_seconds = self._paid_until + timers * self._key_seconds() / OPTIONS.max_share - now
-        debt_seconds = min(max(debt_seconds, -OPTIONS.credit_seconds), OPTIONS.max_debt_seconds)
-        self._paid_until = now + debt_seconds
-        return debt_seconds
+        self._paid_until += timers * self._timer_price()
+        self._paid_until = self._now() + min(self.debt_seconds(), OPTIONS.max_debt_seconds)
 
-    def _key_seconds(self) -> float:
-        """The estimated time to expire a key."""
+    def _timer_price(self) -> float:
+        """The seconds that a new timer is charged: the estimated time to expire it, at the allowed share."""
         self._decay()
         assumed_seconds = OPTIONS.assumed_keys * OPTIONS.assumed_key_seconds
-        return (self._seconds + assumed_seconds) / (self._keys + OPTIONS.assumed_keys)
+        key_seconds = (self._seconds + assumed_seconds) / (self._keys + OPTIONS.assumed_keys)
+        return key_seconds / OPTIONS.max_share
 
     def _decay(self) -> None:
         now = self._now()

@@ -5,7 +5,7 @@ The algorithm is a pre-copy live migration, like MongoDB's chunk migration:
 1. Both groups commit the new configuration. The source keeps serving the shard, in state LENDING.
 2. The target's leader pulls the shard chunk by chunk, and commits each chunk to its own Raft log. The session
    entries come first, then the data in key order, and then the journal: all items that changed during the copy,
-   with their current values.
+   with their current values. If clients write faster than that, the source slows them.
 3. When little is left, the source *freezes* the shard, which means that it stops serving it. The target starts
    serving when it installs the final chunk.
 4. The source polls the target, and deletes its copy once the target reports that it serves the shard.
@@ -20,7 +20,8 @@ propose the reply to their own Raft log, where the state machine decides whether
 deposed and a current leader. That only costs time.
 
 The source's replies change no state either. They are computed from applied state, so any replica may send them,
-and any message may be lost or duplicated. Only freezing the shard takes an entry in the source's log.
+and any message may be lost or duplicated. Only freezing the shard takes an entry in the source's log. Followers
+leave the journal to their leader, because that must see how the copy advances in order to slow the writers.
 
 A target may run out of space halfway, because size estimates omit the journal and up to 64 MiB of recent data,
 and a leader sees only whether its followers' disks are low. The source then serves until there is space, or
@@ -28,6 +29,8 @@ until the map returns the shard to it.
 
 - `service.py` serves the calls of the other group.
 - `source.py` builds the chunks, and decides when to freeze.
+- `baseline.py` tells the original data from later writes, so that the copy does not chase those.
+- `catch_up.py` slows the writers that outrun the copy, by the costs that `copy_cost.py` estimates.
 - `target.py` pulls and installs the chunks, and keeps the state of each copy in a `shard_copy.py::ShardCopy`.
 - `tables.py` decides when the chunks are tables, and checks them.
 - `pipeline.py` overlaps the pull of one chunk with the commits of earlier ones.

@@ -8,11 +8,15 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
 from shardkv.server.log_readers import has_readers
 from shardkv.server.migration import source
+from shardkv.server.migration.baseline import NO_BASELINE, Baseline
+from shardkv.server.migration.catch_up import CatchUpMeter
+from shardkv.server.migration.copy_cost import cost_in_flight
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.server.service import CallHandler, Service
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import JOURNAL, ShardDescriptor
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.util.shield import shielded
 
@@ -25,6 +29,8 @@ class MigrationService(Service):
     ) -> None:
         self._replica, self._machine, self._tasks, self._options = replica, machine, tasks, options
         self._freeze_policy = source.FreezePolicy(options, replica.wall_ms)
+        self.catch_ups = CatchUpMeter(replica, machine, options)
+        self._baselines: dict[int, Baseline] = {}  # Keyed by shard.
         # The proposals of freezes that are in flight, by shard, epoch and attempt.
         self._freezes: dict[tuple[int, int, int], asyncio.Task[bytes]] = {}
 
@@ -32,32 +38,60 @@ class MigrationService(Service):
         return {"shard.pull": self.pull, "shard.serves": self.serves}
 
     async def stop(self) -> None:
+        self.catch_ups.stop()
         await self._tasks.stop()
 
     async def pull(self, payload: bytes) -> bytes:
         """At the source: serve a pull, after freezing the shard if it is time to."""
         request = pb.PullRequest.FromString(payload)
+        self._replica.check_serving()
+        if self._catching_up(request) is not None and not self._replica.is_leader:
+            # Only the leader can slow the shard's writers, and freeze it.
+            return reject(Code.NOT_LEADER, self._replica.leader_address)
         with self._replica.guard_read():
             await source.prefetch_journal(self._machine, request, self._options)
         with self._replica.guard_read():
-            descriptor = source.pullable_descriptor(self._machine, request)
-            is_due = descriptor is not None and self._freeze_policy.should_freeze(
-                descriptor, request, self._machine.engine
-            )
+            is_due = self._is_freeze_due(request)
         if is_due:
-            if not self._replica.is_leader:
-                # Only the leader can freeze the shard, so redirect the target there for the remainder.
-                return reject(Code.NOT_LEADER, self._replica.leader_address)
             await self._freeze_shard(request.shard, request.epoch, request.attempt)
+            self.catch_ups.lift(request.shard)
         with self._replica.guard_read():
-            if source.sends_table(self._machine, request, self._options):
-                check_serving = self._replica.check_serving
-                reply = await source.pull_table(self._machine, request, self._options, check_serving)
-            else:
-                reply = source.pull(self._machine, request, self._options).SerializeToString()
+            reply = await self._build_chunk(request)
         if has_readers(self._replica):  # The reply ends with a message, and concatenated messages are merged.
             reply += pb.PullReply(has_log_readers=True).SerializeToString()
         return ok_reply(reply)
+
+    def _catching_up(self, request: pb.PullRequest) -> ShardDescriptor | None:
+        """The shard's descriptor, if the request is for the journal of a shard that is still served."""
+        descriptor = source.pullable_descriptor(self._machine, request)
+        return descriptor if descriptor is not None and source.is_catching_up(descriptor, request) else None
+
+    def _is_freeze_due(self, request: pb.PullRequest) -> bool:
+        descriptor = source.pullable_descriptor(self._machine, request)
+        if descriptor is None or not self._freeze_policy.should_freeze(
+            descriptor, request, self._machine.engine
+        ):
+            return False
+        # The writes that are in the log already will be applied before the freeze, and add to the remainder.
+        return cost_in_flight(self._replica, self._machine, descriptor) <= self._options.freeze_bytes
+
+    async def _build_chunk(self, request: pb.PullRequest) -> bytes:
+        machine, options, baseline = self._machine, self._options, self._baseline(request)
+        if source.sends_table(machine, request, options):
+            return await source.pull_table(machine, request, options, self._replica.check_serving, baseline)
+        reply = source.pull(machine, request, options, baseline)
+        if (descriptor := self._catching_up(request)) is not None:
+            self.catch_ups.record_pull(descriptor, request, reply)
+        return reply.SerializeToString()
+
+    def _baseline(self, request: pb.PullRequest) -> Baseline:
+        """This replica's baseline for the requested migration. It is taken at the first pull of the data."""
+        descriptor = source.pullable_descriptor(self._machine, request)
+        if descriptor is None or source.start_of(request).phase == JOURNAL:
+            return NO_BASELINE
+        if self._baselines.get(request.shard, NO_BASELINE).epoch != request.epoch:
+            self._baselines[request.shard] = Baseline.take(self._machine, descriptor)
+        return self._baselines[request.shard]
 
     async def _freeze_shard(self, shard: int, epoch: int, attempt: int) -> None:
         """Freeze the shard, so that this group stops serving it. Concurrent requests share one proposal."""

@@ -1,23 +1,21 @@
-"""Slows bulk writers while compactions lag, by the number of tables in level 0, as TiKV's flow control does.
+"""The write throttle's meter for compactions: it limits bulk writers by the tables in level 0, as TiKV does.
 
 RocksDB's own write stall sleeps in the writing thread. Here that is the event loop, so reads and heartbeats
-would stop too. The leader therefore limits the rate of large frames long before that stall begins
-(`storage/database.py::STALL_TABLES`). Like `expiry/throttle.py`, it holds their replies, and rejects further
-frames if that is not enough. Frames that may renew a lock or a claim are exempt, and so are those that are
-small enough for group commit.
+would stop too. The leader therefore limits the rate of large frames (`server/throttle.py`) long before that
+stall begins (`storage/database.py::STALL_TABLES`). Frames that may renew a lock or a claim are exempt, and so
+are those that are small enough for group commit.
 
 The leader sees only its own engine. A follower with a much slower disk can still stall.
 """
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
 
-from shardkv.raft.errors import Busy
+from shardkv.server.throttle import Bill, Bucket, ThrottleReason
 from shardkv.storage.engine import Engine
-from shardkv.wire.calls import busy_text
 from shardkv.wire.kv import frames
+from shardkv.wire.kv.frames import FrameHeader
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 
 
@@ -30,34 +28,23 @@ class CompactionThrottleOptions:
     bytes_per_second: int = 16 << 20
     # The rate halves whenever level 0 grows by this many tables, until it matches that of the compactions.
     halving_tables: int = 4
-    # A reply is held for at most this long, because early clients retry after a second.
-    max_hold_seconds: float = 0.5
 
 
 OPTIONS = CompactionThrottleOptions()
 
 
-class CompactionThrottle:
-    """A leaky bucket, kept as the time until which the admitted frames have used up the rate."""
+class CompactionMeter:
+    """Prices large frames by their size, while compactions lag."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._now = asyncio.get_running_loop().time
-        self._paid_until = self._now()
+        self._bucket = Bucket(ThrottleReason.COMPACTION)
 
-    def admit(self, frame: bytes) -> float:
-        """Charge a well-formed frame, and return for how many seconds to hold its reply. Raises Busy."""
+    def bills(self, frame: bytes, header: FrameHeader) -> list[Bill]:
         if len(frame) <= MAX_SMALL_BYTES:
-            return 0.0
+            return []
         excess_tables = self._engine.uncompacted_tables() - OPTIONS.min_tables
         if excess_tables < 0 or frames.has_kind(frame, frames.LEASE_KINDS):
-            return 0.0
-        now = self._now()
-        debt_seconds = max(0.0, self._paid_until - now)
-        if debt_seconds > OPTIONS.max_hold_seconds:
-            reason = "overloaded: data arrives faster than this replica can compact it"
-            raise Busy(busy_text(reason, OPTIONS.max_hold_seconds))
+            return []
         slowdown: float = 2 ** (excess_tables / OPTIONS.halving_tables)
-        debt_seconds += slowdown * len(frame) / OPTIONS.bytes_per_second
-        self._paid_until = now + debt_seconds
-        return min(debt_seconds, OPTIONS.max_hold_seconds)
+        return [Bill(self._bucket, slowdown * len(frame) / OPTIONS.bytes_per_second)]

@@ -3,8 +3,8 @@
 A write frame is opaque here. The server validates only its lengths, and proposes its bytes unchanged. It parses
 the operations only if admission control must reject some of them (`admission.py`). Under overload it applies
 backpressure to whole frames (`backpressure.py`). Small frames of different callers share a log entry
-(`group_commit.py`). Large frames are throttled if they set TTLs (`expiry/throttle.py`), and while compactions
-lag (`compaction_throttle.py`).
+(`group_commit.py`). Writers are slowed if expiry, compactions or a migration cannot keep up with them
+(`server/throttle.py`).
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from functools import partial
 
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica
-from shardkv.server.expiry.throttle import TtlThrottle, weight_of
+from shardkv.server.expiry.throttle import ExpiryMeter
 from shardkv.server.lock_queues import LockQueues
+from shardkv.server.migration.catch_up import CatchUpMeter
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.space import FullQuorumDetector
+from shardkv.server.throttle import WriteThrottle
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBacklog
 from shardkv.server.writes.base_latency import BaseLatencyMonitor
-from shardkv.server.writes.compaction_throttle import CompactionThrottle
-from shardkv.server.writes.group_commit import GroupCommit, resolve_future
+from shardkv.server.writes.compaction_throttle import CompactionMeter
+from shardkv.server.writes.group_commit import GroupCommit, OnResult, resolve_future
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, first_write_of
 from shardkv.server.writes.reservations import Waiters, as_votes
 from shardkv.server.writes.turns import Turns
@@ -66,6 +68,7 @@ class WritePath(Service):
         waiters: Waiters,
         lock_queues: LockQueues,
         backlog: WriteBacklog,
+        catch_ups: CatchUpMeter,
     ) -> None:
         self._replica, self._machine, self._limits, self._levels = replica, machine, limits, levels
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
@@ -74,8 +77,10 @@ class WritePath(Service):
         replica.after_tick = BaseLatencyMonitor(replica, backlog).on_tick
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
-        self.ttl_throttle = TtlThrottle(machine)
-        self._compaction_throttle = CompactionThrottle(machine.engine)
+        self._catch_ups = catch_ups
+        self.expiry_meter = ExpiryMeter(machine)
+        compaction_meter = CompactionMeter(machine.engine)
+        self.throttle = WriteThrottle([self.expiry_meter.bills, compaction_meter.bills, catch_ups.bills])
         self.turns = Turns(replica, machine, waiters)
         self.group_commit = GroupCommit(machine, limits, self._backlog, self._obstacles, self._commit_batch)
         self.group_commit.prompts_successor = lock_queues.on_proposal
@@ -98,10 +103,16 @@ class WritePath(Service):
             raise MalformedFrame("another group may only query the status of a transaction's participant")
         return ok_reply(await self.resolve(frame))
 
+    def submit(self, frame: bytes, on_result: OnResult) -> bool:  # Hot path: runs per frame.
+        """Like `GroupCommit.submit`, but it also returns False if the frame may have to be throttled."""
+        if self._catch_ups.slowed and self._catch_ups.may_slow(frame):
+            return False
+        return self.group_commit.submit(frame, on_result)
+
     async def write(self, frame: bytes) -> bytes:
         """Commit and apply a write frame, and return the reply. Raises MalformedFrame, RaftError."""
         batched: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        if self.group_commit.submit(frame, partial(resolve_future, batched)):
+        if self.submit(frame, partial(resolve_future, batched)):
             return await batched
         header = frames.check_frame(frame, frames.WRITE, self._limits)
         if len(frame) >= LARGE_FRAME_BYTES and self._replica.is_leader:
@@ -192,17 +203,16 @@ class WritePath(Service):
             raise Busy(busy_text(reason, retry_after))
         if obstacles & FOLLOWER:
             return await self._commit(frame, header)
-        ttl_weight = weight_of(frame) if header.version >= frames.TTL_VERSION else 0.0
-        if ttl_weight:
-            self.ttl_throttle.admit(ttl_weight)
-        hold_seconds = self._compaction_throttle.admit(frame)
-        reply = await self._commit(frame, header)
-        # The two holds overlap, so that the reply is late by at most the longer one.
-        applied_at = self._now()
-        if ttl_weight:
-            await self.ttl_throttle.hold_reply(ttl_weight)
-        if hold_seconds:
-            await asyncio.sleep(applied_at + hold_seconds - self._now())
+        holds = self.throttle.admit(frame, header)
+        if not holds:
+            return await self._commit(frame, header)
+        # A small frame comes here only to be throttled, and may still share its entry with others.
+        batched: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        if self.group_commit.submit(frame, partial(resolve_future, batched)):
+            reply = await batched
+        else:
+            reply = await self._commit(frame, header)
+        await self.throttle.hold_reply(holds)
         return reply
 
     async def _commit_batch(self, frame: bytes, header: FrameHeader) -> bytes:

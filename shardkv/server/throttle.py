@@ -1,0 +1,174 @@
+"""The write throttle of a leader: it slows the writers whose writes cause more background work than gets done.
+
+Some writes leave work behind, which may take longer than the write did. Each kind of such work is a *reason*,
+and has a *meter* that says how many seconds of it a frame causes:
+
+    expiry       deleting the keys that get a TTL            `expiry/throttle.py`
+    compaction   merging the tables of RocksDB's level 0     `writes/compaction_throttle.py`
+    migration    copying the changes of a shard that moves   `migration/catch_up.py`
+
+The rest is the same for all reasons. Those seconds are the frame's *price*, and go into a leaky bucket, whose
+*debt* shrinks as time passes. The frame is committed at once, and its reply is held while there is debt.
+Holding a reply, unlike holding a request, cannot reorder writes. A clerk has few frames in flight, and makes
+them smaller if the replies are late. If a frame would still have to wait too long, it is rejected as busy.
+
+The held frames share the bucket's rate equally, as in processor sharing. So a cheap frame hardly waits for
+somebody else's bulk load.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from enum import StrEnum
+from math import inf
+from typing import NamedTuple
+
+from shardkv.raft.errors import Busy
+from shardkv.server.service import Service, StatusRequest
+from shardkv.wire.calls import busy_text
+from shardkv.wire.kv.frames import FrameHeader
+from shardkv.wire.status import ReplicaStatus, SlowedWrites
+
+# A clerk takes a later reply as a sign of overload, and early clients retry after a second.
+SHORT_WAIT_SECONDS = 0.5
+# A reply is held for at most this share of the time that its callers have left, because the write is done.
+MAX_DEADLINE_SHARE = 0.5
+# The status names a reason for this long after it has last slowed a frame.
+REPORT_SECONDS = 3.0
+
+
+class ThrottleReason(StrEnum):
+    """Why writers are slowed. The values appear in the status and in metrics, so they must not change."""
+
+    EXPIRY = "expiry"
+    COMPACTION = "compaction"
+    MIGRATION = "migration"
+
+
+REJECTIONS = {
+    ThrottleReason.EXPIRY: "keys get TTLs faster than this group can expire them",
+    ThrottleReason.COMPACTION: "data arrives faster than this replica can compact it",
+    ThrottleReason.MIGRATION: "shard {shard} is moving, and is written faster than its new group can copy it",
+}
+
+
+class Bucket:
+    """A leaky bucket, kept as the time until which the charged frames have used up its rate."""
+
+    def __init__(
+        self,
+        reason: ThrottleReason,
+        shard: int = 0,
+        credit_seconds: float = 0.0,
+        max_wait_seconds: float = SHORT_WAIT_SECONDS,
+    ) -> None:
+        """After a quiet time, writers may be `credit_seconds` ahead of the rate. `shard` is 0 for all."""
+        self.reason, self.shard, self.max_wait_seconds = reason, shard, max_wait_seconds
+        self.lifted = asyncio.Event()  # Setting this ends all holds. It is for a reason that has gone.
+        self._credit_seconds = credit_seconds
+        self._now = asyncio.get_running_loop().time
+        self._paid_until = -inf
+        # A heap of the times at which the waits end. A frame counts until then even if its reply has left, or
+        # else callers with short timeouts would exceed the rate.
+        self._waits: list[float] = []
+
+    def debt_seconds(self) -> float:
+        """The charged work that is not paid yet. It is negative for credit."""
+        return max(self._paid_until - self._now(), -self._credit_seconds)
+
+    def charge(self, price: float) -> None:
+        """Add the work of an admitted frame."""
+        self._paid_until = self._now() + self.debt_seconds() + price
+
+    def wait_seconds(self, price: float) -> float:
+        """How long a frame of this price has to wait now: for its fair share, but only while there is debt."""
+        debt_seconds = self.debt_seconds()
+        if debt_seconds <= 0 or self.lifted.is_set():
+            return 0.0
+        while self._waits and self._waits[0] <= self._now():
+            heapq.heappop(self._waits)
+        # Each frame gets an equal part of the rate, and there may be more frames before this wait has ended.
+        # So the shares shrink as the debt grows, which keeps that bounded.
+        sharing_frames = len(self._waits) + 1
+        pressure = 1 + debt_seconds / self.max_wait_seconds
+        return min(debt_seconds, price * sharing_frames * pressure)
+
+    def begin_wait(self, price: float) -> float:
+        """Charge an admitted frame, and return for how many seconds its reply has to wait."""
+        self.charge(price)
+        seconds = self.wait_seconds(price)
+        if seconds:
+            heapq.heappush(self._waits, self._now() + seconds)
+        return min(seconds, self.max_wait_seconds)
+
+
+class Bill(NamedTuple):
+    """What one frame owes to one bucket."""
+
+    bucket: Bucket
+    price: float  # In seconds.
+
+
+class Hold(NamedTuple):
+    """Until when a reply waits for one bucket."""
+
+    bucket: Bucket
+    until: float
+
+
+Meter = Callable[[bytes, FrameHeader], Iterable[Bill]]
+"""Prices a well-formed write frame. A frame without a bill is never slowed."""
+
+
+class WriteThrottle(Service):
+    """Rejects frames and holds their replies, according to the bills of all meters."""
+
+    def __init__(self, meters: Sequence[Meter]) -> None:
+        self._meters = meters
+        self._now = asyncio.get_running_loop().time
+        # For each reason and shard that has slowed a frame recently, when that wait ends.
+        self._slowed_until: dict[tuple[ThrottleReason, int], float] = {}
+        # These are for the metrics.
+        self.held_seconds = dict.fromkeys(ThrottleReason, 0.0)
+        self.rejections = dict.fromkeys(ThrottleReason, 0)
+
+    def admit(self, frame: bytes, header: FrameHeader) -> list[Hold]:  # Hot path: runs per unmerged frame.
+        """Charge a well-formed frame, and return the holds of its reply. Raises Busy instead of charging."""
+        bills = [bill for meter in self._meters for bill in meter(frame, header)]
+        for bucket, price in bills:
+            excess_seconds = bucket.wait_seconds(price) - bucket.max_wait_seconds
+            if excess_seconds > 0:
+                self.rejections[bucket.reason] += 1
+                self._slowed_until[bucket.reason, bucket.shard] = self._now()
+                text = "overloaded: " + REJECTIONS[bucket.reason].format(shard=bucket.shard)
+                # The reason may end at any moment, so a long retry-after would fail calls needlessly.
+                raise Busy(busy_text(text, min(excess_seconds, SHORT_WAIT_SECONDS)))
+        # A frame without a deadline has a `remaining_ms` of 0.
+        max_seconds = MAX_DEADLINE_SHARE * header.remaining_ms / 1000 or inf
+        return [
+            Hold(bucket, self._now() + min(bucket.begin_wait(price), max_seconds)) for bucket, price in bills
+        ]
+
+    async def hold_reply(self, holds: Iterable[Hold]) -> None:
+        """Wait after the frame's commit. The holds overlap with it and with each other."""
+        for bucket, until in holds:
+            began = self._now()
+            if until <= began:
+                continue
+            self._slowed_until[bucket.reason, bucket.shard] = until
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(until):
+                    await bucket.lifted.wait()
+            self.held_seconds[bucket.reason] += self._now() - began
+
+    def status(self, request: StatusRequest) -> ReplicaStatus:
+        oldest = self._now() - REPORT_SECONDS
+        self._slowed_until = {cause: until for cause, until in self._slowed_until.items() if until > oldest}
+        if not self._slowed_until:
+            return ReplicaStatus()
+        causes = sorted(self._slowed_until)
+        slowed = [SlowedWrites(reason=reason.value, shard=shard) for reason, shard in causes]
+        return ReplicaStatus(slowed_writes=slowed)

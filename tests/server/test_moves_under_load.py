@@ -1,0 +1,243 @@
+"""A move ends whatever the clients write, and slows only the writers of its shard, as far as it must."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from shardkv.observe.diagnosis import notes, problems
+from shardkv.raft.protocol.space import Space
+from shardkv.server.migration.service import MigrationService
+from shardkv.server.migration.source import start_of
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardkv_pb2 import PullRequest
+from shardkv.state.ownership import JOURNAL, State
+from shardkv.wire.calls import Code, reject
+from tests.cases import cases
+from tests.sim.hosts import service_of
+from tests.sim.loop import world_time
+from tests.sim.outrunning import (
+    LARGE_VALUE,
+    LINK_BYTES_PER_SECOND,
+    SCALED,
+    WRITERS,
+    Load,
+    Move,
+    Writer,
+    large_put,
+    probe,
+    put_batch,
+    random_key,
+)
+from tests.sim.world import World, in_world
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.costly
+
+FAST = Writer(large_put, callers=4, interval=0.1)  # This writes twice as fast as the link can copy.
+
+
+def with_move(scenario, replicas=1, migration=SCALED, link=LINK_BYTES_PER_SECOND):
+    @in_world(groups=(1,), controllers=1, replicas=replicas, shards=1, migration=migration)
+    async def run(world: World):
+        await world.join(2)
+        await world.settle()
+        await scenario(world, await Move.prepare(world, link))
+
+    run()
+
+
+async def is_catching_up(world: World, move: Move) -> None:
+    target = (await world.leader(2)).group.machine.ownership.descriptors
+    await eventually(lambda: move.shard in target and target[move.shard].cursor.phase == JOURNAL, 60)
+
+
+@pytest.mark.parametrize("kind", WRITERS)
+def test_a_move_ends_with_a_short_freeze_although_the_writers_outrun_its_copy(kind):
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        load = Load(world).start(WRITERS[kind])
+        reads = probe(world, lambda clerk: clerk.get(b"a/probe"))
+        lone_puts = probe(world, lambda clerk: clerk.put(b"a/probe", b"1"))
+        other_shard = probe(world, lambda clerk: clerk.put(b"0/probe", b"1"))
+        await move.end(timeout=30)
+        for each in load, reads, lone_puts, other_shard:
+            await each.stop()
+        assert (await world.leader(1)).group.throttle.held_seconds["migration"] > 0, "the writers were faster"
+        assert reads.longest_call() < 0.3
+        assert lone_puts.longest_call() < 0.5
+        assert other_shard.longest_call() < 0.05
+        assert move.copied_bytes < 4_000_000
+
+    with_move(scenario)
+
+
+@pytest.mark.parametrize("seed", cases(range(3), fast=1))
+def test_every_acknowledged_write_arrives_although_leaders_change(seed):
+    async def scenario(world: World, move: Move):
+        written = {}
+
+        async def write(clerk, caller, call):
+            key, value = random_key(seed, caller, call % 30), b"%5000d" % call
+            await clerk.put(key, value)
+            written[key] = value
+
+        await move.begin()
+        load = Load(world).start(Writer(write, callers=8, interval=0.1))
+        await asyncio.sleep(0.3 * seed)
+        await world.restart(await world.leader(1))
+        await eventually(move.is_slowing)
+        await world.restart(await world.leader(1 + seed % 2))
+        await move.end(timeout=60)
+        await load.stop()
+        await world.settle()
+        assert written.items() <= dict([pair async for pair in world.clerk().scan(prefix=b"a/")]).items()
+
+    with_move(scenario, replicas=3)
+
+
+def test_a_follower_leaves_the_catch_up_to_its_leader():
+    async def scenario(world: World, move: Move):
+        source_leader = await world.leader(1)
+        follower = next(process for process in world.of(1) if process is not source_leader)
+        serve = source_leader.group.handlers["shard.pull"]
+
+        async def leave_data_to_follower(payload):
+            is_journal = start_of(PullRequest.FromString(payload)).phase == JOURNAL
+            return await serve(payload) if is_journal else reject(Code.NOT_LEADER, follower.address)
+
+        source_leader.group.handlers["shard.pull"] = leave_data_to_follower
+        await move.begin()
+        load = Load(world).start(FAST)
+        await eventually(move.is_slowing)
+        assert not service_of(source_leader.group, MigrationService)._baselines, "followers have sent the data"
+        assert source_leader.group._writes._catch_ups.slowed
+        await move.end(timeout=30)
+        await load.stop()
+
+    with_move(scenario, replicas=3)
+
+
+@pytest.mark.parametrize(("share_of_link", "is_slowed"), [(0.7, False), (1.0, True)])
+def test_a_load_that_the_copy_outruns_keeps_its_speed(share_of_link, is_slowed):
+    async def scenario(world: World, move: Move):
+        await put_batch(world.clerk(), [random_key(n, n) for n in range(1500)])
+        await move.begin()
+        interval = len(LARGE_VALUE) / (share_of_link * LINK_BYTES_PER_SECOND)
+        load = Load(world).start(Writer(large_put, callers=1, interval=interval))
+        await is_catching_up(world, move)
+        began = world_time()
+        await move.end(timeout=30)
+        await load.stop()
+        assert world_time() - began > 2 * SCALED.catch_up_period_seconds
+        assert bool((await world.leader(1)).group.throttle.held_seconds["migration"]) == is_slowed
+
+    with_move(scenario)
+
+
+def test_a_low_move_rate_slows_nobody_and_does_not_prolong_the_copy():
+    async def scenario(world: World, move: Move):
+        await put_batch(world.clerk(), [random_key(n, n) for n in range(3500)])
+        limit = pb.SetMoveRate(bytes_per_second=100_000)
+        await world.controller.admin(pb.AdminRequest(set_move_rate=limit), 10)
+        await move.begin()
+        began, load = world_time(), Load(world).start(FAST)
+        await is_catching_up(world, move)
+        assert 8 < world_time() - began < 20, "it has copied the original megabyte, and no new key"
+        assert load.longest_call() < 0.1
+        await load.stop()
+
+    with_move(scenario, migration=replace(SCALED, min_bytes_per_second=1 << 20))
+
+
+@pytest.mark.parametrize("fault", ["dead", "frozen", "low space", "full", "cancelled"])
+def test_a_target_that_makes_no_progress_slows_nobody(fault):
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        load, target = Load(world).start(FAST), await world.leader(2)
+        await eventually(move.is_slowing)
+        await asyncio.sleep(1)
+        match fault:
+            case "dead":
+                world.kill(target)
+            case "frozen":
+                target.host.pause()
+            case "low space" | "full":
+                world.set_space(target, Space.FULL if fault == "full" else Space.LOW)
+            case "cancelled":
+                await world.move(move.shard, 1)
+        await asyncio.sleep(2.5)
+        since = world_time()
+        await asyncio.sleep(2)
+        assert load.longest_call(since) < 0.05
+        if fault == "dead":
+            await world.start(target)
+            await move.end(timeout=60)
+        await load.stop()
+
+    with_move(scenario)
+
+
+def test_a_move_ends_over_a_link_that_needs_seconds_for_one_value():
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        await asyncio.sleep(8)
+        load = Load(world).start(Writer(large_put, callers=1, interval=1))
+        await move.end(timeout=200)
+        await load.stop()
+        assert (await world.leader(1)).group.throttle.held_seconds["migration"] > 0
+
+    with_move(scenario, link=6000)
+
+
+def test_locks_and_claims_outlast_a_slowed_load_of_their_own_clerk_and_the_status_explains_it():
+    async def scenario(world: World, move: Move):
+        clerk = world.clerk()
+        queue = clerk.queue("a/jobs", ttl=2)
+        await queue.put("job")
+        (job,) = await queue.take()
+        async with clerk.lock("a/lock", ttl=2) as lock:
+            await move.begin()
+            writer = Writer(lambda _, caller, call: large_put(clerk, caller, call), callers=16, interval=0.3)
+            load = Load(world).start(writer)
+            await eventually(move.is_slowing)
+            await asyncio.sleep(1)
+            overview = await world.overview()
+            assert f"group 1: writes to shard {move.shard} are slowed" in "\n".join(notes(overview))
+            assert not problems(overview)
+            while not move.has_ended():
+                assert job.held and lock.held
+                await asyncio.sleep(0.02)
+            await load.stop()
+            assert load.longest_call() > 1
+        await queue.finish(job)
+
+    with_move(scenario)
+
+
+def test_a_source_does_not_freeze_behind_a_burst_of_writes_in_its_log():
+    async def scenario(world: World, move: Move):
+        clerks = [world.clerk() for _ in range(30)]
+        await asyncio.gather(*(clerk.put(b"a/first", b"") for clerk in clerks))
+        leader = await world.leader(1)
+        policy = service_of(leader.group, MigrationService)._freeze_policy
+        policy._options = replace(SCALED, freeze_items=-1)
+        for follower in world.of(1):
+            if follower is not leader:
+                world.network.slow[leader.address, follower.address] = 0.1
+        await move.begin()
+        await is_catching_up(world, move)
+        await asyncio.sleep(1)
+        puts = asyncio.gather(*(large_put(clerk, n, 0) for n, clerk in enumerate(clerks)))
+        await eventually(lambda: leader.raft.core.log.last_index > leader.raft.core.commit_index + 1)
+        policy._options = SCALED  # The journal is empty, but a freeze would be applied after these writes.
+        descriptor = leader.group.machine.ownership.descriptors[move.shard]
+        await eventually(lambda: descriptor.state is State.FROZEN)
+        frozen_at = world_time()
+        await move.end(timeout=30)
+        assert world_time() - frozen_at < 0.3
+        await puts
+
+    with_move(scenario, replicas=3, migration=replace(SCALED, backoff_seconds=(0.005, 0.01)))

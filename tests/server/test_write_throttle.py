@@ -1,0 +1,123 @@
+"""The write throttle holds replies and rejects frames by their bills, whatever the reason."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.observe.slow_parts import slow_notes
+from shardkv.raft.errors import Busy
+from shardkv.server.throttle import REPORT_SECONDS, Bill, Bucket, ThrottleReason, WriteThrottle
+from shardkv.wire.status import ReplicaStatus, SlowedWrites
+from tests.sim.loop import world_time
+from tests.sim.virtual_time import in_virtual_time
+
+
+class Leader:
+    """A frame is its own price, in each of the buckets."""
+
+    def __init__(self, *buckets):
+        self.bucket, *_ = buckets = buckets or (Bucket(ThrottleReason.MIGRATION, 7, max_wait_seconds=4),)
+        self.throttle = WriteThrottle([lambda price, _: [Bill(bucket, price) for bucket in buckets]])
+
+    async def write(self, price, remaining_seconds=0):
+        """Return for how long the reply was held."""
+        began = world_time()
+        header = SimpleNamespace(remaining_ms=1000 * remaining_seconds)
+        await self.throttle.hold_reply(self.throttle.admit(price, header))
+        return world_time() - began
+
+    async def keep_writing(self, price, seconds, remaining_seconds=0):
+        """Return the total price of the admitted frames."""
+        total, end = 0.0, world_time() + seconds
+        while world_time() < end:
+            try:
+                await self.write(price, remaining_seconds)
+                total += price
+            except Busy:
+                await asyncio.sleep(0.1)
+            await asyncio.sleep(0.001)
+        return total
+
+    def notes(self):
+        return slow_notes({"a:1": ReplicaStatus(role="leader") | self.throttle.status(None)})
+
+
+@pytest.mark.parametrize(
+    ("prices", "remaining_seconds"),
+    [([0.1], 0), ([0.1] * 10, 0), ([0.5, 0.05, 0.05], 0), ([0.5] * 20, 0), ([0.5] * 3, 0.1)],
+    ids=["one writer", "equal writers", "mixed writers", "too many writers", "short timeouts"],
+)
+@in_virtual_time
+async def test_writers_get_the_rate_of_the_bucket_and_no_more(prices, remaining_seconds):
+    leader = Leader()
+    totals = await asyncio.gather(*(leader.keep_writing(price, 60, remaining_seconds) for price in prices))
+    assert 55 < sum(totals) < 66
+
+
+@in_virtual_time
+async def test_a_cheap_frame_hardly_waits_for_a_bulk_load():
+    leader = Leader()
+    bulk = asyncio.gather(leader.write(1), leader.write(1))
+    await asyncio.sleep(0.001)
+    assert 0.003 < await leader.write(0.001) < 0.005
+    assert await bulk == pytest.approx([1, 2], abs=0.01)
+
+
+@in_virtual_time
+async def test_frames_are_free_until_the_credit_is_used_up():
+    leader = Leader(Bucket(ThrottleReason.EXPIRY, credit_seconds=1))
+    await asyncio.sleep(100)
+    assert [await leader.write(0.4) for _ in range(4)] == pytest.approx([0, 0, 0.2, 0.4], abs=0.01)
+
+
+@pytest.mark.parametrize(("remaining_seconds", "held"), [(0, 4), (10, 4), (3, 1.5)])
+@in_virtual_time
+async def test_a_reply_is_held_for_a_bounded_time_within_its_deadline(remaining_seconds, held):
+    assert await Leader().write(100, remaining_seconds) == pytest.approx(held, abs=0.01)
+
+
+@pytest.mark.parametrize(("debt", "is_rejected"), [(3.9, False), (4.1, True), (1000, True)])
+@in_virtual_time
+async def test_a_frame_that_would_wait_too_long_is_rejected_and_costs_nothing(debt, is_rejected):
+    leader = Leader()
+    leader.bucket.charge(debt)
+    if is_rejected:
+        with pytest.raises(Busy, match=r"overloaded: shard 7 is moving.*come back in (10\d|500) ms"):
+            await leader.write(5)
+        assert leader.bucket.debt_seconds() == pytest.approx(debt)
+        assert leader.notes()
+    else:
+        await leader.write(5)
+    assert leader.throttle.rejections["migration"] == is_rejected
+
+
+@in_virtual_time
+async def test_lifting_a_bucket_releases_its_replies_but_not_those_of_another():
+    leader = Leader(Bucket(ThrottleReason.MIGRATION, 7, max_wait_seconds=4), Bucket(ThrottleReason.COMPACTION))
+    asyncio.get_running_loop().call_later(0.1, leader.bucket.lifted.set)
+    assert await leader.write(3) == pytest.approx(0.5, abs=0.01)
+    assert leader.throttle.held_seconds == pytest.approx({"expiry": 0, "compaction": 0.4, "migration": 0.1})
+    assert leader.bucket.wait_seconds(3) == 0
+
+
+@pytest.mark.parametrize(
+    ("reason", "phrase"),
+    [("expiry", "keys can expire"), ("compaction", "compactions"), ("migration", "shard 7 are slowed")],
+)
+@in_virtual_time
+async def test_the_status_names_the_reason_for_a_few_seconds(reason, phrase):
+    leader = Leader(Bucket(ThrottleReason(reason), 7, credit_seconds=1))
+    await leader.write(0.9)
+    assert leader.notes() == []
+    await leader.write(0.4)
+    await asyncio.sleep(REPORT_SECONDS - 0.1)
+    (note,) = leader.notes()
+    assert phrase in note
+    await asyncio.sleep(0.2)
+    assert leader.notes() == []
+
+
+def test_the_status_shows_the_reason_of_a_later_release():
+    status = ReplicaStatus(role="leader", slowed_writes=[SlowedWrites(reason="rain")])
+    assert slow_notes({"a:1": status}) == ["writes are slowed because of rain"]
