@@ -262,8 +262,8 @@ def learns_configurations_from_before_its_join(patch: pytest.MonkeyPatch) -> Non
 def another_incarnation_replies_to_a_pull(patch: pytest.MonkeyPatch) -> None:
     original = source.pull
 
-    def pull(machine, request, options):  # type: ignore[no-untyped-def]
-        reply = original(machine, request, options)
+    def pull(machine, request, *rest):  # type: ignore[no-untyped-def]
+        reply = original(machine, request, *rest)
         if reply.other_group:  # Reply as if the shard were empty.
             reply = pb.PullReply(ready=True, final=True, clock_ms=machine.clock_ms)
             reply.next.phase = JOURNAL

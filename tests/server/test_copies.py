@@ -112,8 +112,8 @@ def test_a_leaving_group_at_most_doubles_the_latencies_of_others(monkeypatch: py
         assert host is not None
         host.work(ITEM_SECONDS * len(items))
 
-    def pull_slowly(machine: ShardMachine, request: pb.PullRequest, options: MigrationOptions) -> pb.PullReply:
-        reply = pull(machine, request, options)
+    def pull_slowly(machine: ShardMachine, request: pb.PullRequest, *arguments) -> pb.PullReply:
+        reply = pull(machine, request, *arguments)
         work(items_of(reply))
         return reply
 

@@ -44,7 +44,7 @@ for_each_addressee = pytest.mark.parametrize(
 def service_for(machine, tasks=None, **replica_members):
     backlog = SimpleNamespace(leases=RetentionLeases())
     core = SimpleNamespace(log=Log())
-    replica = replica_double(wall_ms=lambda: 0, backlog=backlog, core=core, **replica_members)
+    replica = replica_double(wall_ms=lambda: 0, backlog=backlog, core=core, machine=machine, **replica_members)
     return MigrationService(replica, machine, tasks, DEFAULT_OPTIONS)
 
 

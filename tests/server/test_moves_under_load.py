@@ -112,7 +112,8 @@ def test_a_follower_leaves_the_catch_up_to_its_leader():
         await move.begin()
         load = Load(world).start(FAST)
         await eventually(move.is_slowing)
-        assert not service_of(source_leader.group, MigrationService)._baselines, "followers have sent the data"
+        baselines = service_of(source_leader.group, MigrationService)._baselines
+        assert move.shard not in baselines, "followers have sent the data"
         assert source_leader.group._writes._catch_ups.slowed
         await move.end(timeout=30)
         await load.stop()

@@ -6,12 +6,10 @@ costly as that value. A cost is in bytes, and includes a fixed part for the CPU 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 
 from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import EntryKind
-from shardkv.raft.replica import Replica
+from shardkv.raft.replica import Replica, unapplied_commands
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
@@ -80,10 +78,9 @@ def cost_of(writes: Sequence[Write], descriptor: ShardDescriptor, engine: Engine
 
 def cost_in_flight(replica: Replica, machine: ShardMachine, descriptor: ShardDescriptor) -> int:
     """The cost of the writes that are in this replica's log, but not applied yet."""
-    log = replica.core.log
     writes: list[Write] = []
-    for entry in log.slice(machine.applied.index + 1, log.last_index + 1, max_bytes=sys.maxsize):
-        if entry.kind is EntryKind.COMMAND and entry.data[STAMP.size] == commands.FRAME:
-            frame, _, _ = commands.unpack_frame(entry.data, STAMP.size)
+    for data in unapplied_commands(replica):
+        if data[STAMP.size] == commands.FRAME:
+            frame, _, _ = commands.unpack_frame(data, STAMP.size)
             writes += writes_of(frame)
     return cost_of(writes, descriptor, machine.engine)
