@@ -396,9 +396,8 @@ class WatchService(Service):
         (start, end), *others = segment.ranges
         descriptor = machine.served_descriptor(start)
         if descriptor is None:
-            # If the key's shard is migrating, the other group may serve it.
-            containing = [each for each in machine.ownership.descriptors.values() if each.contains(start)]
-            holder = next((each.peer for each in containing if each.peer), None)
+            # If the key's shard is migrating or has migrated, the other group may serve it.
+            holder = next((each.group for each in machine.ownership.redirects() if each.contains(start)), None)
             if holder is None:
                 return WatchUpdate(segments=_redirect(segment, machine.gid))
             return WatchUpdate(segments=_redirect(segment, machine.gid, holder.gid, holder.addresses))

@@ -205,6 +205,15 @@ class ShardDescriptor(KeyRange):
         )
 
 
+@dataclass(frozen=True, slots=True)
+class Redirect(KeyRange):
+    """The keys of a shard that this group does not serve, and the group that may serve them."""
+
+    start: bytes
+    end: bytes
+    group: Group
+
+
 # ---- Effects of descriptor changes on the engine, which `machine.py` applies
 
 
@@ -309,6 +318,8 @@ class Ownership:
         self.changed: set[ShardId] = set()
         self.grace_until_ms = 0  # The end of the expiry grace period for shards that begin to serve now.
         self.has_versions = False  # The state machine sets this once the group is at `Feature.VERSIONS`.
+        # Where each shard has gone from here. This is only a hint for clerks, so it is not stored.
+        self._departures: dict[ShardId, Redirect] = {}
 
     def record_claim(self, joined: int) -> bool:
         """Record that the join in that configuration is ours. Returns False if that is already known."""
@@ -468,6 +479,7 @@ class Ownership:
             return []
         descriptor.queue.pop(0)
         descriptor.given_up += (epoch,)
+        self._record_departure(descriptor)
         drop = DropShard(shard, descriptor.start, descriptor.end)
         descriptor.peer, descriptor.cursor, descriptor.attempt, descriptor.start, descriptor.end = (
             None,
@@ -523,6 +535,7 @@ class Ownership:
         if descriptor is None:
             return []
         drop = DropShard(shard, descriptor.start, descriptor.end)
+        self._record_departure(descriptor)
         descriptor.peer = None
         descriptor.journal_length = descriptor.attempt = 0
         descriptor.start = descriptor.end = b""
@@ -551,6 +564,27 @@ class Ownership:
         descriptor.session_source, descriptor.merges_sessions, descriptor.session_cursor = 0, False, b""
         self.changed.add(shard)
         return self._drain()
+
+    def _record_departure(self, descriptor: ShardDescriptor) -> None:
+        assert descriptor.peer is not None, "a migrating shard has a peer"
+        self._departures[descriptor.shard] = Redirect(descriptor.start, descriptor.end, descriptor.peer)
+
+    def redirect_for(self, descriptor: ShardDescriptor) -> Redirect | None:
+        """The redirect for a shard that is not served here, if there is one.
+
+        After a migration, it names the group that the shard has left for, until the map changes the shard
+        again. A clerk with an older map needs that while the controllers are down.
+        """
+        if descriptor.peer is not None:
+            return Redirect(descriptor.start, descriptor.end, descriptor.peer)
+        has_changed = bool(descriptor.queue) or descriptor.foreign_change > descriptor.epoch
+        return None if has_changed else self._departures.get(descriptor.shard)
+
+    def redirects(self) -> list[Redirect]:
+        """The redirects for all shards that are not served here. Those of running migrations come first."""
+        unserved = [descriptor for descriptor in self.descriptors.values() if not descriptor.serves]
+        unserved.sort(key=lambda descriptor: descriptor.peer is None)
+        return [redirect for redirect in map(self.redirect_for, unserved) if redirect is not None]
 
     def in_state(self, state: State) -> Iterator[ShardDescriptor]:
         return (descriptor for descriptor in self.descriptors.values() if descriptor.state is state)
@@ -655,6 +689,7 @@ class Ownership:
     ) -> list[Effect]:
         descriptor.state = TRANSITIONS[descriptor.state, pending.event]
         occupied.fired(pending)
+        self._departures.pop(descriptor.shard, None)
         match pending.event:
             case Event.CREATED:
                 descriptor.start, descriptor.end = pending.start, pending.end

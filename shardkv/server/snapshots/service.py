@@ -164,13 +164,11 @@ class SnapshotService(Service):
                     yield shard, session, number, state
 
     def _migration_peers(self, ranges: KeyRanges) -> tuple[Peer, ...]:
-        """The groups that may serve the shards which are on their way to or from this group."""
+        """The groups that may serve the shards which are migrating to or from this group, or have left it."""
         peers = {
-            descriptor.peer.gid: descriptor.peer.addresses
-            for descriptor in self._machine.ownership.descriptors.values()
-            if descriptor.peer is not None
-            and not descriptor.serves
-            and ranges.overlaps(descriptor.start, descriptor.end)
+            redirect.group.gid: redirect.group.addresses
+            for redirect in self._machine.ownership.redirects()
+            if ranges.overlaps(redirect.start, redirect.end)
         }
         return tuple(peers.items())
 
