@@ -415,12 +415,14 @@ class ClerkCore:
     def on_wrong_group(self, shard: ShardId, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         self._router.on_wrong_group(shard, gid, hint, addresses)
 
-    def on_group_unavailable(self, gid: Gid, unanswered: Sequence[Operation]) -> None:
+    def on_group_unavailable(self, gid: Gid, operations: Sequence[Operation], is_unreachable: bool) -> None:
         self.clocks.unreachable.add(gid)
         self._router.drop_redirects_to(gid)
         self._router.refresh()
-        if unanswered:
-            self._router.find_previous_owners(gid, {operation.shard for operation in unanswered})
+        shards = {operation.shard for operation in operations}
+        self._router.on_unavailable(gid, shards)
+        if is_unreachable:
+            self._router.search(gid, shards)
 
     def on_unknown_leader(self, gid: Gid, address: str) -> None:
         self._router.learn_leader(gid, address)

@@ -277,6 +277,14 @@ class ControllerClient:
         return self.address_list.current
 
     @property
+    def dialer(self) -> Dialer:
+        return self._dialer
+
+    @property
+    def rng(self) -> Random:
+        return self._rng
+
+    @property
     def last_address(self) -> str:
         """The controller that has replied last, or that is tried next."""
         address = self._leader.address

@@ -189,6 +189,9 @@ class Place:
         named_leader = ""  # The leader according to the last replica that was none itself.
         rejection = Rejection("no group serves the lock")
         while untried and self._loop.time() < deadline:
+            _, routed_gid = client.router.lookup(self._first_key)
+            if routed_gid != gid:
+                return rejection  # The lock was found at another group, while this one kept failing.
             # A leader that a replica has named may be missing from the cached shard map.
             if not address or address in tried:
                 address = untried[0] if leader.choose_among(addresses) in tried else leader.address

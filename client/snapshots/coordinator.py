@@ -178,7 +178,7 @@ class SnapshotCoordinator:
         router = self._calls.router
         assert router.config is not None
         shards = router.config.shards(ranges.spans[0][0])
-        router.find_previous_owners(gid, {each.id for each in shards if ranges.overlaps(each.start, each.end)})
+        router.search(gid, {each.id for each in shards if ranges.overlaps(each.start, each.end)})
 
     async def _open_alone(self, gid: Gid, ranges: KeyRanges) -> tuple[SnapshotPart, ...]:
         """Open the snapshot without a barrier. Returns nothing if a prepared transaction prevents that."""

@@ -101,10 +101,10 @@ class ReplyListener(Protocol):
     def on_wrong_group(self, shard: int, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve the shard, and redirects to group `hint` (0 for none)."""
 
-    def on_group_unavailable(self, gid: Gid, unanswered: Sequence[Operation]) -> None:
-        """Drop the redirects to a group that did not serve a frame, and refresh the shard map.
+    def on_group_unavailable(self, gid: Gid, operations: Sequence[Operation], is_unreachable: bool) -> None:
+        """Drop the redirects to a group that did not serve these operations, and refresh the shard map.
 
-        The operations are given only if no replica has replied for several rounds.
+        `is_unreachable` means that no replica has replied for several rounds, so this is no mere election.
         """
 
     def on_unknown_leader(self, gid: Gid, address: str) -> None:
@@ -277,7 +277,7 @@ class ReplyHandler:
         self._unanswered_frames += 1
         self._unanswered_operations += len(operations)
         is_unreachable = self._unanswered_frames >= options.unreachable_rounds * len(addresses)
-        self._clerk.on_group_unavailable(self._gid, operations if is_unreachable else ())
+        self._clerk.on_group_unavailable(self._gid, operations, is_unreachable)
         for operation in operations:
             operation.was_unanswered = True
         delay = 0.0
@@ -323,12 +323,13 @@ class ReplyHandler:
                 if rejection.reason in (Reason.NOT_CONFIRMED, Reason.USERS_NOT_LOADED):
                     # That lasts for ever at a replica on an empty disk, while the others can serve.
                     self._replicas.on_failure(addresses, address, is_unreachable=False)
+                    self._clerk.on_group_unavailable(self._gid, operations, is_unreachable=False)
                 self.retry(operations, f"{address}: {code.name} {text}", outcome_unknown=True)
             case _:
                 if code is Code.NOT_LEADER and text and text not in addresses:
                     self._clerk.on_unknown_leader(self._gid, text)
                 self._replicas.on_failure(addresses, address, is_unreachable=False)
-                self._clerk.on_group_unavailable(self._gid, ())
+                self._clerk.on_group_unavailable(self._gid, operations, is_unreachable=False)
                 self.retry(
                     operations,
                     f"{address}: {code.name} {text}",

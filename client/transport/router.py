@@ -4,30 +4,46 @@ The cache may be stale: a group decides whether it serves a shard when it applie
 it redirects the clerk to the group that may. The redirect overrides the cached map until the map changes, or
 until that group is unreachable.
 
-A group whose replicas are all unreachable gives no redirect. The shard may not have migrated there yet, so that
-its previous owner still serves it. The clerk therefore looks up that owner in the configuration that moved the
-shard.
+A group without a leader gives no redirect. If it stays unavailable, the clerk searches for other groups that
+serve its shards (`shard_search.py`). The redirects that a search finds outlast brief failures and unrelated
+changes of the map, because each return to the unavailable group would cost the callers seconds.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
+from shardkv.client.transport.shard_search import ShardSearch
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, Shard, ShardId
+from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
 from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import LeaderTracker, host_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 REFRESH_SECONDS = 0.02  # The minimum interval between two refreshes of the shard map.
 # The controllers hold a request for changes this long before they reply that there are none.
 LONG_POLL_SECONDS = 1.0
-MAX_REJECTIONS = 3  # After this many rejections without a redirect, the clerk tries the previous owner.
-PREVIOUS_OWNER_SEARCH_SECONDS = 0.5  # The minimum interval between two searches for previous owners.
-MAX_EPOCHS = 64  # One such search fetches at most this many configurations, and at most this many are cached.
+MAX_REJECTIONS = 3  # After this many rejections without a redirect, the clerk searches for the shard.
+# A group whose failures go on for this long, which is more than an election takes, causes a search.
+OUTAGE_SECONDS = 1.5
+# Failures that are further apart belong to different outages. An attempt at a frozen replica takes less.
+OUTAGE_GAP_SECONDS = 5.0
+SEARCH_SECONDS = 0.5  # The minimum interval between two searches for the shards of one group.
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
+
+
+@dataclass(slots=True)
+class _Outage:
+    """A series of failed attempts at one group, with the times of the first and the last."""
+
+    first_at: float
+    last_at: float
+    shards: set[ShardId] = field(default_factory=set)  # Attempts at these have failed since the last search.
 
 
 class Router:
@@ -42,11 +58,12 @@ class Router:
         self._redirects: dict[ShardId, Gid] = {}  # These shards are sent to another group than the map says.
         self._leaders: dict[Gid, LeaderTracker] = {}
         self._refreshing: asyncio.Task[None] | None = None
-        # Each shard's rejections without a redirect, since they last caused a search for previous owners.
+        self._found: dict[ShardId, Shard] = {}  # The shards whose redirects a search has found, as of then.
+        # Each shard's rejections without a redirect, since they last caused a search.
         self._rejections: dict[ShardId, int] = {}
-        self._owner_search: asyncio.Task[None] | None = None
-        # The configuration changes that moved shards to unreachable groups, by number.
-        self._moved_by: dict[int, Change] = {}
+        self._outages: dict[Gid, _Outage] = {}  # The last outage of each group.
+        self._search = ShardSearch(controller)
+        self._searches: dict[Gid, asyncio.Task[None]] = {}  # The last search for the shards of each group.
         self._timer: asyncio.TimerHandle | None = None  # It starts the next periodic refresh.
         self.error: Exception | None = None  # The error of the last refresh, if it failed.
 
@@ -137,12 +154,16 @@ class Router:
         on_host = [address for address in self.addresses(gid) if host_of(address) == host]
         return on_host[0] if len(on_host) == 1 else ""
 
-    def on_call_failed(self, gid: Gid, address: str, hint: str, rng: Random) -> None:
+    def on_call_failed(
+        self, gid: Gid, address: str, hint: str, rng: Random, shards: Iterable[ShardId] = ()
+    ) -> None:
         """Choose another presumed leader. A `hint` counts only if it names a known replica of the group."""
         addresses = self.addresses(gid)
         if addresses:
             known_hint = hint if hint in addresses else ""
             self.leader(gid, rng).on_failure(address, addresses, known_hint)
+            if not known_hint:
+                self.on_unavailable(gid, shards)
 
     def learn_addresses(self, gid: Gid, addresses: tuple[str, ...]) -> None:
         """Record a group's addresses as reported by another group. Those in the shard map take precedence."""
@@ -163,6 +184,7 @@ class Router:
 
     def on_wrong_group(self, shard: ShardId, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve `shard`, and redirects to group `hint` (0 for none)."""
+        self._found.pop(shard, None)
         if hint and addresses:
             self._addresses.setdefault(hint, addresses)
             self._redirects[shard] = hint
@@ -171,65 +193,121 @@ class Router:
             self._count_rejection(shard)
         self.refresh()
 
+    def on_key_rejected(self, key: bytes, gid: Gid) -> None:
+        """Record that group `gid` does not serve a watch's `key`, and names no other group."""
+        shard, routed_gid = self.lookup(key)
+        if routed_gid == gid:
+            self.on_wrong_group(shard.id, gid, NO_GROUP, ())
+
     def _count_rejection(self, shard: ShardId) -> None:
-        """Count a rejection without a redirect, and eventually try the previous owner.
+        """Count a rejection without a redirect, and eventually search for the shard.
 
         An owner that follows another shard map may never learn of its shard. The previous owner then still
-        serves it.
+        serves it. And while the controllers are down, the cached map may name a former owner.
         """
         self._rejections[shard] = self._rejections.get(shard, 0) + 1
         if self._rejections[shard] < MAX_REJECTIONS:
             return
         if self.config is not None and shard in self.config.by_id:
             owner = self.config.by_id[shard].gid
-            self.find_previous_owners(owner, set(self._rejections))
+            self.search(owner, set(self._rejections))
             self._rejections.clear()
 
     def drop_redirects_to(self, gid: Gid) -> None:
-        """Drop all redirects to this group, because the group that gave one may serve the shard by now.
+        """Drop the redirects to this group, because the group that gave one may serve the shard by now.
 
         If it does not, it redirects again. The addresses in a redirect may be permanently out of date, because
-        the shard map does not track the replicas of a group that has left.
+        the shard map does not track the replicas of a group that has left. Those that a search has found stay
+        until a rejection or another search replaces them.
         """
-        self._redirects = {shard: hint for shard, hint in self._redirects.items() if hint != gid}
+        self._redirects = {
+            shard: hint for shard, hint in self._redirects.items() if hint != gid or shard in self._found
+        }
 
-    def find_previous_owners(self, gid: Gid, shards: set[ShardId]) -> None:
-        """Start to search for the previous owners of these shards of `gid`, unless a search is already running.
+    # ---- Searching for shards
 
-        An owner that has left the shard map is not found if all its members have been replaced since.
+    def on_unavailable(self, gid: Gid, shards: Iterable[ShardId] = ()) -> None:
+        """Record a failed attempt at these shards, at a replica that is unreachable or knows no leader."""
+        now = asyncio.get_running_loop().time()
+        outage = self._outages.get(gid)
+        if outage is None or now - outage.last_at > OUTAGE_GAP_SECONDS:
+            outage = self._outages[gid] = _Outage(first_at=now, last_at=now)
+        outage.last_at = now
+        outage.shards.update(shards)
+        if now - outage.first_at >= OUTAGE_SECONDS and not self._is_searching(gid):
+            self.search(gid, outage.shards)
+            outage.shards = set()
+
+    def search(self, gid: Gid, wanted: Collection[ShardId]) -> None:
+        """Start to search for the shards that are routed to `gid`, unless that search is already running.
+
+        The `wanted` shards come first. A previous owner that has left the shard map is not found if all its
+        members have been replaced since.
         """
-        if self._owner_search is None or self._owner_search.done():
-            self._owner_search = asyncio.get_running_loop().create_task(self._find_previous_owners(gid, shards))
+        if self.config is not None and not self._is_searching(gid):
+            self._searches[gid] = asyncio.get_running_loop().create_task(self._run_search(gid, wanted))
 
-    async def _find_previous_owners(self, gid: Gid, shards: set[ShardId]) -> None:
+    def _is_searching(self, gid: Gid) -> bool:
+        return gid in self._searches and not self._searches[gid].done()
+
+    def _route_of(self, shard: Shard) -> Gid:
+        return self._redirects.get(shard.id, shard.gid)
+
+    async def _run_search(self, gid: Gid, wanted: Collection[ShardId]) -> None:
         assert self.config is not None
-        config = self.config
-        in_map = [config.by_id[shard] for shard in sorted(shards) if shard in config.by_id]
-        # A shard's epoch is the number of the configuration in which its last migration began.
-        moved = [shard for shard in in_map if shard.gid == gid and shard.epoch]
-        try:
-            await self._fetch_changes({shard.epoch for shard in moved})
-        except Exception as error:  # As in `_refresh`, operations that time out report this error.
-            self.error = error
-        for shard in moved:
-            source = _migration_source(self._moved_by.get(shard.epoch), shard)
-            # A refresh may have changed the shard while the controllers were replying.
-            if source is None or source.gid == gid or config.by_id.get(shard.id) != shard:
-                continue
-            addresses = self._addresses.get(source.gid, source.addresses)
-            if addresses and shard.id not in self._redirects:
-                self._addresses.setdefault(source.gid, addresses)
-                self._redirects[shard.id] = source.gid
-        await asyncio.sleep(PREVIOUS_OWNER_SEARCH_SECONDS)  # No other search starts until this task has ended.
+        shards = [shard for shard in self.config.in_order if self._route_of(shard) == gid]
+        # The latest migrations are the most likely to be still in progress.
+        shards.sort(key=lambda shard: (shard.id not in wanted, -shard.epoch))
+        if shards:
+            candidates = await self._candidates(shards)
+            addresses = {each: self.addresses(each) for each in candidates if each != gid}
+            await self._search.ask(addresses, partial(self._on_status, gid, shards))
+        await asyncio.sleep(SEARCH_SECONDS)  # No other search for them starts until this task has ended.
 
-    async def _fetch_changes(self, epochs: set[int]) -> None:
-        """Add the configuration changes with these numbers to `_moved_by`."""
-        missing = sorted(epochs - self._moved_by.keys())
-        for epoch in missing[:MAX_EPOCHS]:
-            for change in await self._controller.changes(epoch - 1, 0.0, 2.0, limit=1):
-                if len(self._moved_by) >= MAX_EPOCHS:
-                    self._moved_by.clear()
-                self._moved_by[change.num] = change
+    async def _candidates(self, shards: list[Shard]) -> list[Gid]:
+        """The groups that may serve these shards, beginning with the most likely ones."""
+        if not isinstance(self.error, ControllerUnavailable):
+            try:
+                await self._search.fetch_sources(shards)
+            except Exception as error:  # As in `_refresh`, operations that time out report this error.
+                self.error = error
+        candidates = [shard.gid for shard in shards]
+        for source in self._search.sources_of(shards):
+            self.learn_addresses(source.gid, source.addresses)
+            candidates.append(source.gid)
+        if isinstance(self.error, ControllerUnavailable):
+            self.refresh()  # This clears the error once the controllers are back.
+            candidates += self._addresses
+        return list(dict.fromkeys(candidates))
+
+    def _on_status(
+        self, gid: Gid, shards: list[Shard], candidate: Gid, address: str, status: ReplicaStatus
+    ) -> None:
+        """Redirect those of the shards of `gid` that the candidate has, according to one of its replicas."""
+        assert self.config is not None
+        held = [shard for shard in shards if shard.id in status.shards]
+        if not held:
+            self._search.forget_source(candidate, shards, status.config_num)
+        for shard in held:
+            state = status.shards[shard.id].state
+            # A previous owner that is still copying the shard redirects to its own source.
+            is_passing_through = state == "PULLING" and candidate != shard.gid
+            # A refresh or a redirect may have moved the shard while the replica was replying.
+            is_current = self.config.by_id.get(shard.id) == shard and self._route_of(shard) == gid
+            if is_current and (state in ("SERVING", "LENDING") or is_passing_through):
+                self._redirect_to_found(shard, candidate)
+                # Another guess might be a frozen replica.
+                self.leader(candidate, self._controller.rng).on_reply(address)
+
+    def _redirect_to_found(self, shard: Shard, gid: Gid) -> None:
+        if gid == shard.gid:
+            del self._redirects[shard.id]
+            self._found.pop(shard.id, None)
+        else:
+            self._redirects[shard.id] = gid
+            self._found[shard.id] = shard
+
+    # ---- Refreshing the map
 
     def refresh(self) -> None:
         """Start to fetch the changes of the shard map, unless a refresh is already running."""
@@ -243,7 +321,7 @@ class Router:
                 self._map.apply(changes)
                 self._seen_num = self.config.num
                 self._remember_addresses(self.config)
-                self._redirects.clear()
+                self._drop_outdated_redirects(self.config)
             self.error = None
         except Exception as error:  # Operations keep waiting, and report this error if they time out.
             self.error = error
@@ -253,6 +331,11 @@ class Router:
                 await self._controller.discover(replicas)
         await asyncio.sleep(REFRESH_SECONDS)  # No other refresh starts until this task has ended.
 
+    def _drop_outdated_redirects(self, config: Config) -> None:
+        """After a change of the map, keep only the redirects that a search has found for unchanged shards."""
+        self._found = {id: shard for id, shard in self._found.items() if config.by_id.get(id) == shard}
+        self._redirects = {id: self._redirects[id] for id in self._found}
+
     def _remember_addresses(self, config: Config) -> None:
         for group in config.groups.values():
             self._addresses[group.gid] = group.addresses
@@ -260,14 +343,4 @@ class Router:
 
     async def close(self) -> None:
         cancel(self._timer)
-        await cancel_and_wait(self._refreshing, self._owner_search)
-
-
-def _migration_source(change: Change | None, shard: Shard) -> Group | None:
-    """Return the group from which `change` migrated the shard. The shard may have been split since."""
-    if change is None:
-        return None
-    for move in change.moves:
-        if move.contains(shard.start):
-            return move.source
-    return None
+        await cancel_and_wait(*self._searches.values(), self._refreshing)

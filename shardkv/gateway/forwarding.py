@@ -7,7 +7,6 @@ loads it with its own credentials. Nothing is loaded or dialled before a call ne
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import cached_property
@@ -23,7 +22,6 @@ from shardkv.wire.kv.frames import unpack_sections
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login
 from shardkv.wire.status import ReplicaStatus, leader_among
-from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -49,8 +47,6 @@ class Forwarder:
         self._rng = rng
         self._logins = LoginPool(dialer_of, max_logins)
         self._loading: asyncio.Task[None] | None = None
-        self._leaders: dict[int, LeaderTracker] = {}
-        self._unanswered = Counter[int]()  # The frames that each group has not replied to since its last reply.
         self._statuses: dict[int, tuple[float, asyncio.Task[Statuses]]] = {}  # With the time of the request.
         self._common_level = 0  # A feature level that every replica has reported supporting.
 
@@ -109,15 +105,13 @@ class Forwarder:
             with nullcontext(self._own_dialer) if login is None else self._logins.use(login) as dialer:
                 reply = await dialer.call(address, method, frame, timeout)
         except Unreachable:
-            self._on_failure(gid, address, "")
-            self._on_unanswered(gid, frame)
+            self._on_failure(gid, address, "", frame)
             raise
-        self._unanswered.pop(gid, None)
         # The dispatcher parses the reply. Here only its first byte, the code, is needed to track the leader.
         if reply[:1] == bytes([Code.NOT_LEADER]):
-            self._on_failure(gid, address, reply[1:].decode(errors="replace"))
+            self._on_failure(gid, address, reply[1:].decode(errors="replace"), frame)
         elif reply[:1] == bytes([Code.STOPPED]):
-            self._on_failure(gid, address, "")
+            self._on_failure(gid, address, "", frame)
         return reply
 
     def _presumed_leader(self, gid: int) -> str:
@@ -125,29 +119,17 @@ class Forwarder:
         if not addresses:
             self._start_loading()
             raise Unreachable("it has no known leader", was_sent=False)
-        if gid not in self._leaders:
-            self._leaders[gid] = LeaderTracker(self._rng.choice(addresses), self._rng)
-        return self._leaders[gid].choose_among(addresses)
+        return self._router.leader(gid, self._rng).choose_among(addresses)
 
-    def _on_failure(self, gid: int, address: str, hint: str) -> None:
+    def _on_failure(self, gid: int, address: str, hint: str, frame: bytes) -> None:
         """Follow a replica's leader hint, or else move on to the group's next replica."""
         router = self._router
         addresses = router.addresses(gid)
-        if gid in self._leaders:
-            self._leaders[gid].on_failure(address, addresses, hint if hint in addresses else "")
         if addresses and hint not in addresses:  # The group may have other members by now, or have left.
             router.drop_redirects_to(gid)
             router.refresh()
-
-    def _on_unanswered(self, gid: int, frame: bytes) -> None:
-        """If a whole group is down, look for the groups that still serve the shards that were to move there."""
-        self._unanswered[gid] += 1
-        if self._router.config is None:
-            return
-        replica_count = len(self._router.addresses(gid))
-        if self._unanswered[gid] > 2 * replica_count:
-            shards = {section.shard for section in unpack_sections(frame)}
-            self._router.find_previous_owners(gid, shards)
+        shards = [section.shard for section in unpack_sections(frame)]
+        router.on_call_failed(gid, address, hint, self._rng, shards)
 
     # ---- The statuses of other replicas
 
@@ -159,6 +141,7 @@ class Forwarder:
         if status is not None:
             return status.leader
         router.drop_redirects_to(gid)
+        router.on_unavailable(gid)
         return ""
 
     async def all_upgraded(self, level: int) -> bool:
