@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,6 +13,7 @@ from shardkv.gateway.health import Health
 from shardkv.gateway.interceptor import AccessInterceptor
 from shardkv.gateway.server import GrpcServer
 from shardkv.observe.metrics import acceptor_metrics
+from shardkv.process.file_names import REINSTATED
 from shardkv.process.listeners import Listeners, build_greeter
 from shardkv.process.resources import Resources
 from shardkv.process.wiring import Server
@@ -66,6 +68,8 @@ class Frontend:
         greeter = build_greeter(options, resources.secrets, authorizer, certificates)
         if options.founding:
             greeter.announcement = self._announce_abandoned
+            # The operator may create the file while this replica runs.
+            greeter.is_reinstated = lambda: os.path.exists(options.data / REINSTATED)
         self.listener = Listener(
             greeter,
             timed(server.handle, metrics.call_observer),
