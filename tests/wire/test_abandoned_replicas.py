@@ -93,3 +93,53 @@ def test_empty_and_malformed_announcements_and_those_without_a_founding_change_n
     for size in range(100):
         known.learn(1, PREFIX + rng.randbytes(size))
     assert not rejected(known) and not rejected(known, founding=0)
+
+
+# ---- After the operator has gone back to the old replicas
+
+
+def reinstate(old):
+    old.greeter.is_reinstated = lambda: True
+
+
+def test_a_client_of_reinstated_controllers_rejects_the_former_survivor_until_they_are_gone():
+    async def scenario():
+        async with dialer_and_servers(1, 1) as (dialer, survivor, old):
+            recover(survivor)
+            reinstate(old)
+            await call(dialer, old)
+            dialer.adopt_founding(old.address)
+            with pytest.raises(Unreachable, match="`reinstated` has overridden"):
+                await call(dialer, survivor)
+            await call(dialer, old)
+
+            # The same announcement may now come from a later recovery.
+            await dialer.disconnect_if_idle(old.address)
+            await dialer.disconnect_if_idle(survivor.address)
+            await call(dialer, survivor)
+            await call(dialer, old)
+
+    run_scenario(scenario)
+
+
+def test_a_reinstated_replica_without_a_current_reply_keeps_no_client_from_a_later_recovery():
+    async def scenario():
+        async with dialer_and_servers(1, 1) as (dialer, survivor, old):
+            recover(survivor)
+            reinstate(old)
+            for server in (old, survivor, old):
+                await call(dialer, server)
+
+    run_scenario(scenario)
+
+
+def test_a_client_of_the_recovered_cluster_rejects_a_reinstated_replica_too():
+    async def scenario():
+        async with dialer_and_servers(1, 1) as (dialer, survivor, old):
+            recover(survivor)
+            reinstate(old)
+            await call(dialer, survivor)
+            with pytest.raises(HandshakeFailed, match="restart this client"):
+                await call(dialer, old)
+
+    run_scenario(scenario)

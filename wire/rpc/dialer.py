@@ -76,6 +76,7 @@ DRAIN_SECONDS = 30.0  # How long a stream with an old login stays open for the r
 CLOSED_BEFORE_LOGIN = "the server closed the connection before the login"
 SUSPECT_CERTIFICATE = "our certificate may have expired or be revoked"
 OTHER_CERTIFICATE_FAULTS = "or may lack clientAuth or a trusted CA; the server's audit log has the cause"
+FORMER_SURVIVOR = "it belongs to a recovery that the file `reinstated` has overridden: turn that machine off"
 
 # How far a stream has come if it ends with this type of error.
 _STAGES: dict[type[Unreachable], Stage] = {
@@ -211,7 +212,7 @@ class _ClientStream(Stream):
         if proof:
             self.send_record(CALL, 0, LOGIN, proof)  # The proof precedes the queued calls, and has no reply.
         self._flush()
-        self._connection.on_welcomed(self.ip, self._handshake.server_founding, self._handshake.server)
+        self._connection.on_welcomed(self.ip, self._handshake)
         return True
 
     def _win_race(self, outcome: asyncio.Future[Failure | None]) -> bool:
@@ -681,11 +682,26 @@ class Connection:
         if stream is not None and stream.is_welcomed and is_foreign:
             stream.abort()
 
-    def on_welcomed(self, ip: str, founding: int, server: Member) -> None:
-        """Reset the backoff after a successful handshake."""
+    @property
+    def connected_replica(self) -> tuple[int, int] | None:
+        """The group and the number of the replica that has welcomed the stream, or None without a stream."""
+        is_welcomed = self._stream is not None and self._stream.is_welcomed
+        return (self._server.group, self._server.replica) if is_welcomed else None
+
+    def drop_stream(self, reason: str) -> None:
+        """Close the stream, and fail its calls at once, so that they get no reply that has already arrived."""
+        stream = self._stream
+        if stream is not None:
+            stream.abort()
+            self.on_broken(stream, reason)
+
+    def on_welcomed(self, ip: str, handshake: ClientHandshake) -> None:
+        """Record who has replied, and reset the backoff after a successful handshake."""
         self.ip = ip
-        self.server_founding = founding
-        self._server = server
+        self.server_founding = handshake.server_founding
+        self._server = handshake.server
+        if handshake.is_server_reinstated:
+            self._founding.abandoned.on_reinstated(self.server_founding, self._server)
         if self._has_stale_ips and self._stream is not None:
             cancel(self._confirming)
             self._confirming = self._loop.create_task(self._confirm_ip(self._stream))
@@ -798,6 +814,7 @@ class TcpDialer:
         self.lookup_seconds = 0.0  # See `lookups.wait_for_lookup`.
         self._connections: dict[str, Connection] = {}
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
+        self._controller: tuple[int, int] | None = None  # The replica that has given the last current reply.
 
     @property
     def resolver(self) -> Resolver:
@@ -815,9 +832,10 @@ class TcpDialer:
     def adopt_founding(self, address: str) -> None:
         """From now on, use only the cluster of the server that has just replied at `address`.
 
-        This does nothing if the dialer has a founding id, or if that server reports none.
+        The dialer keeps a founding id that it has, and gets none if that server reports none.
         """
         replied = self._connections.get(address)
+        self._controller = None if replied is None else replied.connected_replica
         if not self.founding.value and replied is not None and replied.server_founding:
             self.founding.value = replied.server_founding
             for connection in list(self._connections.values()):
@@ -885,10 +903,23 @@ class TcpDialer:
 
     def _learn_abandoned(self, address: str, announcement: bytes) -> None:
         sender = self._connections.get(address)
-        if sender is not None:
-            self.founding.abandoned.learn(sender.server_founding, announcement)
-            for connection in list(self._connections.values()):
-                connection.drop_foreign_stream()
+        if sender is None:
+            return
+        if self._is_from_former_survivor(sender.server_founding, announcement):
+            sender.drop_stream(FORMER_SURVIVOR)
+            return
+        self.founding.abandoned.learn(sender.server_founding, announcement)
+        for connection in list(self._connections.values()):
+            connection.drop_foreign_stream()
+
+    def _is_from_former_survivor(self, founding: int, announcement: bytes) -> bool:
+        """Whether an announcement abandons the reinstated replicas that this client still uses.
+
+        If all of those are gone, the announcement may come from a later recovery of the reinstated cluster.
+        """
+        disputed = abandoned_replicas.replicas_in(announcement) & self.founding.abandoned.reinstated(founding)
+        connected = {connection.connected_replica for connection in self._connections.values()}
+        return self._controller in disputed and not connected.isdisjoint(disputed)
 
     def _connection(self, address: str) -> Connection:
         connection = self._connections.get(address)

@@ -24,6 +24,7 @@ versions reject further fields, so the origin follows the dialled address, which
 
 Clusters with the same certificates have the same name. So the ends also compare their founding ids, if both
 have one. The id travels in the nonce, because released versions reject further fields, and accept any nonce.
+So does a server's statement that it is reinstated (`abandoned_replicas.py`).
 """
 
 from __future__ import annotations
@@ -108,6 +109,7 @@ def _abandoned(server: Member) -> str:
 NONCE_BYTES = 32
 # A nonce that begins with these bytes continues with a founding id, and then with 16 random bytes.
 _FOUNDING_PREFIX = b"founding"
+_REINSTATED_SUFFIX = b"back"  # In the nonce of a reinstated server, this replaces the last random bytes.
 MAX_TEXT_BYTES = 300  # The size limit of each name and address.
 RELOAD_USERS = 1  # A flag in a user's hello: the server must reload the users before it rejects the login.
 _ASSERTION_ACCEPTED = b"asserted"  # It takes the place of the proof in a welcome.
@@ -117,9 +119,10 @@ _WELCOME = struct.Struct("<32sQQ")  # The fields are nonce, group and replica.
 _LENGTH = struct.Struct("<H")  # The variable fields follow those, each preceded by its length.
 
 
-def _new_nonce(founding: int) -> bytes:
+def _new_nonce(founding: int, is_reinstated: bool = False) -> bytes:
     head = _FOUNDING_PREFIX + founding.to_bytes(8, "little") if founding else b""
-    return head + random_bytes.token_bytes(NONCE_BYTES - len(head))
+    tail = _REINSTATED_SUFFIX if is_reinstated else b""
+    return head + random_bytes.token_bytes(NONCE_BYTES - len(head) - len(tail)) + tail
 
 
 def _founding_in(nonce: bytes) -> int:
@@ -317,6 +320,7 @@ class ClientHandshake:
         self._founding = founding or FoundingId()
         self.server_founding = 0  # The founding id in the server's welcome.
         self.server = Member("", 0, 0)  # The server's identity, once its welcome has arrived.
+        self.is_server_reinstated = False
         self._hello = self._make_hello(credentials, cluster, address)
         # A process's own streams serve all callers, so they have no origin.
         self._origin = ORIGIN.get() if isinstance(credentials, Login) else None
@@ -368,6 +372,7 @@ class ClientHandshake:
         if self._hello.cluster and server.cluster != self._hello.cluster:
             raise HandshakeRejected(f"{server} replied, which belongs to another cluster: check the address")
         self.server_founding = _founding_in(welcome.nonce)
+        self.is_server_reinstated = welcome.nonce.endswith(_REINSTATED_SUFFIX)
         if self._founding.excludes(self.server_founding):  # We have learned our id since the hello.
             raise HandshakeRejected(_other_cluster(server.cluster, self.server_founding, self._founding.value))
         if self._founding.abandoned.contains(self.server_founding, server):
@@ -464,6 +469,7 @@ class Authenticator:
         self.on_dialled: Callable[[str], None] = lambda address: None  # It gets the address in each hello.
         # It returns the message that each client gets before its first reply, if any (`abandoned_replicas.py`).
         self.announcement: Callable[[], bytes] = bytes
+        self.is_reinstated: Callable[[], bool] = bool  # Whether an operator has overridden its abandonment.
 
     def needs_refresh(self, version: int, body: bytes) -> bool:
         """Whether to call `refresh` before replying to this hello. Raises MalformedStream.
@@ -494,7 +500,7 @@ class Authenticator:
         expected = _founding_in(hello.nonce)
         if self._founding.excludes(expected):
             return _reject(_other_cluster(self.member.cluster, self._founding.value, expected))
-        welcome = Welcome(_new_nonce(self._founding.value), self.member)
+        welcome = Welcome(_new_nonce(self._founding.value, self.is_reinstated()), self.member)
         names = common_names(channel.certificate)
         if len(names) > 1:
             return _reject(
