@@ -25,6 +25,7 @@ from shardkv.client.errors import (
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code, Dialer, Reason, Rejection
+from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller, Retries
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.backoff import BackoffBounds
@@ -80,6 +81,7 @@ class GroupCalls:
 
     def __init__(self, dialer: Dialer, router: Router, rng: Random, options: SnapshotOptions) -> None:
         self._caller, self.router, self.rng, self.options = ReplicaCaller(dialer), router, rng, options
+        self._dialer = dialer
         self.now = asyncio.get_running_loop().time
         self._tasks: dict[asyncio.Task[Any], None] = {}  # An ordered set, which keeps simulations repeatable.
         self.is_closed = False
@@ -133,6 +135,7 @@ class GroupCalls:
         stall_seconds = max(self.options.call_seconds, min_seconds)
         replicas = self.router.addresses(gid)
         result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)
+        confirm_group(self._dialer, [address], gid)
         if result.code is Code.OK:
             return result.body
         if result.error is not None:

@@ -21,6 +21,7 @@ from shardkv.client.transport.shard_search import ShardSearch
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
 from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import LeaderTracker, host_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
@@ -191,6 +192,7 @@ class Router:
         else:
             self._redirects.pop(shard, None)
             self._count_rejection(shard)
+        confirm_group(self._controller.dialer, self.addresses(gid), gid)
         self.refresh()
 
     def on_key_rejected(self, key: bytes, gid: Gid) -> None:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Gid, Group, Shard
 from shardkv.wire.calls import WITHOUT_SIZES
+from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus
 
@@ -72,6 +73,8 @@ class ShardSearch:
             status = await fetch_status(dialer, address, "kv.status", CALL_SECONDS, WITHOUT_SIZES)
             if status is not None and status.gid == gid:
                 on_status(gid, address, status)
+            else:
+                confirm_group(dialer, [address], gid)
 
         chosen = sorted(candidates, key=lambda gid: self._last_search.get(gid, 0))[:MAX_CANDIDATES]
         self._searches += 1

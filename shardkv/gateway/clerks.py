@@ -49,6 +49,7 @@ from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import NO_SESSION, Limits
 from shardkv.wire.kv.transactions import Body
+from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.security.auth import Login
 
 # The error code for each exception. The first matching class applies.
@@ -119,6 +120,10 @@ class BorrowedDialer:
 
     def __init__(self, dialer: Dialer) -> None:
         self.call = dialer.call
+        self._dialer = dialer
+
+    def confirm_group(self, address: str, group: int) -> None:
+        confirm_group(self._dialer, [address], group)
 
     async def close(self) -> None: ...
 

@@ -18,7 +18,8 @@ from shardkv.gateway.principal import Principal
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable
-from shardkv.wire.kv.frames import unpack_sections
+from shardkv.wire.kv.frames import REPLY, SectionStatus, unpack_sections
+from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login
 from shardkv.wire.status import ReplicaStatus, leader_among
@@ -29,6 +30,12 @@ LOAD_SECONDS = 8.0  # The timeout of one attempt to load the shard map.
 STATUS_SECONDS = 0.5  # The timeout for a replica's status, and the time for which the reply is reused.
 
 Statuses = list[ReplicaStatus]
+
+
+def _rejects_first_section(reply: bytes) -> bool:  # Hot path: runs per frame.
+    """Whether a reply may come from another group. The status follows the code and the reply's header."""
+    offset = 1 + REPLY.size
+    return len(reply) > offset and reply[offset] == SectionStatus.WRONG_GROUP
 
 
 class Forwarder:
@@ -104,6 +111,8 @@ class Forwarder:
         try:
             with nullcontext(self._own_dialer) if login is None else self._logins.use(login) as dialer:
                 reply = await dialer.call(address, method, frame, timeout)
+                if _rejects_first_section(reply):
+                    confirm_group(dialer, [address], gid)
         except Unreachable:
             self._on_failure(gid, address, "", frame)
             raise

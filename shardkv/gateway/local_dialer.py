@@ -27,7 +27,7 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.kv.frames import as_retry
 from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_poll
-from shardkv.wire.rpc.lookups import resolver_of
+from shardkv.wire.rpc.lookups import confirm_group, resolver_of
 from shardkv.wire.security.auth import Authorizer, Caller, UnvalidatedLogin, recheck_permissions
 
 # After this time without progress a watch ends, so that the gRPC caller can watch at another replica, because
@@ -90,6 +90,9 @@ class LocalDialer:
         else:
             self._rejected_at = -inf
         return reply
+
+    def confirm_group(self, address: str, group: int) -> None:
+        confirm_group(self._asserting, [address], group)
 
     async def _call_group(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         """Call a replica in the user's name. If that is impossible, fall back to this process's own replica."""

@@ -83,6 +83,8 @@ _STAGES: dict[type[Unreachable], Stage] = {
     HandshakeFailed: Stage.BROKEN_HANDSHAKE,
     CertificateRejected: Stage.CERTIFICATE_REJECTED,
 }
+# A process that has taken over another one's IP address gives these replies, such as a redirect to that one.
+_MISDIRECTED_CODES = frozenset((Code.NOT_LEADER.value, Code.BAD_REQUEST.value))
 
 MessageHandler = Callable[[bytes], None]
 
@@ -166,6 +168,8 @@ class _ClientStream(Stream):
             was_pinged = False
             for kind, number, _, payload in self._parser.records():
                 if kind == REPLY:
+                    if payload and payload[0] in _MISDIRECTED_CODES:
+                        self._connection.confirm_ip()
                     self._connection.complete_call(number, payload or b"")
                 elif kind == MESSAGE:
                     self._connection.on_message(payload or b"")
@@ -303,7 +307,7 @@ class Connection:
         self._lookup: asyncio.Task[None] | None = None  # The lookup that `candidates` has started last.
         self.resolver = shared_resolver()
         self._has_stale_ips = False  # Whether the last dial had only the last known addresses.
-        self._confirming: asyncio.Task[None] | None = None  # See `_confirm_ip`.
+        self._confirming: asyncio.Task[None] | None = None  # See `confirm_ip`.
 
         # ---- What the last stream has shown about the server
         self.ip = ""  # The IP address of the last stream that was welcomed.
@@ -362,12 +366,15 @@ class Connection:
 
         A stream may last for days, while machines are added to the name.
         """
-        # An IP address resolves to itself, and needs no further lookup.
-        is_name = bool(self._ips) and host_of(self._host_and_port) not in self._ips
         is_looking_up = self._lookup is not None and not self._lookup.done()
-        if is_name and not is_looking_up and not self._closed:
+        if self._is_name and not is_looking_up and not self._closed:
             self._lookup = self._loop.create_task(self._look_up_again())
         return self._ordered_candidates() if len(self._ips) > 1 else ()
+
+    @property
+    def _is_name(self) -> bool:
+        """Whether the host has been looked up as a name. An IP address resolves to itself."""
+        return bool(self._ips) and host_of(self._host_and_port) not in self._ips
 
     def _ordered_candidates(self) -> list[Candidate]:
         """The addresses that were dialled longest ago come first, so those that have just failed are last."""
@@ -385,23 +392,32 @@ class Connection:
         self._ips = {ip: self._ips.get(ip, 0) for ip in ips}
         return ips
 
-    async def _confirm_ip(self, stream: _ClientStream) -> None:
-        """Close a stream to a last known address if the name turns out to have moved.
+    def confirm_ip(self) -> None:
+        """Start to check the stream's address, because the wrong process may have answered.
 
-        Another process of the cluster may have that address now. It would redirect us to the name for ever.
+        A dial may have used a last known address, or one from a cache of the name server. Another process of
+        the cluster may have that address now, and would reject our calls for as long as the stream lasts.
         """
+        stream = self._stream
+        is_confirming = self._confirming is not None and not self._confirming.done()
+        if stream is not None and stream.is_welcomed and self._is_name and not is_confirming:
+            self._confirming = self._loop.create_task(self._confirm_ip(stream))
+
+    async def _confirm_ip(self, stream: _ClientStream) -> None:
+        """Close the stream if its name has moved. For a last known address, wait until a lookup succeeds."""
         while stream is self._stream:
             try:
-                ips = await self._look_up()
+                has_moved = stream.ip not in await self._look_up()
             except OSError:
-                ips = []  # The name no longer exists.
-            if stream.ip not in ips:
+                has_moved = self._has_stale_ips  # The name no longer exists. A stream from before that stays.
+            if has_moved:
                 stream.failure_reason = "its name has moved to another address"
                 stream.abort()
                 return
-            if not lookup_failure(self, self.address):
+            is_confirmed = not self._has_stale_ips or not lookup_failure(self, self.address)
+            await asyncio.sleep(LOOKUP_SECONDS)  # No other check starts while this task runs.
+            if is_confirmed:
                 return
-            await asyncio.sleep(LOOKUP_SECONDS)
 
     def send_message(self, method: str, payload: bytes, can_wait: bool = False) -> None:
         """Send a one-way message. It is dropped while there is no connection, or if the send queue is full.
@@ -702,9 +718,10 @@ class Connection:
         self._server = handshake.server
         if handshake.is_server_reinstated:
             self._founding.abandoned.on_reinstated(self.server_founding, self._server)
-        if self._has_stale_ips and self._stream is not None:
-            cancel(self._confirming)
-            self._confirming = self._loop.create_task(self._confirm_ip(self._stream))
+        cancel(self._confirming)  # That check is about the previous stream.
+        self._confirming = None
+        if self._has_stale_ips:
+            self.confirm_ip()
         self.pong_seconds /= 2  # The allowance for a slow peer fades with each new stream.
         if self._logged_rejection:
             log.info("%s accepts our stream again", self.address)
@@ -857,6 +874,13 @@ class TcpDialer:
         connection = self._connections.get(address)
         if connection is not None:
             connection.withdraw_unsent()
+
+    def confirm_group(self, address: str, group: int) -> None:
+        """See `lookups.confirm_group`."""
+        connection = self._connections.get(address)
+        replica = None if connection is None else connection.connected_replica
+        if connection is not None and replica is not None and replica[0] != group:
+            connection.confirm_ip()
 
     def rtt(self, address: str) -> float:
         """See `RttLookup`."""

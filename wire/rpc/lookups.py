@@ -28,6 +28,14 @@ def prefetch(dialer: object, addresses: Iterable[str]) -> None:
         resolver.prefetch(dict.fromkeys(map(host_of, addresses)))
 
 
+def confirm_group(dialer: object, addresses: Iterable[str], group: int) -> None:
+    """Look up each name again at which another group has answered, and close its stream if it has moved."""
+    confirm = getattr(dialer, "confirm_group", None)
+    if confirm is not None:
+        for address in addresses:
+            confirm(address, group)
+
+
 def needs_lookups(dialer: object, addresses: Iterable[str]) -> bool:
     """Whether the dialer would look up the host of any of these addresses."""
     return resolver_of(dialer) is not None and not all(map(is_ip_address, map(host_of, addresses)))
