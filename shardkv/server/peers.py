@@ -8,7 +8,7 @@ from random import Random
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed
 from shardkv.wire.rpc.attempts import is_absent
-from shardkv.wire.rpc.lookups import unanswered_lookup
+from shardkv.wire.rpc.lookups import confirm_group, unanswered_lookup
 from shardkv.wire.rpc.retries import ReplicaCaller
 from shardkv.wire.util.address import LeaderTracker
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -42,6 +42,7 @@ class PeerClient:
         """
         leader = self._leader(gid, addresses)
         result = await self._caller.call_leader(leader, addresses, method, payload, CALL_SECONDS)
+        confirm_group(self._dialer, [result.address], gid)
         if result.code is Code.DENIED or isinstance(result.error, HandshakeFailed):
             self.rejecting_login.add(gid)
         else:
