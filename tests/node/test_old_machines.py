@@ -9,6 +9,7 @@ import psutil
 import pytest
 
 from shardkv import ShardClerk, ShardKVError
+from shardkv.client.internal import dialer_of
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from tests.node.test_common_name import kill_with_children
@@ -93,6 +94,8 @@ def test_revoked_old_machines_stay_stopped_until_an_operator_reinstates_them():
             (directory / "reinstated").touch()
         with ShardClerk(nodes.addresses, 60.0, tls=tls("pki/root")) as new_clerk:
             assert new_clerk.get("key") == b"old"
+            founding = dialer_of(new_clerk).founding
+            assert founding.abandoned.reinstated(founding.value), "it would believe the former survivor"
         with pytest.raises(ShardKVError):
             clerk.get("key", timeout=3.0)
         with pytest.raises(ShardKVError):
