@@ -217,6 +217,8 @@ async def test_one_search_finds_all_shards_and_outlasts_a_change_of_the_map_and_
     clerk = world.clerk(TIMEOUT)
     await clerk.put("0/key", "value")
     assert await seconds_of(clerk.put("1/key", "value")) < 0.5
+    await clerk.put("0/watched", "old")
+    assert await seconds_of(mirror(clerk, b"0/watched")) < 0.5
 
     counts = count_calls(world, world.host_of(clerk).name)
     await world.split(3, ELSEWHERE)
