@@ -288,8 +288,7 @@ class Router:
         """Redirect those of the shards of `gid` that the candidate has, according to one of its replicas."""
         assert self.config is not None
         held = [shard for shard in shards if shard.id in status.shards]
-        if not held:
-            self._search.forget_source(candidate, shards, status.config_num)
+        self._search.forget_finished(candidate, status, self.config)
         for shard in held:
             state = status.shards[shard.id].state
             # A previous owner that is still copying the shard redirects to its own source.

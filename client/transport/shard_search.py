@@ -11,10 +11,10 @@ candidate that is down, and one search finds the other shards of the group too.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_map import Gid, Group, Shard
+from shardkv.shardctrler.shard_map import Config, Gid, Group, Shard
 from shardkv.wire.calls import WITHOUT_SIZES
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.rpc.status import fetch_status
@@ -59,11 +59,13 @@ class ShardSearch:
         migrations = dict.fromkeys((shard.epoch, shard.gid) for shard in shards)
         return [source for migration in migrations for source in self._sources.get(migration, ())]
 
-    def forget_source(self, source: Gid, shards: Collection[Shard], config_num: int) -> None:
-        """Record that a group has none of these shards as of a configuration, so it need not be asked again."""
-        for migration in {(shard.epoch, shard.gid) for shard in shards if shard.epoch <= config_num}:
-            if migration in self._sources:
-                self._sources[migration] = [group for group in self._sources[migration] if group.gid != source]
+    def forget_finished(self, source: Gid, status: ReplicaStatus, config: Config) -> None:
+        """Stop asking a group about the migrations that it has learned, and of which it has no shard left."""
+        held = [config.by_id[id] for id in status.shards if id in config.by_id]
+        unfinished = {(shard.epoch, shard.gid) for shard in held}
+        for (epoch, target), sources in self._sources.items():
+            if epoch <= status.config_num and (epoch, target) not in unfinished:
+                sources[:] = [group for group in sources if group.gid != source]
 
     async def ask(self, candidates: Mapping[Gid, Sequence[str]], on_status: StatusListener) -> None:
         """Report each status as it arrives. If there are too many candidates, they take turns."""

@@ -241,6 +241,25 @@ async def test_a_clerk_leaves_the_source_that_it_has_found_if_that_stops_after_t
     assert await clerk.get("0/key") == b"value"
 
 
+@in_world(**SETTINGS)
+async def test_a_source_is_found_again_after_a_search_for_other_shards_of_the_same_change(world: World):
+    await world.split(1, b"1")
+    await world.settle()
+    strike(world, TARGET, "dead", 2)
+    await world.leave(SOURCE, BYSTANDER)
+    router = Router(world.controller)
+    await router.load(TIMEOUT)
+    for shard in (router.config.lookup(key) for key in (b"0", b"1")):
+        router.on_wrong_group(shard.id, TARGET, SOURCE, tuple(each.address for each in world.of(SOURCE)))
+    router.search(TARGET, ())
+    await asyncio.sleep(1)
+    router.drop_redirects_to(SOURCE)
+    router.search(TARGET, ())
+    await asyncio.sleep(1)
+    assert [router.lookup(key)[1] for key in (b"0", b"1", ELSEWHERE)] == [SOURCE, SOURCE, BYSTANDER]
+    await router.close()
+
+
 # ---- What a search costs
 
 
