@@ -122,7 +122,7 @@ def test_a_rejected_section_names_the_other_group_of_a_migration(group) -> None:
     group.log(commands.freeze(1, 2))
     assert redirection(1) == (TWO.gid, TWO.addresses)
     group.log(commands.release(1, 2))
-    assert redirection(1) == (0, ())
+    assert redirection(1) == (TWO.gid, TWO.addresses), "a clerk may be unable to refresh its map"
 
 
 @pytest.mark.parametrize(
