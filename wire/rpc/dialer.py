@@ -76,12 +76,15 @@ DRAIN_SECONDS = 30.0  # How long a stream with an old login stays open for the r
 CLOSED_BEFORE_LOGIN = "the server closed the connection before the login"
 SUSPECT_CERTIFICATE = "our certificate may have expired or be revoked"
 OTHER_CERTIFICATE_FAULTS = "or may lack clientAuth or a trusted CA; the server's audit log has the cause"
+FORMER_SURVIVOR = "it belongs to a recovery that the file `reinstated` has overridden: turn that machine off"
 
 # How far a stream has come if it ends with this type of error.
 _STAGES: dict[type[Unreachable], Stage] = {
     HandshakeFailed: Stage.BROKEN_HANDSHAKE,
     CertificateRejected: Stage.CERTIFICATE_REJECTED,
 }
+# A process that has taken over another one's IP address gives these replies, such as a redirect to that one.
+_MISDIRECTED_CODES = frozenset((Code.NOT_LEADER.value, Code.BAD_REQUEST.value))
 
 MessageHandler = Callable[[bytes], None]
 
@@ -165,6 +168,8 @@ class _ClientStream(Stream):
             was_pinged = False
             for kind, number, _, payload in self._parser.records():
                 if kind == REPLY:
+                    if payload and payload[0] in _MISDIRECTED_CODES:
+                        self._connection.confirm_ip()
                     self._connection.complete_call(number, payload or b"")
                 elif kind == MESSAGE:
                     self._connection.on_message(payload or b"")
@@ -211,7 +216,7 @@ class _ClientStream(Stream):
         if proof:
             self.send_record(CALL, 0, LOGIN, proof)  # The proof precedes the queued calls, and has no reply.
         self._flush()
-        self._connection.on_welcomed(self.ip, self._handshake.server_founding, self._handshake.server)
+        self._connection.on_welcomed(self.ip, self._handshake)
         return True
 
     def _win_race(self, outcome: asyncio.Future[Failure | None]) -> bool:
@@ -302,7 +307,7 @@ class Connection:
         self._lookup: asyncio.Task[None] | None = None  # The lookup that `candidates` has started last.
         self.resolver = shared_resolver()
         self._has_stale_ips = False  # Whether the last dial had only the last known addresses.
-        self._confirming: asyncio.Task[None] | None = None  # See `_confirm_ip`.
+        self._confirming: asyncio.Task[None] | None = None  # See `confirm_ip`.
 
         # ---- What the last stream has shown about the server
         self.ip = ""  # The IP address of the last stream that was welcomed.
@@ -361,12 +366,15 @@ class Connection:
 
         A stream may last for days, while machines are added to the name.
         """
-        # An IP address resolves to itself, and needs no further lookup.
-        is_name = bool(self._ips) and host_of(self._host_and_port) not in self._ips
         is_looking_up = self._lookup is not None and not self._lookup.done()
-        if is_name and not is_looking_up and not self._closed:
+        if self._is_name and not is_looking_up and not self._closed:
             self._lookup = self._loop.create_task(self._look_up_again())
         return self._ordered_candidates() if len(self._ips) > 1 else ()
+
+    @property
+    def _is_name(self) -> bool:
+        """Whether the host has been looked up as a name. An IP address resolves to itself."""
+        return bool(self._ips) and host_of(self._host_and_port) not in self._ips
 
     def _ordered_candidates(self) -> list[Candidate]:
         """The addresses that were dialled longest ago come first, so those that have just failed are last."""
@@ -384,23 +392,32 @@ class Connection:
         self._ips = {ip: self._ips.get(ip, 0) for ip in ips}
         return ips
 
-    async def _confirm_ip(self, stream: _ClientStream) -> None:
-        """Close a stream to a last known address if the name turns out to have moved.
+    def confirm_ip(self) -> None:
+        """Start to check the stream's address, because the wrong process may have answered.
 
-        Another process of the cluster may have that address now. It would redirect us to the name for ever.
+        A dial may have used a last known address, or one from a cache of the name server. Another process of
+        the cluster may have that address now, and would reject our calls for as long as the stream lasts.
         """
+        stream = self._stream
+        is_confirming = self._confirming is not None and not self._confirming.done()
+        if stream is not None and stream.is_welcomed and self._is_name and not is_confirming:
+            self._confirming = self._loop.create_task(self._confirm_ip(stream))
+
+    async def _confirm_ip(self, stream: _ClientStream) -> None:
+        """Close the stream if its name has moved. For a last known address, wait until a lookup succeeds."""
         while stream is self._stream:
             try:
-                ips = await self._look_up()
+                has_moved = stream.ip not in await self._look_up()
             except OSError:
-                ips = []  # The name no longer exists.
-            if stream.ip not in ips:
+                has_moved = self._has_stale_ips  # The name no longer exists. A stream from before that stays.
+            if has_moved:
                 stream.failure_reason = "its name has moved to another address"
                 stream.abort()
                 return
-            if not lookup_failure(self, self.address):
+            is_confirmed = not self._has_stale_ips or not lookup_failure(self, self.address)
+            await asyncio.sleep(LOOKUP_SECONDS)  # No other check starts while this task runs.
+            if is_confirmed:
                 return
-            await asyncio.sleep(LOOKUP_SECONDS)
 
     def send_message(self, method: str, payload: bytes, can_wait: bool = False) -> None:
         """Send a one-way message. It is dropped while there is no connection, or if the send queue is full.
@@ -681,14 +698,30 @@ class Connection:
         if stream is not None and stream.is_welcomed and is_foreign:
             stream.abort()
 
-    def on_welcomed(self, ip: str, founding: int, server: Member) -> None:
-        """Reset the backoff after a successful handshake."""
+    @property
+    def connected_replica(self) -> tuple[int, int] | None:
+        """The group and the number of the replica that has welcomed the stream, or None without a stream."""
+        is_welcomed = self._stream is not None and self._stream.is_welcomed
+        return (self._server.group, self._server.replica) if is_welcomed else None
+
+    def drop_stream(self, reason: str) -> None:
+        """Close the stream, and fail its calls at once, so that they get no reply that has already arrived."""
+        stream = self._stream
+        if stream is not None:
+            stream.abort()
+            self.on_broken(stream, reason)
+
+    def on_welcomed(self, ip: str, handshake: ClientHandshake) -> None:
+        """Record who has replied, and reset the backoff after a successful handshake."""
         self.ip = ip
-        self.server_founding = founding
-        self._server = server
-        if self._has_stale_ips and self._stream is not None:
-            cancel(self._confirming)
-            self._confirming = self._loop.create_task(self._confirm_ip(self._stream))
+        self.server_founding = handshake.server_founding
+        self._server = handshake.server
+        if handshake.is_server_reinstated:
+            self._founding.abandoned.on_reinstated(self.server_founding, self._server)
+        cancel(self._confirming)  # That check is about the previous stream.
+        self._confirming = None
+        if self._has_stale_ips:
+            self.confirm_ip()
         self.pong_seconds /= 2  # The allowance for a slow peer fades with each new stream.
         if self._logged_rejection:
             log.info("%s accepts our stream again", self.address)
@@ -798,6 +831,7 @@ class TcpDialer:
         self.lookup_seconds = 0.0  # See `lookups.wait_for_lookup`.
         self._connections: dict[str, Connection] = {}
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
+        self._controller: tuple[int, int] | None = None  # The replica that has given the last current reply.
 
     @property
     def resolver(self) -> Resolver:
@@ -815,9 +849,10 @@ class TcpDialer:
     def adopt_founding(self, address: str) -> None:
         """From now on, use only the cluster of the server that has just replied at `address`.
 
-        This does nothing if the dialer has a founding id, or if that server reports none.
+        The dialer keeps a founding id that it has, and gets none if that server reports none.
         """
         replied = self._connections.get(address)
+        self._controller = None if replied is None else replied.connected_replica
         if not self.founding.value and replied is not None and replied.server_founding:
             self.founding.value = replied.server_founding
             for connection in list(self._connections.values()):
@@ -839,6 +874,13 @@ class TcpDialer:
         connection = self._connections.get(address)
         if connection is not None:
             connection.withdraw_unsent()
+
+    def confirm_group(self, address: str, group: int) -> None:
+        """See `lookups.confirm_group`."""
+        connection = self._connections.get(address)
+        replica = None if connection is None else connection.connected_replica
+        if connection is not None and replica is not None and replica[0] != group:
+            connection.confirm_ip()
 
     def rtt(self, address: str) -> float:
         """See `RttLookup`."""
@@ -885,10 +927,23 @@ class TcpDialer:
 
     def _learn_abandoned(self, address: str, announcement: bytes) -> None:
         sender = self._connections.get(address)
-        if sender is not None:
-            self.founding.abandoned.learn(sender.server_founding, announcement)
-            for connection in list(self._connections.values()):
-                connection.drop_foreign_stream()
+        if sender is None:
+            return
+        if self._is_from_former_survivor(sender.server_founding, announcement):
+            sender.drop_stream(FORMER_SURVIVOR)
+            return
+        self.founding.abandoned.learn(sender.server_founding, announcement)
+        for connection in list(self._connections.values()):
+            connection.drop_foreign_stream()
+
+    def _is_from_former_survivor(self, founding: int, announcement: bytes) -> bool:
+        """Whether an announcement abandons the reinstated replicas that this client still uses.
+
+        If all of those are gone, the announcement may come from a later recovery of the reinstated cluster.
+        """
+        disputed = abandoned_replicas.replicas_in(announcement) & self.founding.abandoned.reinstated(founding)
+        connected = {connection.connected_replica for connection in self._connections.values()}
+        return self._controller in disputed and not connected.isdisjoint(disputed)
 
     def _connection(self, address: str) -> Connection:
         connection = self._connections.get(address)
