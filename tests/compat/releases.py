@@ -26,6 +26,7 @@ COMMITS = {
     "0.7.1": "5e1dc1a2",
     "0.8": "cf24db20",
     "0.9": "f1bc35a4",
+    "0.10": "3329b5ff",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 

@@ -32,7 +32,18 @@ from tests.check.sources import ROOT
 from tests.compat.releases import COMMITS, code_of, run_with
 from tests.doubles import replica_double
 
-GROUP_LEVELS = {"0.2": 0, "0.3": 2, "0.4": 3, "0.5": 4, "0.6": 4, "0.7": 5, "0.7.1": 5, "0.8": 6, "0.9": 7}
+GROUP_LEVELS = {
+    "0.2": 0,
+    "0.3": 2,
+    "0.4": 3,
+    "0.5": 4,
+    "0.6": 4,
+    "0.7": 5,
+    "0.7.1": 5,
+    "0.8": 6,
+    "0.9": 7,
+    "0.10": 9,
+}
 
 
 def replica_of(machine: Any, *stored: Entry) -> Any:

@@ -12,7 +12,7 @@ import pytest
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
-from tests.compat.releases import code_of
+from tests.compat.releases import code_of, run_with
 from tests.node.workload import KEYS
 from tests.refusals import assert_refused
 from tests.waiting import until
@@ -106,15 +106,15 @@ def placement(status):
 
 @pytest.mark.processes
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("release", ["0.7.1", "0.8", "0.9"])
+@pytest.mark.parametrize("release", ["0.7.1", "0.8", "0.10"])
 def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_path_factory):
     new = dict(os.environ)
-    old = new | {"PYTHONPATH": str(code_of(release, tmp_path_factory))}
+    old_code = code_of(release, tmp_path_factory)
+    old = new | {"PYTHONPATH": str(old_code)}
+    imported = run_with(old_code, [sys.executable, "-P", "-c", "import shardkv; print(shardkv.__file__)"])
+    assert imported.stdout.startswith(str(old_code)), "the old code is not in use"
     with ExitStack() as stack:
         nodes = Nodes(tmp_path, stack)
-        # Only the releases up to 0.9 accept an unknown option here.
-        assert "Usage" in nodes.run(old, "incr", "--by", "--help").stdout, "the old code is not in use"
-        assert_refused(nodes.run(new, "incr", "--by", "--help", check=False), 2, "No such option")
         nodes.run(old, "certs", "pki", "--node", "127.0.0.1")
         nodes.run(old, "certs", "pki", "--client", "--name", "root")
         for n in range(3):
