@@ -11,7 +11,7 @@ from rich.table import Column
 
 from shardkv.cli.output import console, escaped, print_line
 from shardkv.observe.diagnosis import unserved_reasons
-from shardkv.observe.migrations import describe_migrations
+from shardkv.observe.migrations import MoveProgress, describe_migrations
 from shardkv.observe.overview import Overview
 
 CHANGED_SECONDS = 2.0  # The minimum time between two lines with different texts.
@@ -58,18 +58,20 @@ class ProgressLine:
 
 
 def show_waiting(
-    progress: ProgressLine, overview: Overview, is_starting: bool = False, summary: str = ""
+    progress: ProgressLine, overview: Overview, is_starting: bool = False, moves: MoveProgress | None = None
 ) -> None:
     """Show how many shards are served, and what the others wait for. Shows nothing if all are served.
 
     `is_starting` means that the command has just started the processes, so their silence needs no advice.
-    `summary` describes the progress of all migrations together.
+    `moves` has followed the migrations up to this overview.
     """
     unserved = overview.unserved()
     if not unserved or not overview.config.groups:
         return
-    reasons = ([] if is_starting else unserved_reasons(overview)) + describe_migrations(overview)
+    migrations = describe_migrations(overview, moves.copies if moves else None)
+    reasons = ([] if is_starting else unserved_reasons(overview)) + migrations
     reasons = reasons or [f"group {shard.gid} does not serve shard {shard.id} yet" for shard in unserved]
     serving, total = overview.served_counts()
+    summary = moves.describe() if moves else ""
     served = f"{serving} of {total} shards serve" + (f" ({summary})" if summary else "")
     progress.show(f"waiting: {served}: {'; '.join(reasons[:MAX_REASONS])}", serving, total)

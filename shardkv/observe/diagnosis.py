@@ -334,7 +334,7 @@ def _wrong_incarnation(overview: Overview, gid: Gid) -> list[Problem]:
         # case comes from `replica_problems`.
         return []
     for status in statuses:
-        if registered and status.incarnation not in ("", f"{registered:016x}"):
+        if overview.is_other_incarnation(gid, status):
             text = (
                 f"group {gid}: its replicas have incarnation {status.incarnation}, but the map has "
                 f"{registered:016x}: their disks were lost, so the group serves nothing. Start it on its old "

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.observe.logins import LOGIN_ADVICE
@@ -31,13 +31,70 @@ LEGACY_PHRASES = {
 }
 
 
-def describe_migrations(overview: Overview) -> list[str]:
-    """Format one line for each running migration, with its source, target and progress."""
+class CopiedShare:
+    """The share of a copy that is done. It never falls, although the estimate of the remainder may rise.
+
+    New bytes take their proportion of the share that was still open. With exact estimates, the result is simply
+    copied / total. If an estimate was too low, or clients add data, the share rises more slowly from then on.
+    """
+
+    def __init__(self) -> None:
+        self._share = 0.0
+        self._copied = 0.0  # The bytes that the share accounts for.
+
+    def update(self, copied: float, left: float) -> None:
+        arrived = copied - self._copied
+        if arrived > 0:
+            self._share += (1 - self._share) * arrived / (arrived + left)
+            self._copied = copied
+
+    @property
+    def percent(self) -> int | None:
+        """None before the first bytes. It stays below 100, because a copy that is shown has not ended."""
+        return min(99, round(100 * self._share)) if self._copied else None
+
+
+@dataclass
+class ObservedCopy:
+    """The progress of one migration, across the estimates and the leaders of its target."""
+
+    epoch: int
+    copied_bytes: int = 0  # The sum over all leaders.
+    total_bytes: int = 0  # The latest estimate, or the copied bytes if they exceed it.
+    share: CopiedShare = field(default_factory=CopiedShare)
+    _reported_bytes: int = 0  # The latest count of the current leader.
+
+    def update(self, target: ShardStatus, source: ShardStatus | None) -> bool:
+        """Take in the statuses of the shard at both groups. Returns whether the copy has advanced."""
+        # A new leader continues the copy, but counts from 0 again.
+        has_new_leader = target.copied_bytes < self._reported_bytes
+        arrived = target.copied_bytes - (0 if has_new_leader else self._reported_bytes)
+        self._reported_bytes = target.copied_bytes
+        self.copied_bytes += arrived
+        remaining = _remaining_bytes(target, source)
+        if remaining:
+            self.share.update(self.copied_bytes, remaining)
+            self.total_bytes = self.copied_bytes + remaining
+        else:
+            self.total_bytes = max(self.total_bytes, self.copied_bytes)
+        return arrived > 0
+
+
+def describe_migrations(overview: Overview, copies: Mapping[ShardId, ObservedCopy] | None = None) -> list[str]:
+    """Format one line for each running migration, with its source, target and progress.
+
+    A caller that polls passes the `copies` of its `MoveProgress`, so that no percentage falls.
+    """
     lines = []
     for gid, shard, status in overview.all_shards():
         if status.state == "PULLING":
             source = f" from group {status.peer}" if status.peer else ""
-            progress = _progress(status, overview.shards(status.peer).get(shard))
+            at_source = overview.shards(status.peer).get(shard)
+            copy = copies.get(shard) if copies else None
+            if copy is None or copy.epoch != status.epoch:
+                copy = ObservedCopy(status.epoch)
+                copy.update(status, at_source)
+            progress = _progress(copy, status, at_source)
             lines.append(f"shard {shard} is moving to group {gid}{source}: {progress}")
         elif status.state == "FROZEN":
             lines.append(
@@ -46,19 +103,22 @@ def describe_migrations(overview: Overview) -> list[str]:
     return lines
 
 
-def _progress(target: ShardStatus, source: ShardStatus | None) -> str:
-    copied, phase = target.copied_bytes, target.copying or "begun"
+def _progress(copy: ObservedCopy, target: ShardStatus, source: ShardStatus | None) -> str:
+    phase = target.copying or "begun"
     text = PHASES.get(phase, phase)
-    if not copied:
+    if not copy.copied_bytes:
         return text
+    megabytes = f"{copy.copied_bytes / 1e6:,.1f} MB"
+    if copy.share.percent is None:
+        return f"{text}, {megabytes} copied"
+    text += f", {copy.share.percent} % copied"
     remaining = _remaining_bytes(target, source)
-    if remaining is None:
-        return f"{text}, {copied / 1e6:,.1f} MB copied"
-    text += f", {100 * copied // (copied + remaining)} % copied"
+    if not remaining:  # The percentage stands still without an estimate, so the bytes show the progress.
+        return f"{text} ({megabytes})"
     if target.bytes_per_second is not None:
         seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
     else:
-        seconds = _extrapolate(target.copied_seconds, copied, remaining)
+        seconds = _extrapolate(target.copied_seconds, target.copied_bytes, remaining)
     return f"{text}, about {seconds:,.0f} s left" if seconds else text
 
 
@@ -76,57 +136,66 @@ def _remaining_bytes(target: ShardStatus, source: ShardStatus | None) -> int | N
     """
     copied = target.copied_bytes
     remaining = max(target.left_bytes, source.bytes - copied if source and target.copying == "data" else 0)
-    return remaining if 100 * remaining >= copied else None
+    return remaining if _is_credible(remaining, copied) else None
+
+
+def _is_credible(left: float, copied: float) -> bool:
+    return 100 * left >= copied
 
 
 class MoveProgress:
     """Follows all migrations through a series of overviews: when they last advanced, and the time left."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float], awaited: AwaitedShards | None = None) -> None:
         self._clock = clock
         self.began_at = self.advanced_at = clock()
-        self._sizes: dict[ShardId, int] = {}  # The estimated size of each shard whose copy was seen.
-        self._copied: dict[ShardId, int] = {}  # The bytes that each target has last reported as copied.
-        self._moving: set[ShardId] = set()  # All shards that were seen in a migration.
-        self.awaited = AwaitedShards()  # Later moves are no progress, or they would hide that one is stuck.
+        self.copies: dict[
+            ShardId, ObservedCopy
+        ] = {}  # The latest migration of each shard that was seen in one.
+        self._moving: set[ShardId] = set()  # Those of these shards that were awaited.
+        self.awaited = awaited or AwaitedShards()
         self._min_awaited = inf
         self._copied_before: float | None = None  # What was copied already in the first overview.
+        self._share = CopiedShare()  # That of all awaited migrations together.
 
     def update(self, overview: Overview) -> None:
         self.awaited.update(overview)
         if len(self.awaited.ids) < self._min_awaited:
             self._min_awaited, self.advanced_at = len(self.awaited.ids), self._clock()
         for _, shard, status in overview.all_shards():
-            if status.state == "PULLING" and shard in self.awaited.ids:
+            if status.state != "PULLING":
+                continue
+            if shard not in self.copies or self.copies[shard].epoch != status.epoch:
+                self.copies[shard] = ObservedCopy(status.epoch)
+            has_advanced = self.copies[shard].update(status, overview.shards(status.peer).get(shard))
+            if shard in self.awaited.ids:  # Later moves are no progress, or they would hide that one is stuck.
                 self._moving.add(shard)
-                # A new leader counts from 0 again, so any change is progress.
-                if status.copied_bytes not in (0, self._copied.get(shard)):
-                    self._copied[shard], self.advanced_at = status.copied_bytes, self._clock()
-                    remaining = _remaining_bytes(status, overview.shards(status.peer).get(shard))
-                    self._sizes[shard] = status.copied_bytes + (remaining or 0)
+                if has_advanced:
+                    self.advanced_at = self._clock()
+        copied, left = self._totals()
         if self._copied_before is None:
-            self._copied_before = self._totals()[0]
+            self._copied_before = copied
+        if _is_credible(left, copied):
+            self._share.update(copied, left)
 
     def _totals(self) -> tuple[float, float]:
         """The bytes that are copied, and those that are left. A shard of unknown size counts as average."""
-        mean = sum(self._sizes.values()) / max(1, len(self._sizes))
-        total = sum(self._sizes.get(shard, mean) for shard in self._moving)
-        left = sum(
-            self._sizes.get(shard, mean) - self._copied.get(shard, 0)
-            for shard in self._moving & self.awaited.ids
-        )
-        return total - left, left
+        copies = {shard: self.copies[shard] for shard in self._moving - self.awaited.skipped}
+        known = [copy.total_bytes for copy in copies.values() if copy.total_bytes]
+        mean = sum(known) / max(1, len(known))
+        sizes = {shard: copy.total_bytes or mean for shard, copy in copies.items()}
+        left = sum(sizes[shard] - copies[shard].copied_bytes for shard in copies.keys() & self.awaited.ids)
+        return sum(sizes.values()) - left, left
 
     def describe(self) -> str:
         """The progress of all migrations together. For a single one, see `describe_migrations`."""
         copied, left = self._totals()
         recent = copied - (self._copied_before or 0)
-        is_nearly_done = 100 * left < copied
-        if len(self._moving) < 2 or recent <= 0 or is_nearly_done:
+        if len(self._moving) < 2 or recent <= 0 or not _is_credible(left, copied):
             return ""
         seconds = _extrapolate(self._clock() - self.began_at, recent, left)
         time_left = f" and {seconds:,.0f} s left" if seconds else ""
-        return f"about {100 * copied // (copied + left):.0f} % copied{time_left} in all"
+        return f"about {self._share.percent} % copied{time_left} in all"
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ load.py derive their reports from an overview.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
@@ -157,6 +157,25 @@ class Overview:
             if leader.knows_users and leader.config_num >= min_num
         }
         return [shard for shard in self.config.by_id.values() if not _is_served(shard, ready.get(shard.gid))]
+
+    def is_other_incarnation(self, gid: Gid, status: ReplicaStatus) -> bool:
+        """Whether this replica belongs to a group that has started on new disks since it joined."""
+        registered = self.config.claims.get(gid, 0)
+        return bool(registered) and status.incarnation not in ("", f"{registered:016x}")
+
+    def has_lost_disks(self, gid: Gid) -> bool:
+        """Whether the group runs on other disks than those with which it joined, and so serves nothing."""
+        leader = self.leader(gid)
+        return leader is not None and self.is_other_incarnation(gid, leader)
+
+    def held_up_shards(self) -> set[ShardId]:
+        """The shards whose owner or source is down, or whose migration is stuck."""
+        down = {gid for gid in self.groups if self.leader(gid) is None or self.has_lost_disks(gid)}
+        held_up = {shard.id for shard in self.config.by_id.values() if shard.gid in down}
+        for _, shard, status in self.all_shards():
+            if status.stuck_seconds or (status.state == "PULLING" and status.peer in down):
+                held_up.add(shard)
+        return held_up
 
     def is_migrating(self) -> bool:
         """Whether any group is copying a shard from another group."""
@@ -395,30 +414,49 @@ class AwaitedShards:
 
     The balancer's moves may overlap without end, so there may be no moment at which all shards are served. Once
     the map has changed during a wait, keys that were seen served therefore stay done.
+
+    `is_own` selects the shards that the waiting command concerns, among those of the first overview. Any other
+    shard is awaited only while no fault holds it up. By default, the command concerns all shards.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_own: Callable[[Shard], bool] | None = None) -> None:
         self.ids: set[ShardId] = set()
+        self.skipped: set[ShardId] = set()  # These are not served, but held up and not the command's own.
+        self._is_own = is_own
+        self._own: set[ShardId] = set()
         self._first_num: int | None = None
-        self._config = Config()  # The map to which `ids` refer.
+        self._config = Config()  # The map to which the sets of ids refer.
 
     def update(self, overview: Overview) -> None:
         """A repeated call with the same overview changes nothing."""
-        previous, config = self._config, overview.config
+        config = overview.config
+        if self._first_num is None:
+            self._own = {shard.id for shard in config.by_id.values() if self._is_own and self._is_own(shard)}
+        elif config.num != self._config.num:
+            self._own = self._successors(self._own, config)
         if self._first_num is None or config.num < self._first_num:  # A recovery may set the map back.
             self._first_num = config.num
-        unserved = overview.unserved(self._first_num)
+        unserved = {shard.id for shard in overview.unserved(self._first_num)}
         if config.num > self._first_num:
-            # Splits and merges change the ids, so this goes by keys. Of two overlapping shards, one has the
-            # first key of the other.
-            successors = {config.lookup(previous.by_id[id].start).id for id in self.ids}
-            unserved = [
-                shard
-                for shard in unserved
-                if shard.id in successors or previous.lookup(shard.start).id in self.ids
-            ]
-        self.ids = {shard.id for shard in unserved}
+            unserved &= self._successors(self.ids | self.skipped, config)
+        self.skipped = (unserved - self._own) & overview.held_up_shards() if self._is_own else set()
+        self.ids = unserved - self.skipped
         self._config = config
+
+    def require(self, shards: Collection[ShardId]) -> None:
+        """From the next update on, treat these shards as the command's own."""
+        self._own.update(shards)
+
+    def _successors(self, ids: Collection[ShardId], config: Config) -> set[ShardId]:
+        """The shards of `config` that have keys of the shards `ids` of the previous map.
+
+        Splits and merges change the ids, so this goes by keys. Of two overlapping shards, one has the first key
+        of the other.
+        """
+        previous = self._config
+        with_first_keys = {config.lookup(previous.by_id[id].start).id for id in ids}
+        split_off = {shard.id for shard in config.by_id.values() if previous.lookup(shard.start).id in ids}
+        return with_first_keys | split_off
 
 
 async def wait_until_served(

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from types import SimpleNamespace
 
 import pytest
 
 from shardkv.cli.commands import admin
-from shardkv.observe.migrations import MoveProgress
+from shardkv.observe.migrations import MoveProgress, describe_migrations
 from shardkv.observe.overview import AwaitedShards
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.cases import cases
@@ -113,3 +114,71 @@ def test_a_wait_follows_its_keys_through_changes_of_the_map(num, starts, ids):
     for _ in range(2):
         awaited.update(moving(num, starts, dict.fromkeys(starts, 0)))
         assert awaited.ids == ids
+
+
+def pulling(reports, epoch=1):
+    """Group 1 pulls the shards 1, 2 and so on. `reports` has the copied and the remaining bytes of each."""
+    starts = [b"", b"g", b"p"][: len(reports)]
+    ends = [*starts[1:], b""]
+    shards = [Shard(n + 1, starts[n], ends[n], 1, epoch, 1) for n in range(len(reports))]
+    row = {"state": "PULLING", "epoch": epoch, "copying": "data", "bytes_per_second": 0}
+    rows = {
+        str(n + 1): row | {"copied_bytes": copied, "left_bytes": left}
+        for n, (copied, left) in enumerate(reports)
+    }
+    leader = {"role": "leader", "config_num": epoch, "shards": rows}
+    return overview_of(Config.of(epoch, shards, [Group(1, ("a:1",))]), {}, {1: {"a:1": leader}})
+
+
+def percent_in(text):
+    found = re.search(r"(\d+) % copied", text)
+    return int(found[1]) if found else None
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        pytest.param([(10, 90), (50, 50), (90, 10)], [10, 50, 90], id="exact estimates"),
+        pytest.param([(50, 50), (60, 240), (180, 120)], [50, 52, 76], id="writes add data"),
+        pytest.param([(50, 50), (0, 0), (10, 40), (40, 10)], [50, 50, 60, 90], id="a new leader"),
+        pytest.param([(50, 50), (10, 40)], [50, 60], id="a new leader between two polls"),
+        pytest.param([(10, 0), (20, 80), (40, 0), (60, 40)], [None, 20, 20, 60], id="no estimate at times"),
+        pytest.param([(100, 1), (200, 2), (300, 0)], [99, 99, 99], id="nearly done"),
+    ],
+)
+def test_the_percentage_of_a_move_never_falls(reports, expected):
+    moves, shown = MoveProgress(lambda: 0.0), []
+    for report in reports:
+        moves.update(overview := pulling([report]))
+        shown += map(percent_in, describe_migrations(overview, moves.copies))
+    assert shown == expected
+
+
+def test_a_later_migration_of_the_shard_has_its_own_percentage():
+    moves = MoveProgress(lambda: 0.0)
+    moves.update(pulling([(90, 10)]))
+    moves.update(overview := pulling([(10, 90)], epoch=2))
+    assert [*map(percent_in, describe_migrations(overview, moves.copies))] == [10]
+
+
+def test_the_percentage_of_all_moves_never_falls():
+    moves, shown = MoveProgress(lambda: 0.0), []
+    for reports in (
+        [(0, 0), (0, 0)],
+        [(50, 50), (0, 0)],
+        [(60, 40), (10, 990)],  # The second shard is larger than the average so far.
+        [(70, 30), (510, 490)],
+        [(5, 25), (5, 485)],  # The target has a new leader.
+        [(25, 5), (405, 85)],
+    ):
+        moves.update(pulling(reports))
+        shown.append(percent_in(moves.describe()))
+    assert shown == [None, 25, 26, 63, 64, 94]
+
+
+@pytest.mark.parametrize(("own", "ids", "skipped"), [(1, {1}, {2, 3}), (2, {2, 3}, {1})])
+def test_a_wait_for_a_dead_group_follows_only_its_own_keys_through_a_split(own, ids, skipped):
+    awaited = AwaitedShards(lambda shard: shard.id == own)
+    for num, starts in (1, {1: b"", 2: b"g"}), (2, {1: b"", 2: b"g", 3: b"p"}):
+        awaited.update(overview_of(moving(num, starts, {}).config, {}, {1: {"a:1": None}}))
+    assert (awaited.ids, awaited.skipped) == (ids, skipped)

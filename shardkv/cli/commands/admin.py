@@ -58,6 +58,7 @@ from shardkv.observe.migrations import MoveProgress, describe_migrations
 from shardkv.observe.node_reports import report_rows
 from shardkv.observe.overview import (
     POLL_INTERVAL_SECONDS,
+    AwaitedShards,
     Overview,
     has_many_shards,
     wait_until_served,
@@ -70,14 +71,17 @@ from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Config, summarize_change
+from shardkv.shardctrler.shard_map import Change, Config, Shard, summarize_change
 from shardkv.wire.status import BalancerStatus, Statuses, reachable
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.key_text import escape_key
 from shardkv.wire.util.text import plural
 
 wait_option = click.option(
-    "--wait", is_flag=True, help="Wait until every shard serves, except for those that begin to move later."
+    "--wait",
+    is_flag=True,
+    help="Wait until every shard serves, except for those that begin to move later, and for unrelated ones "
+    "that a fault holds up.",
 )
 wait_timeout_option = click.option(
     "--wait-timeout",
@@ -138,11 +142,15 @@ def _change_map(
     wait: bool,
     wait_timeout: float,
     leaving: Collection[int] = (),
+    concerns: Callable[[Shard], bool] | None = lambda shard: False,
 ) -> None:
     """Send a change of the map and print what it caused. With `wait`, then wait until every shard is served.
 
     If `request` is None, nothing is changed, and the command only waits. The wait includes the snapshots and
     backups that read from the groups in `leaving`.
+
+    A fault fails the wait only if it holds up a shard of the command: one that it has changed, one that a
+    leaving group still has, or one that `concerns` selects. If `concerns` is None, every shard counts.
     """
     # This gets the new configuration's number, so that a later failure can say that the change was made.
     made: list[int] = []
@@ -178,7 +186,10 @@ def _change_map(
             print_changes(changed)
         outcome = _WaitOutcome()
         if wait:
-            outcome = await _wait_for_change(session, leaving, timeout, wait_timeout, is_limited, output)
+            awaited = _awaited_shards(changed, concerns)
+            outcome = await _wait_for_change(
+                session, awaited, leaving, timeout, wait_timeout, is_limited, output
+            )
         if output == "json":
             waited: dict[str, object] = {}
             if wait:
@@ -186,8 +197,13 @@ def _change_map(
             if wait and leaving:
                 waited["left"] = {str(group.gid): group.as_json() for group in outcome.departed}
             print_json({"ok": not outcome.failure, "num": num, **waited, **changes_json(changed)})
+        elif outcome.is_served and outcome.skipped:
+            click.echo(f"configuration {num}, the shards of this command serve")
         else:
             click.echo(f"configuration {num}" + (", every shard serves" if outcome.is_served else ""))
+        if outcome.skipped:
+            others = plural(outcome.skipped, "unrelated shard")
+            warn(f"shardkv: a fault holds up {others}; `shardkv admin status` shows why")
         if outcome.failure:
             raise Failed(f"configuration {num} is made, but {outcome.failure}", UNREACHABLE)
         if output != "json":
@@ -213,13 +229,28 @@ def _change_map(
 class _WaitOutcome:
     """What --wait has found. The default stands for a command without it."""
 
-    is_served: bool = False  # Whether every shard is served.
+    is_served: bool = False  # Whether every awaited shard is served.
+    skipped: int = 0  # The number of unrelated shards that a fault holds up.
     departed: Collection[DepartedGroup] = ()  # Those of the leaving groups that are running or still needed.
     failure: str = ""  # This says what was still missing when the wait ended.
 
 
+def _awaited_shards(changes: Collection[Change], concerns: Callable[[Shard], bool] | None) -> AwaitedShards:
+    """The shards to wait for. The command's own are those in `changes`, and those that `concerns` selects."""
+    if concerns is None:
+        return AwaitedShards()
+    changed = {move.shard for change in changes for move in change.moves}
+    for change in changes:
+        if change.split is not None:
+            changed |= {change.split.shard, change.split.new_shard}
+        if change.merge is not None:
+            changed.add(change.merge.shard)
+    return AwaitedShards(lambda shard: shard.id in changed or concerns(shard))
+
+
 async def _wait_for_change(
     session: Session,
+    awaited: AwaitedShards,
     leaving: Collection[int],
     timeout: float,
     wait_timeout: float,
@@ -227,17 +258,25 @@ async def _wait_for_change(
     output: str,
 ) -> _WaitOutcome:
     """Wait until every shard is served, and then until nothing reads from the groups in `leaving`."""
-    moves = MoveProgress(asyncio.get_running_loop().time)
-    if not await _wait_until_served(session, moves, timeout, wait_timeout, is_limited, output):
-        waited_for = f"{wait_timeout:g} s" + ("" if is_limited else " without progress")
-        return _WaitOutcome(failure=await _explain_unserved(session, timeout, waited_for))
+    moves = MoveProgress(asyncio.get_running_loop().time, awaited)
+    while True:
+        if not await _wait_until_served(session, moves, timeout, wait_timeout, is_limited, output):
+            waited_for = f"{wait_timeout:g} s" + ("" if is_limited else " without progress")
+            return _WaitOutcome(failure=await _explain_unserved(session, timeout, waited_for))
+        # A leaving group may have the only data of a shard that an earlier command has moved.
+        holders = await session.departed(leaving, timeout) if leaving and awaited.skipped else []
+        still_held = awaited.skipped.intersection(shard for group in holders for shard in group.shards)
+        if not still_held:
+            break
+        awaited.require(still_held)
+    skipped = len(awaited.skipped)
     if not leaving:
-        return _WaitOutcome(is_served=True)
+        return _WaitOutcome(is_served=True, skipped=skipped)
     deadline = _wait_deadline(moves, wait_timeout, is_limited)
     departed = await _wait_for_departed(session, leaving, timeout, deadline, output)
     busy = _describe_busy(departed)
     failure = f"the wait has ended: {busy}" if busy else ""
-    return _WaitOutcome(is_served=True, departed=departed, failure=failure)
+    return _WaitOutcome(is_served=True, skipped=skipped, departed=departed, failure=failure)
 
 
 def _describe_busy(departed: Iterable[DepartedGroup]) -> str:
@@ -286,7 +325,7 @@ async def _wait_until_served(
                     progress.show("waiting for the controllers")
             has_groups = bool(overview.config.groups)
             moves.update(overview)
-            show_waiting(progress, overview, summary=moves.describe())
+            show_waiting(progress, overview, moves=moves)
             return overview
 
         left = wait_timeout
@@ -360,7 +399,7 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
     shards that it should get stay where they are.
 
     An empty shard is split in the middle of its range. If a split fails or is interrupted, run `shardkv admin
-    rebalance`.
+    rebalance`. If you repeat the command with --wait while the shards are still moving, it waits for them.
 
     \b
     Example:
@@ -371,6 +410,7 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
             "give each group its number and its addresses, as in `shardkv admin join 3 10.0.0.7:7400`"
         )
     request = pb.AdminRequest(join=pb.Join())
+    named: dict[int, set[str]] = {}  # The addresses of each group on the command line.
     joined: Collection[int] = ()
     if if_new:
         config = with_session(
@@ -384,6 +424,7 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
             )
         with convert_errors(ValueError, click.UsageError, f"group {gid}: "):
             parsed = split_addresses(addresses)
+        named[int(gid)] = set(parsed)
         if int(gid) not in joined:
             request.join.groups.add(gid=int(gid), addresses=parsed)
     cluster = find_local_cluster(options["controllers"])
@@ -394,7 +435,31 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
             if group.gid in cluster.left and set(group.addresses) & set(cluster.addresses("group", group.gid)):
                 warn(f"starting the processes of group {group.gid}, which were stopped after it had left")
                 wait_listening(cluster.start_left(group.gid))
-    _change_map(request if request.join.groups else None, **options)
+
+    def concerns(shard: Shard) -> bool:
+        return shard.gid in named
+
+    try:
+        _change_map(request if request.join.groups else None, **options, concerns=concerns)
+    except AdminRefused as error:
+        if error.kind != RejectionCode.DUPLICATE_GROUP or not options["wait"]:
+            raise
+        overview = _fetch_overview(options)
+        in_map = {gid: set(group.addresses) for gid, group in overview.config.groups.items() if gid in named}
+        if in_map != named or not _is_unfinished(overview, concerns):
+            raise
+        _change_map(None, **options, concerns=concerns)
+
+
+def _fetch_overview(options: Mapping[str, Any]) -> Overview:
+    return with_session(
+        options["controllers"], lambda session: session.overview(options["timeout"], with_sizes=False)
+    )
+
+
+def _is_unfinished(overview: Overview, concerns: Callable[[Shard], bool]) -> bool:
+    """Whether one of the selected shards has yet to be served by its owner, so that waiting may help."""
+    return any(concerns(shard) and not overview.has_lost_disks(shard.gid) for shard in overview.unserved())
 
 
 @admin.command()
@@ -440,7 +505,7 @@ def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **o
         if num is not None:
             print_line(f"configuration {num} goes on without these groups")
         if num is not None and options["wait"]:
-            _change_map(None, **options)
+            _change_map(None, **options, concerns=None)
         return
     if yes:
         raise click.UsageError("--yes is only for --data-is-lost")
@@ -485,11 +550,28 @@ def _still_needed(gids: Collection[int], options: Mapping[str, Any]) -> str:
 def move(shard: int, gid: int, **options: Any) -> None:
     """Move a shard to a group, and pin it there.
 
+    If you repeat the command with --wait while the shard is still moving, it waits for that move.
+
     \b
     Example:
       shardkv admin move 3 2 --wait
     """
-    _change_map(pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid)), **options)
+
+    def concerns(each: Shard) -> bool:
+        return each.id == shard
+
+    try:
+        _change_map(pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid)), **options)
+    except AdminRefused as error:
+        if error.kind != RejectionCode.ALREADY_THERE or not _is_unfinished(_fetch_overview(options), concerns):
+            raise
+        if not options["wait"]:
+            error.args = (
+                f"shard {shard} is already assigned to group {gid}, which does not serve it yet: add --wait to "
+                "wait for that",
+            )
+            raise
+        _change_map(None, **options, concerns=concerns)
 
 
 @admin.command()
@@ -542,7 +624,7 @@ def rebalance(**options: Any) -> None:
     Example:
       shardkv admin rebalance --wait
     """
-    _change_map(pb.AdminRequest(rebalance=pb.Rebalance()), **options)
+    _change_map(pb.AdminRequest(rebalance=pb.Rebalance()), **options, concerns=None)
 
 
 def config_json(config: Config) -> dict[str, object]:
