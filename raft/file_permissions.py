@@ -22,9 +22,9 @@ DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
 GROUP_AND_WORLD_BITS, WORLD_BITS = 0o077, 0o007
 
 
-def set_private_umask() -> None:
-    """Make all files that this process creates from now on private."""
-    os.umask(GROUP_AND_WORLD_BITS)
+def set_private_umask() -> int:
+    """Make all files that this process creates from now on private. Returns the previous umask."""
+    return os.umask(GROUP_AND_WORLD_BITS)
 
 
 def make_directory(path: Path) -> None:
