@@ -14,7 +14,7 @@ import click
 from shardkv.admin.errors import INTERRUPTED, USAGE, Failed, explain_error
 from shardkv.cli.common import TRACEBACK_VARIABLE, LazyGroup, report_failure, sanitize_error, wants_json
 from shardkv.cli.output import begin_output
-from shardkv.raft.file_permissions import set_private_umask
+from shardkv.cli.umask import make_files_private
 from shardkv.wire.util.platform import IS_POSIX, is_closed_pipe
 
 # The commands by task, as `--help` lists them, each with its location as "module:attribute".
@@ -272,7 +272,7 @@ def main() -> None:
 
     Exit status: 0 success, 1 refused or failed, 2 wrong usage, 3 no reply in time.
     """
-    set_private_umask()
+    make_files_private()
     # The final error has the reason. Without a handler, Python would print a line for each connection attempt.
     wire_log = logging.getLogger("shardkv.wire")
     if not wire_log.handlers:

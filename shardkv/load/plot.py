@@ -16,6 +16,11 @@ if TYPE_CHECKING:
 PERCENTILES = (("max", 1.0, "#9aa3b2"), ("p99", 0.99, "#8e4ec6"), ("p50", 0.5, "#2f6fde"))
 
 
+def load_matplotlib() -> None:
+    """Import what `plot` needs. Raises ImportError."""
+    import matplotlib.figure  # noqa: F401
+
+
 def plot(results: RunResults, title: str, path: Path) -> None:
     """Write the plot to `path`, as PNG or SVG by its suffix. Raises ImportError without matplotlib."""
     draw(results, title).savefig(path)

@@ -153,6 +153,7 @@ MIDDLE = b"O"  # The middle of the printable characters, and so of the spread ke
 FAR_DRAWS = 50
 # Up to this many keys are created in advance, because creating one costs a tenth of a put.
 MAX_PRECOMPUTED_KEYS = 200_000
+MAX_SAMPLED_KEYS = 10_000  # So many keys show which groups a workload reaches.
 
 
 def parse_mix(text: str) -> tuple[float, ...]:
@@ -205,6 +206,11 @@ class Workload:
     def key_function(self) -> Callable[[int], bytes]:
         """The function from a number to a key."""
         return partial(bench_key, name=self.name) if self.shape == SPREAD else SHAPES[self.shape]
+
+    def sample_keys(self) -> list[bytes]:
+        """All keys if there are few, and otherwise an evenly spaced sample of them."""
+        step = math.ceil(self.keys / MAX_SAMPLED_KEYS)
+        return list(map(self.key_function(), range(0, self.keys, step)))
 
     def prefixes(self) -> list[bytes]:
         """The prefixes of this workload's spread keys. No other keys have them."""

@@ -197,13 +197,21 @@ def live():  # type: ignore[no-untyped-def]
 def test_processes_share_a_load_and_it_is_drawn(live: LiveCluster, tmp_path: Path) -> None:
     chart = tmp_path / "run.svg"
     arguments = ("--workload", "a", "--clients", "20", "--processes", "2", "--keys", "500", "--ops", "2000")
+    os.umask(0o027)  # tests/conftest.py restores it.
     figures = live.json("bench", *arguments, "--plot", str(chart))
+    assert chart.stat().st_mode & 0o777 == 0o640
     assert figures["ops"] == 2000 and figures["errors"] == 0
     assert set(figures["by_kind"]) == {"read", "update"} and set(figures["by_group"]) == {"1", "2"}
     assert sum(part["ops_per_s"] for part in figures["by_group"].values()) == pytest.approx(
         figures["ops_per_s"], rel=0.01
     )
     assert ElementTree.parse(chart).getroot().tag.endswith("svg")
+
+
+@pytest.mark.processes
+def test_bench_says_why_a_group_was_idle(live: LiveCluster) -> None:
+    done = bench(live, "--key-shape", "user", "--keys", "50", "--ops", "100")
+    assert done.returncode == 0 and "served no operations: shards are ranges of keys" in done.stderr, done
 
 
 @pytest.mark.processes

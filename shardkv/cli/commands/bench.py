@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from pathlib import Path
@@ -28,10 +29,12 @@ from shardkv.cli.output import console, print_json, print_line, print_table
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.cli.ttl_options import TTL_SECONDS
+from shardkv.cli.umask import callers_umask
 from shardkv.client import AsyncShardClerk, ShardKVError, Unavailable
 from shardkv.client.errors import with_certificate_reason
 from shardkv.load.driver import LoadPlan, clear
-from shardkv.load.plot import plot
+from shardkv.load.idle_groups import explain_idle_groups
+from shardkv.load.plot import load_matplotlib, plot
 from shardkv.load.results import INTERVAL_SECONDS, Interval, RunResults
 from shardkv.load.workers import MAX_CALLERS, Job, WorkerFailed, measure_capacity, run, run_at_rate
 from shardkv.load.workload import DISTRIBUTIONS, KINDS, READ, SHAPES, UPDATE, WORKLOADS, Workload, parse_mix
@@ -318,6 +321,8 @@ def bench(
             f"--keys {keys} is too much where some are more popular: the limit is {MAX_SKEWED_KEYS}, or add "
             "--distribution uniform"
         )
+    if plot_file is not None:
+        _check_can_plot(plot_file)
     load_shape = Workload(
         shares,
         distribution or default_distribution,
@@ -358,6 +363,9 @@ def bench(
                 results = run(job, view.loaded, view.interval)
         results.groups = set(before.groups)
         _print_results(results, name, clients, output, capacity)
+        if output != "json":
+            for line in explain_idle_groups(results, load_shape, before):
+                print_line(line, err=True)
         if plot_file is not None:
             callers = plural(clients, "client")
             _plot(results, f"shardkv bench: workload {name}, {callers}, {value_size:,}-byte values", plot_file)
@@ -470,9 +478,21 @@ def _print_results(results: RunResults, name: str, clients: int, output: str, ca
         print_table(("group", "ops/s"), [(gid, f"{share * rate:,.0f}") for gid, share in shares.items()])
 
 
-def _plot(results: RunResults, title: str, plot_file: Path) -> None:
+def _check_can_plot(plot_file: Path) -> None:
+    """Raise Failed if the plot could not be written, so that no run is wasted."""
     try:
-        plot(results, title, plot_file)
+        load_matplotlib()
     except ImportError:
         raise Failed(f"--plot needs matplotlib: {install_advice('plot')}") from None
+    if plot_file.exists():
+        is_writable = not plot_file.is_dir() and os.access(plot_file, os.W_OK)
+    else:
+        is_writable = plot_file.parent.is_dir() and os.access(plot_file.parent, os.W_OK)
+    if not is_writable:
+        raise Failed(f"--plot cannot write {plot_file}: name a file in a directory to which you can write")
+
+
+def _plot(results: RunResults, title: str, plot_file: Path) -> None:
+    with callers_umask():
+        plot(results, title, plot_file)
     click.echo(f"plot written to {plot_file}", err=True)
