@@ -58,6 +58,9 @@ def watch(
     The first line is a reset. With -o json, each line has a token for --after. Otherwise the token is printed
     when you interrupt the command. With --previous, a line ends with `was VALUE` or `new`, if that is known.
 
+    If a group is down, the command warns on stderr, keeps printing the changes of the other groups, and reports
+    when the group is back.
+
     \b
     Example:
       shardkv watch config/
