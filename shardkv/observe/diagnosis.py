@@ -6,10 +6,12 @@ replica_problems.py, and those of migrations are in migrations.py.
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from shardkv.observe.availability import count_available, count_moving
 from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.group_statuses import silent_addresses
-from shardkv.observe.logins import has_invalid_certificate
+from shardkv.observe.logins import has_expired_certificate, has_invalid_certificate
 from shardkv.observe.lookup_problems import is_hidden, lookup_problems
 from shardkv.observe.migrations import blocked_migrations, stuck_migrations
 from shardkv.observe.node_advice import (
@@ -183,15 +185,34 @@ def unwritable_groups(overview: Overview) -> dict[Gid, str]:
 
 def diagnose_controllers(overview: Overview) -> Problem | None:
     """Why no hand-started controller serves the map. Returns None if none replies, or one leads by now."""
-    for address, problem in overview.login_problems(0).items():
-        return Problem(
-            ProblemKind.LOGIN, f"the controller: {address} {problem}. {overview.login_advice(address)}"
-        )
+    if overview.login_problems(0):
+        return _controller_logins(overview)
     if not reachable(overview.controllers) or overview.leader(0):
         return None
     if is_hidden(overview, 0):
         return lookup_problems(overview)[0]
     return no_leader_problem("the controller", 0, overview.controllers)
+
+
+def _controller_logins(overview: Overview) -> Problem:
+    """Describe all login problems at the controllers' addresses, which may also be those of nodes."""
+    logins = overview.login_problems(0)
+    by_problem = defaultdict[str, list[str]](list)
+    for address, problem in logins.items():
+        by_problem[problem].append(address)
+    findings = [
+        f"{'each of ' if len(addresses) > 1 else ''}{', '.join(addresses)} {problem}"
+        for problem, addresses in by_problem.items()
+    ]
+    silent = [at for at, status in overview.controllers.items() if status is None and at not in logins]
+    if silent:
+        findings.append(f"no reply came from {', '.join(silent)}")
+    sentences = ["; ".join(findings), *dict.fromkeys(map(overview.login_advice, logins))]
+    has_expired = any(has_expired_certificate(overview.rejections.get(address)) for address in logins)
+    if has_expired and not reachable(overview.controllers):
+        # Without the map, the other servers are unknown, and cannot be checked.
+        sentences.append("Certificates that were created together expire together, so renew ALL of them")
+    return Problem(ProblemKind.LOGIN, ". ".join(sentences))
 
 
 def _named_groups(overview: Overview) -> list[tuple[Gid, str, Statuses]]:

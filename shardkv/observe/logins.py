@@ -27,6 +27,13 @@ def has_invalid_certificate(rejection: Rejection | None) -> bool:
     return rejection is not None and rejection.reason is Reason.INVALID_SERVER_CERTIFICATE
 
 
+def has_expired_certificate(rejection: Rejection | None) -> bool:
+    """Whether we have rejected the process because its certificate has expired."""
+    if rejection is None or not has_invalid_certificate(rejection):
+        return False
+    return certificate_fault(rejection.text) == "has expired"
+
+
 def login_advice(rejection: Rejection | None) -> str:
     """The remedy for a login problem. A process with a `secret_mismatch` has no rejection."""
     return INVALID_CERTIFICATE_ADVICE if has_invalid_certificate(rejection) else LOGIN_ADVICE

@@ -95,3 +95,24 @@ async def test_status_names_the_expired_certificate_before_and_after_the_heartbe
     world.network.hang_up(node.address)
     await check_status()
     assert "unreachable" in (await run(world, "admin node list"))[1]
+
+
+@with_nodes(certificates=True)
+async def test_status_names_every_node_if_all_certificates_have_expired(world):
+    await expire(world, *processes_of(*world.nodes))
+    world.network.hang_up("console:1")
+    done = await Console(world).type("status")
+    (line,) = [line for line in done.stderr.splitlines() if line.startswith("!")]
+    assert done.exit_code == 3 and line.startswith("! each of ") and line.count("certificate has expired") == 1
+    assert all(address in line for address in world.controllers) and "renew ALL of them" in line
+
+
+@in_world(groups=(1,), replicas=1, controllers=3, shards=1, certificates=True)
+async def test_status_tells_an_expired_controller_from_dead_ones(world):
+    expired, *dead = world.of(0)
+    for process in dead:
+        world.kill(process)
+    await expire(world, expired)
+    output = (await Console(world).type("status")).stderr
+    assert f"! {expired.address} is running, but its TLS certificate has expired" in output
+    assert f"no reply came from {dead[0].address}, {dead[1].address}." in output
