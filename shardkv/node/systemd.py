@@ -115,11 +115,13 @@ class Service:
     ) -> bool:
         """Write the environment, the options and the unit. Returns whether any of them has changed."""
         template = Path(__file__).with_name(f"{self.name}.service").read_text()
+        mount = mount_point(data)
         unit = Template(template).substitute(
             python=sys.executable,
             user=USER,
             data=data,
-            mount=mount_point(data),
+            mount=mount,
+            disk_dependencies=_disk_dependencies(data, mount),
             config=self.config,
             credentials=self.credentials,
         )
@@ -256,6 +258,28 @@ def mount_point(path: Path, table: Path = Path("/proc/self/mountinfo")) -> Path:
     mounts = {Path(os.fsdecode(line.split()[4])) for line in table.read_bytes().splitlines()}
     path = path.resolve()
     return next((each for each in (path, *path.parents) if each in mounts), Path("/"))
+
+
+def _disk_dependencies(data: Path, mount: Path) -> str:
+    """The lines of a unit that start it after the file system `mount`, which has the directory `data`.
+
+    They must not require that mount. If a required unit fails, as a mount does when its disk is late, systemd
+    drops the start job and never tries again, because `Restart=` applies only to a process that has run
+    (systemd.unit(5), systemd.service(5)). A unit that only wants the mount goes on to `ExecStartPre`, whose
+    check of the mount point fails and is repeated.
+    """
+    if mount == Path("/"):
+        # The root file system is never late, but that check would miss a disk that is added later.
+        return f"RequiresMountsFor={data}"
+    unit = _mount_unit(mount)
+    return f"Wants={unit}\nAfter={unit}"
+
+
+def _mount_unit(mount: Path) -> str:
+    """The name of a mount point's unit, as `systemd-escape --path --suffix=mount` prints it."""
+    relative = os.fsencode(mount).strip(b"/")
+    escaped = re.sub(rb"^\.|[^\w/:.]", lambda found: rb"\x%02x" % found[0][0], relative)
+    return f"{escaped.decode().replace('/', '-')}.mount"
 
 
 def _run(*command: str) -> None:
