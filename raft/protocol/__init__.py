@@ -12,6 +12,7 @@ dissertation, "Consensus: Bridging Theory and Practice".
 - `receipts.py` keeps a leader in office while a large message delays its heartbeats.
 - `reads.py` implements ReadIndex and leader leases.
 - `membership.py` implements quorums, learners and joint consensus.
+- `space.py` decides what a replica accepts as its disk fills up, with the exceptions in `allowance.py`.
 
 The package is not compiled with mypyc. That would save a tenth of the CPU of a single put and nothing for full
 frames, and compiled code behaves differently: it rejects a set where the annotation says frozenset.

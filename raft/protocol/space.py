@@ -3,7 +3,8 @@
     ENOUGH   The replica works normally.
     LOW      Less than the reserve is free. The replica reports this, and avoids leading (`fitness.py`).
              Without a quorum that has ENOUGH, the leader rejects writes that grow the state (`OutOfSpace`).
-    FULL     Less than a quarter of the reserve is free. The replica drops the leader's entries.
+    FULL     Less than a quarter of the reserve is free. The replica drops the leader's entries, except for
+             those without which a new leader could serve no reads (`allowance.py`).
 
 The reserve leaves enough space for elections, membership changes, shard migrations and deletes. If another
 program suddenly fills the disk, an append may still fail, which stops the replica like any failed append.
@@ -17,6 +18,7 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import TYPE_CHECKING
 
+from shardkv.raft.protocol.allowance import FullDiskAllowance
 from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.messages import AppendEntries, Envelope, InstallSnapshot
 from shardkv.raft.protocol.state import Leader, RaftState
@@ -60,15 +62,23 @@ def quorum_has_space(core: RaftState) -> bool:
     return has_quorum(core.membership, has_space)
 
 
-def filter_by_space(envelopes: Iterable[Envelope], core: Raft, space: Space) -> Iterable[Envelope]:
+def filter_by_space(
+    envelopes: Iterable[Envelope], core: Raft, space: Space, allowance: FullDiskAllowance | None = None
+) -> Iterable[Envelope]:
     """Return the messages that the replica has space for, which normally is all of them.
 
     Entries are dropped if the disk is FULL, or if too many in memory wait to be applied. With a FULL disk,
-    snapshots are dropped too. To the leader this looks like message loss, so it sends them again.
+    snapshots are dropped too. To the leader this looks like message loss, so it sends them again. A FULL disk
+    still takes the entries that `allowance` admits. Those depend on the log, so pass each message to the core
+    before you take the next.
     """
-    if space is Space.FULL or _is_log_full(core):
+    if _is_log_full(core):
         return _without_payload(envelopes, keep_snapshots=space is not Space.FULL)
-    return envelopes
+    if space is not Space.FULL:
+        return envelopes
+    if allowance is None:
+        return _without_payload(envelopes, keep_snapshots=False)
+    return _within_allowance(envelopes, core, allowance)
 
 
 def _is_log_full(core: Raft) -> bool:
@@ -95,3 +105,18 @@ def _without_payload(envelopes: Iterable[Envelope], keep_snapshots: bool) -> Ite
                 pass
             case _:
                 yield envelope
+
+
+def _within_allowance(
+    envelopes: Iterable[Envelope], core: Raft, allowance: FullDiskAllowance
+) -> Iterable[Envelope]:
+    """Shorten appends to the entries that a FULL disk still takes, and drop snapshot chunks."""
+    for envelope in envelopes:
+        match envelope.message:
+            case AppendEntries() as append if envelope.term >= core.term:
+                entries = allowance.admit(envelope.term, append, core.log)
+                yield replace(envelope, message=replace(append, entries=entries))
+            case InstallSnapshot():
+                pass
+            case _:
+                yield envelope  # The core stores nothing of an append of an older term.
