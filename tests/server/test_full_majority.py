@@ -114,7 +114,7 @@ def test_an_uncommitted_tail_is_stored_only_within_the_limit(fits, monkeypatch):
 
 
 @mock.patch.object(allowance, "MIN_ALLOWANCE_BYTES", 1 << 30)
-@in_world(groups=(1,))
+@in_world(groups=(1,), compact_bytes=1 << 30)
 async def test_a_full_follower_that_no_leader_needs_does_not_catch_up(world):
     clerk = world.clerk()
     await clerk.put(b"key", b"1")
