@@ -54,6 +54,15 @@ def classify_space(free_bytes: int, reserve_bytes: int, previous: Space) -> Spac
     return Space.ENOUGH
 
 
+def spare_bytes(free_bytes: int, reserve_bytes: int) -> int:
+    """Return the free space above the reserve, or 0 if a replica on this disk may still count as LOW.
+
+    The planner learns only this figure. Without the hysteresis, it would take a read-only group for healthy.
+    """
+    may_be_low = classify_space(free_bytes, reserve_bytes, previous=Space.LOW) is not Space.ENOUGH
+    return 0 if may_be_low else free_bytes - reserve_bytes
+
+
 def quorum_has_space(core: RaftState) -> bool:
     """Return whether a quorum has enough disk space, according to the followers' last reports."""
     has_space = {core.id: not core.low_on_space}

@@ -32,6 +32,7 @@ from shardkv.process.pauses import DirectoryLock, is_pause_requested
 from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.file_permissions import DIRECTORY_MODE, FILE_MODE
 from shardkv.raft.interfaces import Directory
+from shardkv.raft.protocol.space import spare_bytes
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
 from shardkv.wire.util.files import sync_directory
@@ -109,7 +110,7 @@ class RealMachine:
 
     def spare_bytes(self) -> int:
         try:
-            return max(0, free_bytes(HERE) - self._options.reserve_bytes)
+            return spare_bytes(free_bytes(HERE), self._options.reserve_bytes)
         except OSError:
             return 0
 

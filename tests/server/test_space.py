@@ -14,7 +14,7 @@ import pytest
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space
+from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space, spare_bytes
 from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.check.procedures import Procedure
@@ -32,6 +32,10 @@ def test_a_disk_at_the_bound_does_not_flap() -> None:
     assert classify_space(249, 1000, Space.ENOUGH) is Space.FULL
     assert classify_space(260, 1000, Space.FULL) is Space.FULL
     assert classify_space(275, 1000, Space.FULL) is Space.LOW
+
+
+def test_a_node_has_no_space_to_spare_while_its_replicas_may_be_low() -> None:
+    assert [spare_bytes(free, 1000) for free in (0, 999, 1099, 1100)] == [0, 0, 0, 100]
 
 
 @pytest.mark.parametrize(
