@@ -59,7 +59,14 @@ from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS, No
 from shardkv.shardctrler.nodes.placement import Site, conflict, groups_that_fit
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed, describe_replica
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, PlacedGroup, Survey, backed_off, is_dependable
-from shardkv.shardctrler.nodes.verdicts import cancel_reason, death, has_failed_to_start, hindrance, symptom
+from shardkv.shardctrler.nodes.verdicts import (
+    cancel_reason,
+    death,
+    has_failed_to_start,
+    hindrance,
+    max_down_seconds,
+    symptom,
+)
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.util.text import plural
 
@@ -405,7 +412,7 @@ class _Round:
         others, outdated = group.others(number), self._survey.outdated_sites(group)
         if self._targets.best(others, group.wanted, group.size, outdated) is None:
             return f"cannot be replaced: {self._targets.explain(others, group.wanted, group.size, outdated)}"
-        return f"is replaced in {self._survey.replace_after - down:.0f} s"
+        return f"is replaced in {max_down_seconds(self._survey, group, number) - down:.0f} s"
 
     def _replace_founder(self, group: PlacedGroup, number: int, site: Site) -> None:
         """Move a voter that does not start. Its group is new and has no data, so it waits for a free slot."""

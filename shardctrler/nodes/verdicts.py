@@ -5,9 +5,12 @@ replica is *down* while it is unreachable for its group, keeps exiting, lacks di
 is *closed*: its TLS files are invalid, so it accepts no new connections.
 
     what            given up when                                                   function
-    a voter         It is down for `replace_after`, or down without a directory.    death
+    a voter         It is down for `max_down_seconds`, or down without a directory. death
     a new replica   It fails, its plan is out of date, or a repair must go first.   cancel_reason
     a new group     It gets no majority in time, or one of its nodes is not ACTIVE. has_failed_to_start
+
+A voter gets `replace_after` because it may return, and its group works meanwhile. It gets only
+`unreachable_seconds`, which covers a brief dip, if its group rejects writes because it lacks disk space.
 
 A new replica that does not start may be slow, or its node may be unusable, and nothing tells which. So it is
 given up only if another attempt can do better, and each one that is given up doubles the timeout of the next:
@@ -38,10 +41,31 @@ def symptom(survey: Survey, group: PlacedGroup, number: int) -> str:
         return IS_DOWN
     if member.is_closed:
         return HAS_INVALID_FILES
-    site = survey.site_of(number)
-    if site is not None and site.heartbeat is not None and not site.heartbeat.spare_bytes:
+    if _lacks_space(survey, number):
         return "lacks disk space"
     return "makes no progress" if number in survey.seen.stalled else IS_DOWN
+
+
+def _lacks_space(survey: Survey, number: int) -> bool:
+    site = survey.site_of(number)
+    return site is not None and site.heartbeat is not None and not site.heartbeat.spare_bytes
+
+
+def _blocks_writes(survey: Survey, group: PlacedGroup, number: int) -> bool:
+    """Whether a voter lacks disk space, and those that have enough are no majority (`raft/protocol/space.py`).
+
+    This ends once enough voters have moved, so the others get the full time again.
+    """
+    voters = [member.replica for member in group.members.values() if member.is_voter]
+    lacking = [voter for voter in voters if _lacks_space(survey, voter)]
+    return number in lacking and 2 * len(lacking) >= len(voters)
+
+
+def max_down_seconds(survey: Survey, group: PlacedGroup, number: int) -> float:
+    """For how long a replica may be down before it counts as dead."""
+    if _blocks_writes(survey, group, number):
+        return min(survey.options.unreachable_seconds, survey.replace_after)
+    return survey.replace_after
 
 
 def death(survey: Survey, group: PlacedGroup, number: int) -> str:
@@ -52,11 +76,13 @@ def death(survey: Survey, group: PlacedGroup, number: int) -> str:
     replica = survey.table.replicas.get(number)
     if replica is not None and survey.is_missing(replica):
         return "has lost its directory"
-    if down < survey.replace_after:
+    if down < max_down_seconds(survey, group, number):
         return ""
     local = survey.local.get(number)
     if local is not None and local.failure:
         return f"keeps failing: {local.failure}"
+    if _blocks_writes(survey, group, number):
+        return "lacks disk space, and too few other voters have enough"
     found = symptom(survey, group, number)
     if found != IS_DOWN:
         return f"has been unable to follow for {down:.0f} s, since it {found}"

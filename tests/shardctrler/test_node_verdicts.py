@@ -2,7 +2,8 @@
 
 import pytest
 
-from shardkv.shardctrler.nodes.verdicts import NO_SPACE, hindrance
+from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.shardctrler.nodes.verdicts import NO_SPACE, death, hindrance
 from tests.shardctrler.node_scenes import DEAD, LEVEL, START, Scene, State
 
 OPERATOR = "an operator has changed the group's members"
@@ -43,6 +44,43 @@ def test_a_voter_that_does_not_work_is_described_and_then_replaced(
     assert not scene.moves()
     scene.seen.down_seconds[1, 13] = DEAD
     assert scene.moves() == {13: 4} and repair_reason(scene).endswith(reason)
+
+
+def fill_disks(scene, *nodes, seconds=OPTIONS.unreachable_seconds):
+    for node in nodes:
+        scene.fill_disk(node)
+        scene.seen.down_seconds[1, 10 + node] = seconds
+
+
+def test_a_voter_is_replaced_early_if_its_group_lacks_the_space_for_writes():
+    scene = one_group()
+    fill_disks(scene, 2, 3, seconds=OPTIONS.unreachable_seconds - 1)
+    assert "replica 12 of group 1 lacks disk space, and is replaced in 1 s" in scene.plan().waits
+    assert not scene.moves()
+    fill_disks(scene, 2, 3)
+    assert scene.moves() == {12: 4}
+    assert repair_reason(scene).endswith("lacks disk space, and too few other voters have enough")
+
+
+def test_one_voter_without_space_gets_the_usual_time():
+    scene = one_group()
+    fill_disks(scene, 3, seconds=DEAD - 1)
+    scene.stop_replica(12, DEAD - 1)
+    assert not scene.moves()
+
+
+def test_a_voter_that_has_space_is_not_replaced_early_for_those_that_lack_it():
+    scene = one_group()
+    scene.stop_replica(11, DEAD - 1)
+    fill_disks(scene, 2, 3)
+    assert scene.moves() == {12: 4}
+
+
+def test_a_learner_without_space_does_not_count_towards_the_majority():
+    scene = one_group(nodes=5)
+    scene.add_member(scene.add_replica(1, 4, State.UNDECIDED).replica, is_reached=True)
+    fill_disks(scene, 3, 4)
+    assert not death(scene.survey(), scene.survey().groups[1], 13)
 
 
 @pytest.mark.parametrize("is_started_by_hand", [False, True])

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import json
+from unittest import mock
 
 import pytest
 
+from shardkv.client.errors import OutOfSpace
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.monitor import Callee, Monitor
+from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import LEVEL, RELEASE_LEVELS
 from tests.cases import cases
 from tests.cluster.sharded_data import all_there, fill
+from tests.sim import node_world
 from tests.sim.node_world import OPTIONS, REPLACE_AFTER, with_nodes
 from tests.sim.processes import CONTROLLER
 
@@ -156,6 +160,28 @@ def test_idle_leaders_on_a_full_disk_are_replaced_and_deleted(rejects_writes):
         await world.until(lambda: len(on(world, spare)) == 2 and not full.directories)
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("low_disks", cases([2, 3], fast=1))
+def test_added_machines_soon_let_a_read_only_group_accept_writes(low_disks):
+    @mock.patch.object(node_world, "REPLACE_AFTER", REPLACE_AFTER_SECONDS)
+    @with_nodes()
+    async def scenario(world):
+        clerk = world.clerk()
+        await clerk.put("k", "v")
+        for node in world.nodes[:low_disks]:
+            world.fill_disk(node, Space.LOW)
+        await world.until(lambda: any(each.raft.is_leader and not each.raft.has_space for each in world.of(1)))
+        with pytest.raises(OutOfSpace):
+            await clerk.put("k", "rejected")
+        for _ in range(low_disks):
+            world.add_node(slots=1)
+        await world.until(lambda: sum(world.node_of(each).is_usable for each in world.running(1)) == 2)
+        await asyncio.sleep(4 * OPTIONS.unreachable_seconds)
+        await clerk.put("k", "accepted")
+        assert sum(gid == 1 for _, gid, *_ in world.rules.moves) == low_disks - 1, "no more moves than needed"
+
+    scenario()
 
 
 @with_nodes()
