@@ -42,6 +42,10 @@ SMALL_APPEND_BYTES = 64 << 10
 # If the disk was fast recently, the event loop blocks for an append of up to this size.
 MAX_BLOCKING_BYTES = 64 << 10
 MAX_BLOCKING_SECONDS = 0.0004  # The event loop blocks for at most this long.
+# A disk without inodes takes no new file, so it must count as full. With fewer than `SCARCE_INODES`, each one
+# stands for at most `BYTES_PER_INODE` of free space. The default reserve thus includes 512 inodes.
+SCARCE_INODES = 1024
+BYTES_PER_INODE = 1 << 20
 
 
 class Volume(NamedTuple):
@@ -49,6 +53,7 @@ class Volume(NamedTuple):
 
     id: int  # Replicas that share a file system have the same ID.
     total_bytes: int  # The sum of the used and the available space.
+    scarce_inodes: int | None = None  # The number of free inodes, if that is what limits the free space.
 
 
 class RealFile:
@@ -165,7 +170,7 @@ class RealDirectory:
         # The blocks that are reserved for root are free but not available, and do not count for the size.
         used_blocks = stats.f_blocks - stats.f_bfree
         total_bytes = (used_blocks + stats.f_bavail) * stats.f_frsize
-        return Volume(int.from_bytes(id), total_bytes)
+        return Volume(int.from_bytes(id), total_bytes, _scarce_inodes(stats))
 
     def names(self) -> list[str]:
         return sorted(entry.name for entry in self.path.iterdir() if entry.is_file() and entry.name[0] != ".")
@@ -247,8 +252,19 @@ class RealDirectory:
 
 
 def free_bytes(path: Path) -> int:
+    """The usable free space of a file system, which is small if it is running out of inodes."""
     stats = os.statvfs(path)
-    return stats.f_bavail * stats.f_frsize
+    inodes = _scarce_inodes(stats)
+    return stats.f_bavail * stats.f_frsize if inodes is None else inodes * BYTES_PER_INODE
+
+
+def _scarce_inodes(stats: os.statvfs_result) -> int | None:
+    """The number of free inodes if they limit the free space, and otherwise None."""
+    # File systems without a fixed number of inodes report a total of 0, as Btrfs does, or -1 free ones.
+    is_scarce = stats.f_files > 0 and 0 <= stats.f_favail < SCARCE_INODES
+    if is_scarce and stats.f_favail * BYTES_PER_INODE < stats.f_bavail * stats.f_frsize:
+        return stats.f_favail
+    return None
 
 
 @cache

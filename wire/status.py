@@ -137,6 +137,7 @@ class VolumeStatus(Document):
     id: Hex = ""
     total_bytes: int = 0
     reserve_bytes: int = 0
+    scarce_inodes: int | None = None  # The number of free inodes, if that is what limits `free_bytes`.
 
 
 class CatchUp(Document):

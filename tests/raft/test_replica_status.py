@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from shardkv.raft.disk import Volume
 from shardkv.raft.errors import OutOfSpace
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import TimeoutNow
@@ -228,11 +229,12 @@ async def test_free_space_is_polled_before_another_program_could_use_it_up(fill_
 async def test_the_status_describes_the_monitored_volume():
     async with as_follower() as script:
         free_bytes = mock.AsyncMock(return_value=3000)
-        volume = mock.AsyncMock(return_value=(0xAB, 9000))
+        volume = mock.AsyncMock(return_value=Volume(0xAB, 9000, scarce_inodes=3))
         await started(monitor_disk_space(script.replica, free_bytes, RESERVE_BYTES, volume))
         shown = status(script.replica)
         assert shown.free_bytes == 3000
         assert (shown.volume.total_bytes, shown.volume.reserve_bytes) == (9000, RESERVE_BYTES)
+        assert shown.volume.scarce_inodes == 3
 
 
 @in_virtual_time
