@@ -18,6 +18,7 @@ from typing import Self
 from shardkv.observe.pods import any_pod
 from shardkv.observe.tls_problems import tls_problems
 from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
+from shardkv.wire.util.text import plural
 
 NOTE_LIFETIME_MS = 24 * 60 * 60 * 1000  # A note about a past event is shown for a day.
 LATE_EXPIRY_SECONDS = 10  # Keys that expire at least this late get a note.
@@ -181,6 +182,8 @@ def _blocking_voters(member: ReplicaStatus, replicas: Statuses) -> list[str]:
 
 
 def _describe_space(status: ReplicaStatus) -> str:
+    if status.volume and status.volume.scarce_inodes is not None:
+        return f"has {plural(status.volume.scarce_inodes, 'inode')} left on its disk ({status.space})"
     return f"has {status.free_bytes / 1e6:,.0f} MB left on its disk ({status.space})"
 
 

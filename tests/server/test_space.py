@@ -221,6 +221,28 @@ def test_deletes_free_real_disks_without_a_restart(monkeypatch: pytest.MonkeyPat
         until_writes_are_accepted(clerk)
 
 
+@pytest.mark.processes
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system takes root")
+def test_real_disks_without_inodes_are_reported_and_reject_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHARDKV_GROUP_RESERVE_MB", "40")
+    with OnSmallDisks() as cluster, cluster.clerk() as clerk:
+        clerk.put("before", "1")
+        for disk in cluster.disks:
+            leave_inodes(disk, 20)
+        until_writes_are_rejected(clerk)
+        assert clerk.get("before") == b"1"
+        assert "inodes left on its disk (LOW)" in cluster.run("status", check=False)
+        for disk in cluster.disks:
+            leave_inodes(disk, 10_000)
+        until_writes_are_accepted(clerk)
+
+
+def leave_inodes(disk: Path, count: int) -> None:
+    there = os.statvfs(disk)
+    total = there.f_files - there.f_ffree + count
+    subprocess.run(["mount", "-o", f"remount,nr_inodes={total}", str(disk)], check=True)
+
+
 def fill(disk: Path, file: Path, leave: int) -> None:
     there = os.statvfs(disk)
     with file.open("wb") as out:
