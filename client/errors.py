@@ -7,7 +7,7 @@ ShardKVError
 ├── DecodeError          a namespace's codec cannot read a stored value; also a ValueError
 ├── CounterOverflow      an incr would take the counter out of the 64-bit integers
 ├── Busy                 too many calls are outstanding, or a quota is used up: wait `retry_after` seconds
-├── OutOfSpace           the group's disks are nearly full; deletes still work
+├── OutOfSpace           the group's disks are nearly full; reads still work
 ├── BeingRestored        a restore is writing the key's shard
 ├── PermissionDenied     the caller is not authenticated, or its role does not permit the operation
 ├── Unavailable          no server could be reached in time; the operation was not sent
@@ -160,7 +160,10 @@ class Busy(ShardKVError):
 
 
 class OutOfSpace(ShardKVError):
-    """The group's disks are nearly full, so it accepts only reads and deletes. The write had no effect."""
+    """The group's disks are nearly full. The write had no effect.
+
+    Reads still work. So do deletes, unless the disks are too full even for those.
+    """
 
 
 class BeingRestored(ShardKVError):
@@ -418,8 +421,8 @@ def error_for_status(status: int, kind: int = GET) -> ShardKVError:
             )
         case Status.OUT_OF_SPACE:
             return OutOfSpace(
-                "the group's disks are nearly full, and it accepts only deletes until there is space "
-                "(`shardkv admin status` names the disks)"
+                "the group's disks are nearly full, so it rejects this write until there is space "
+                "(`shardkv admin status` names the disks, and says what the group still accepts)"
             )
         case Status.RESTORING:
             return BeingRestored(

@@ -118,7 +118,7 @@ REJECTIONS: dict[int, tuple[ErrorCode, str]] = {
     ),
     Status.OUT_OF_SPACE: (
         ErrorCode.OUT_OF_SPACE,
-        "the group's disks are nearly full, and it accepts only deletes until there is space",
+        "the group's disks are nearly full, so it rejects this write until there is space",
     ),
 }
 

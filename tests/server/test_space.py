@@ -113,8 +113,9 @@ def test_a_group_that_cannot_commit_for_lack_of_space_reports_it(third: str) -> 
         await writing
         for each in (clerk, world.clerk()):
             for _ in range(5):
-                with pytest.raises(OutOfSpace):
+                with pytest.raises(OutOfSpace) as rejected:
                     await each.delete(b"kept")
+                assert "delete" not in str(rejected.value), "the error offers what it has just rejected"
                 with pytest.raises(OutOfSpace):
                     await each.put(b"new", b"2")
                 await asyncio.sleep(1)
