@@ -74,10 +74,12 @@ class CorruptLog(StorageError):
     """The log is corrupt before its end, so the replica cannot start."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
+        # `shardctrler/nodes/corrupt_logs.py` parses this sentence.
+        self.finding = f"{file}: corrupt at byte {offset}: {reason}"
         super().__init__(
-            f"{file}: corrupt at byte {offset}: {reason}. The replica may have lost votes or entries. Move its "
-            "data directory away, start the replica on an empty directory with its usual command, and add it "
-            "again with `shardkv admin member replace GID N N=HOST:PORT`, where N is its number"
+            f"{self.finding}. The replica may have lost votes or entries. Move its data directory away, start "
+            "the replica on an empty directory with its usual command, and add it again with "
+            "`shardkv admin member replace GID N N=HOST:PORT`, where N is its number"
         )
         self.file, self.offset, self.reason = file, offset, reason
 

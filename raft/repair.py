@@ -15,7 +15,8 @@ the log still begins at its first entry, it has everything that the state had. T
 needs no snapshot.
 
 A corrupt log cannot be repaired this way, because votes and acknowledged entries are lost with it. `open_wal`
-raises an error for it.
+raises an error for it, and the replica must be replaced by a membership change. In a cluster of nodes, the
+planner does that (`shardctrler/nodes/verdicts.py`).
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
+from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log
 from shardkv.shardctrler.nodes.executor import Executor
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.monitor import Observations
@@ -392,5 +393,6 @@ def _problems_of(survey: Survey, site: Site) -> list[str]:
         if survey.is_missing(replica):
             problems.append(f"{describe_replica(replica)} has lost its directory")
         elif local is not None and local.failure:
-            problems.append(f"{describe_replica(replica)} keeps failing: {local.failure}")
+            fault = describe_corrupt_log(local) or f"keeps failing: {local.failure}"
+            problems.append(f"{describe_replica(replica)} {fault}")
     return problems

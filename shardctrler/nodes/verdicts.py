@@ -10,7 +10,10 @@ is *closed*: its TLS files are invalid, so it accepts no new connections.
     a new group     It gets no majority in time, or one of its nodes is not ACTIVE. has_failed_to_start
 
 A voter gets `replace_after` because it may return, and its group works meanwhile. It gets only
-`unreachable_seconds`, which covers a brief dip, if its group rejects writes because it lacks disk space.
+`unreachable_seconds`, which covers a passing fault, if its group rejects writes because it lacks disk space, or
+if its log is corrupt. A replica with a corrupt log may have forgotten votes and acknowledged entries, so it
+must never take part again. Replacing it is safe: its successor has a new number and an empty directory, and
+becomes a voter by an ordinary membership change, which the other voters commit without it.
 
 A new replica that does not start may be slow, or its node may be unusable, and nothing tells which. So it is
 given up only if another attempt can do better, and each one that is given up doubles the timeout of the next:
@@ -24,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.placement import Site, conflict
@@ -61,9 +65,18 @@ def _blocks_writes(survey: Survey, group: PlacedGroup, number: int) -> bool:
     return number in lacking and 2 * len(lacking) >= len(voters)
 
 
+def _corrupt_log(survey: Survey, group: PlacedGroup, number: int) -> str:
+    """What is wrong with the log of a voter that cannot start because of it, or an empty string."""
+    member = group.members.get(number)
+    # A node reports a failure until the process has run for a while, as it may after its disk has returned.
+    if member is None or not member.is_voter or member.is_reached:
+        return ""
+    return describe_corrupt_log(survey.local.get(number))
+
+
 def max_down_seconds(survey: Survey, group: PlacedGroup, number: int) -> float:
     """For how long a replica may be down before it counts as dead."""
-    if _blocks_writes(survey, group, number):
+    if _blocks_writes(survey, group, number) or _corrupt_log(survey, group, number):
         return min(survey.options.unreachable_seconds, survey.replace_after)
     return survey.replace_after
 
@@ -78,6 +91,9 @@ def death(survey: Survey, group: PlacedGroup, number: int) -> str:
         return "has lost its directory"
     if down < max_down_seconds(survey, group, number):
         return ""
+    corrupt_log = _corrupt_log(survey, group, number)
+    if corrupt_log:
+        return f"at {group.members[number].address} {corrupt_log}"  # `find_corrupt_logs` reads this.
     local = survey.local.get(number)
     if local is not None and local.failure:
         return f"keeps failing: {local.failure}"

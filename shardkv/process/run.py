@@ -35,7 +35,7 @@ from shardkv.process.resources import Resources
 from shardkv.process.secret_file import BadSecretFile, read_secrets
 from shardkv.process.wiring import Interfaces, Settings, open_replica, store_of, with_relative_path
 from shardkv.raft.disk import RealDirectory, free_bytes
-from shardkv.raft.errors import CorruptState, StorageError
+from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
 from shardkv.raft.file_permissions import restrict_permissions, set_private_umask, warn_if_open
 from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.preference import keep_preferred_leader
@@ -265,6 +265,10 @@ def run(options: ProcessOptions) -> None:
         options = replace(options, descriptors=DescriptorBudget.divide(max_files))
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(serve(options))
+    except CorruptLog as error:
+        # The error's own advice is for a replica that was started by hand.
+        under_node = f"{error.finding}. The planner replaces this replica if its group has a majority"
+        raise CannotServe(type(error).__name__, under_node if options.founding else str(error)) from None
     except (CannotStart, TooFewDescriptors, StorageError, BadCertificate, BadSecretFile) as error:
         raise CannotServe(type(error).__name__, str(error)) from None
     except StateCorrupted as error:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardkv.raft.errors import CorruptLog
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.verdicts import NO_SPACE, death, hindrance
 from tests.shardctrler.node_scenes import DEAD, LEVEL, START, Scene, State
@@ -92,6 +93,19 @@ def test_a_stalled_voter_is_replaced_even_if_no_node_reports_on_it(is_started_by
     scene.seen.stalled.add(13)
     scene.seen.down_seconds[1, 13] = DEAD
     assert scene.moves() == {13: 4} and repair_reason(scene).endswith("makes no progress")
+
+
+@pytest.mark.parametrize(("is_reached", "early_seconds"), [(False, 0), (False, 1), (True, 0)])
+def test_a_voter_with_a_corrupt_log_is_replaced_early_unless_it_runs_again(is_reached, early_seconds):
+    scene = one_group()
+    scene.stop_replica(13, OPTIONS.unreachable_seconds - early_seconds)
+    scene.member(13).is_reached = is_reached
+    scene.local[13].failure = f"shardkv: {CorruptLog('wal-1.log', 7, 'a bad batch')}"
+    if is_reached or early_seconds:
+        assert not scene.moves()
+    else:
+        assert scene.moves() == {13: 4}
+        assert repair_reason(scene).endswith("has a corrupt log: wal-1.log: corrupt at byte 7: a bad batch")
 
 
 def test_a_voter_that_keeps_failing_gets_the_usual_time_and_its_error_is_named():

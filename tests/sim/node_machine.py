@@ -198,7 +198,7 @@ class SimMachine:
             await process.exited.wait()
         finally:
             world.kill(process, power=False)
-        return "it was killed"
+        return process.exit_reason
 
     def used_bytes(self, replica):
         return REPLICA_BYTES

@@ -21,6 +21,7 @@ from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import StorageError
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.wal import BATCH_HEADER, SEGMENT_HEADER
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin
@@ -304,6 +305,13 @@ class NodeWorld(World):
         if replica in node.children:
             self.kill(node.children[replica])
         del node.directories[replica]
+
+    def corrupt_log(self, process):
+        """Flip a bit in the first batch of a replica's oldest segment, and make its node start it again."""
+        self.note(f"{process.address}: its log becomes corrupt")
+        self.kill(process, power=False)
+        oldest = min(name for name in process.disk.names if name.startswith("wal-"))
+        process.disk.flip(oldest, SEGMENT_HEADER.size + BATCH_HEADER.size)
 
     # ---- The network
 

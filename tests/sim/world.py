@@ -183,6 +183,7 @@ class World(Inspection):
             return
         except CorruptLog as error:  # A restart would not help.
             self.note(f"{process.address} refuses to start: {error.file}")
+            process.exit_reason = f"shardkv: {error}"
             self.kill(process, power=False)
             self.on_refused(process)
             return
