@@ -163,6 +163,7 @@ def test_up_names_a_replica_that_exits_at_once_and_starts_the_others() -> None:
         assert up.returncode == 1 and "first put and get" in up.stdout, up.stderr
         assert f"! group at {hurt.address} ended: " in up.stderr and "corrupt at byte" in up.stderr
         assert "Move its data directory away" in up.stderr
+        assert f"{hurt.address} does not reply" in live.run("admin", "damage")
         assert clerk.get("k") == b"v"
 
 

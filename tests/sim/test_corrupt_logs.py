@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from unittest import mock
 
 import pytest
@@ -12,6 +13,7 @@ from shardkv.shardctrler.nodes.corrupt_logs import find_corrupt_logs
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from tests.cases import cases
 from tests.sim import node_world
+from tests.sim.console import Console
 from tests.sim.node_world import OPTIONS, with_nodes
 from tests.sim.processes import CONTROLLER
 
@@ -38,6 +40,10 @@ def test_a_replica_with_a_corrupt_log_is_soon_replaced_and_nothing_is_lost(gid, 
         (found,) = await findings(world)
         assert (found.gid, found.address, found.is_replaced) == (gid, victim.address, True)
         assert found.planned_ms and found.file.startswith("wal-") and found.reason.startswith("corrupt at byte")
+        shown = (await Console(world).type("admin", "damage")).output
+        assert f"{found.file}: {found.reason}" in shown and "has been replaced" in shown
+        (listed,) = json.loads((await Console(world).type("admin", "damage", "-o", "json")).stdout)
+        assert (listed["address"], listed["repaired"], listed["state_lost"]) == (victim.address, 1, False)
 
     scenario()
 
@@ -53,3 +59,5 @@ async def test_without_a_majority_corrupt_logs_are_reported_and_kept(world):
     assert not world.rules.moves and not world.rules.deletions
     reported = {(found.address, found.planned_ms, found.is_replaced) for found in await findings(world)}
     assert reported == {(victim.address, 0, False) for victim in victims}
+    shown = (await Console(world).type("admin", "damage")).output
+    assert shown.count("must be replaced") == 2 and "does not reply" not in shown

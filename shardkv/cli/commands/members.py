@@ -5,6 +5,7 @@ The logic is in `shardkv.admin.membership` and `shardkv.admin.leader_transfer`.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
@@ -29,10 +30,12 @@ from shardkv.cli.output import print_json, print_line, print_result, print_table
 from shardkv.cli.session import with_session
 from shardkv.observe.logins import role_if_rejected
 from shardkv.observe.nodes import placement_problems
+from shardkv.observe.overview import Overview
 from shardkv.observe.replica_problems import describe_repair, format_local_time
 from shardkv.process.local_cluster import sync_members
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes
+from shardkv.shardctrler.nodes.client import list_nodes, node_history
+from shardkv.shardctrler.nodes.corrupt_logs import CorruptLogFinding, find_corrupt_logs
 from shardkv.wire.calls import Rejection
 from shardkv.wire.status import Damage, DamageEvent
 from shardkv.wire.util.address import single_address
@@ -343,28 +346,32 @@ def transfer_leader(
 def damage(controllers: str | None, timeout: float, output: str) -> None:
     """List the corrupt files that replicas have found.
 
-    Repaired files are included. A replica that finds corruption stops serving and repairs itself from the other
-    replicas. The exit status is 0 even if there is corruption. Unreachable replicas are missing from the list.
+    Repaired files are included. A replica that finds corruption in its database stops serving and repairs
+    itself from the other replicas. One with a corrupt Raft log does not start, and is listed only if a node
+    runs it. The exit status is 0 even if there is corruption. The table names the replicas that do not reply.
 
     \b
     Example:
       shardkv admin damage
     """
 
-    async def run(session: Session) -> list[tuple[str, str, Damage]]:
+    async def run(session: Session) -> tuple[Overview, list[CorruptLogFinding]]:
         overview = await session.overview(timeout)
-        return [
-            (f"group {gid}" if gid else "controller", address, status.damage)
-            for gid in (0, *sorted(overview.groups))
-            for address, status in overview.replicas(gid).items()
-            if status and status.damage
-        ]
+        history = await node_history(session.controller, timeout) if overview.nodes.nodes else []
+        return overview, find_corrupt_logs(overview.nodes, history)
 
-    reports = with_session(controllers, run)
+    overview, logs = with_session(controllers, run)
+    replicas = [
+        (_process_name(gid), address, status)
+        for gid in (0, *sorted(overview.groups))
+        for address, status in overview.replicas(gid).items()
+    ]
+    reports = [(name, at, status.damage) for name, at, status in replicas if status and status.damage]
     if output == "json":
+        reports += [(_process_name(log.gid), log.address, _as_damage(log)) for log in logs]
         print_json([{"process": name, "address": at, **report.as_json()} for name, at, report in reports])
         return
-    if not reports:
+    if not reports and not logs:
         click.echo("no replica that replies has found corruption")
     for name, address, report in reports:
         print_line(f"{name}: {address}")
@@ -374,9 +381,45 @@ def damage(controllers: str | None, timeout: float, output: str) -> None:
             # A table would break these long cells in the middle of words.
             print_line(f"  {format_local_time(item.found_ms)}  {item.file}: {item.why}")
             print_line(f"      {state}")
+    for log in logs:
+        _print_corrupt_log(log)
     for name, address, report in reports:
         if report.suspect_disk:
             print_line(f"! {name}: {address}: replace the disk: it is the likely cause")
+    explained = {log.address for log in logs if not log.is_replaced}
+    for name, address, status in replicas:
+        if not status and address not in explained:
+            print_line(f"{name}: {address} does not reply. If it has exited, its log says why")
+
+
+def _process_name(gid: int) -> str:
+    return f"group {gid}" if gid else "controller"
+
+
+def _print_corrupt_log(log: CorruptLogFinding) -> None:
+    print_line(f"{_process_name(log.gid)}: {log.address}")
+    when = f"{format_local_time(log.planned_ms)}  " if log.planned_ms else ""
+    print_line(f"  {when}{log.file}: {log.reason}")
+    if log.is_replaced:
+        print_line("      the replica has been replaced")
+    else:
+        print_line("      the replica cannot start, and must be replaced: `shardkv status` shows the progress")
+
+
+def _as_damage(log: CorruptLogFinding) -> Damage:
+    """A corrupt log in the form of a replica's own report, so that all items of the JSON have the same keys."""
+    event = DamageEvent(
+        file=log.file, why=log.reason, found_ms=log.planned_ms, set_aside=False, repaired_ms=0, repaired_from=0
+    )
+    return Damage(
+        now_ms=int(time.time() * 1000),
+        found=1,
+        repaired=int(log.is_replaced),
+        suspect_disk=False,
+        history=[event],
+        state_lost=not log.is_replaced,
+        leader=0,
+    )
 
 
 def _describe_repair(item: DamageEvent) -> str:
