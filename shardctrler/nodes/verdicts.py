@@ -58,11 +58,13 @@ def _lacks_space(survey: Survey, number: int) -> bool:
 def _blocks_writes(survey: Survey, group: PlacedGroup, number: int) -> bool:
     """Whether a voter lacks disk space, and those that have enough are no majority (`raft/protocol/space.py`).
 
-    This ends once enough voters have moved, so the others get the full time again.
+    This ends once enough voters have moved, so the others get the full time again. So does a voter that its
+    group does not reach, whose fault may be another one.
     """
     voters = [member.replica for member in group.members.values() if member.is_voter]
     lacking = [voter for voter in voters if _lacks_space(survey, voter)]
-    return number in lacking and 2 * len(lacking) >= len(voters)
+    is_read_only = 2 * len(lacking) >= len(voters)
+    return is_read_only and number in lacking and group.members[number].is_reached
 
 
 def _corrupt_log(survey: Survey, group: PlacedGroup, number: int) -> str:
