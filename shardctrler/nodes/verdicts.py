@@ -5,9 +5,15 @@ replica is *down* while it is unreachable for its group, keeps exiting, lacks di
 is *closed*: its TLS files are invalid, so it accepts no new connections.
 
     what            given up when                                                   function
-    a voter         It is down for `replace_after`, or down without a directory.    death
+    a voter         It is down for `max_down_seconds`, or down without a directory. death
     a new replica   It fails, its plan is out of date, or a repair must go first.   cancel_reason
     a new group     It gets no majority in time, or one of its nodes is not ACTIVE. has_failed_to_start
+
+A voter gets `replace_after` because it may return, and its group works meanwhile. It gets only
+`unreachable_seconds`, which covers a passing fault, if its group rejects writes because it lacks disk space, or
+if its log is corrupt. A replica with a corrupt log may have forgotten votes and acknowledged entries, so it
+must never take part again. Replacing it is safe: its successor has a new number and an empty directory, and
+becomes a voter by an ordinary membership change, which the other voters commit without it.
 
 A new replica that does not start may be slow, or its node may be unusable, and nothing tells which. So it is
 given up only if another attempt can do better, and each one that is given up doubles the timeout of the next:
@@ -21,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.placement import Site, conflict
@@ -38,10 +45,42 @@ def symptom(survey: Survey, group: PlacedGroup, number: int) -> str:
         return IS_DOWN
     if member.is_closed:
         return HAS_INVALID_FILES
-    site = survey.site_of(number)
-    if site is not None and site.heartbeat is not None and not site.heartbeat.spare_bytes:
+    if _lacks_space(survey, number):
         return "lacks disk space"
     return "makes no progress" if number in survey.seen.stalled else IS_DOWN
+
+
+def _lacks_space(survey: Survey, number: int) -> bool:
+    site = survey.site_of(number)
+    return site is not None and site.heartbeat is not None and not site.heartbeat.spare_bytes
+
+
+def _blocks_writes(survey: Survey, group: PlacedGroup, number: int) -> bool:
+    """Whether a voter lacks disk space, and those that have enough are no majority (`raft/protocol/space.py`).
+
+    This ends once enough voters have moved, so the others get the full time again. So does a voter that its
+    group does not reach, whose fault may be another one.
+    """
+    voters = [member.replica for member in group.members.values() if member.is_voter]
+    lacking = [voter for voter in voters if _lacks_space(survey, voter)]
+    is_read_only = 2 * len(lacking) >= len(voters)
+    return is_read_only and number in lacking and group.members[number].is_reached
+
+
+def _corrupt_log(survey: Survey, group: PlacedGroup, number: int) -> str:
+    """What is wrong with the log of a voter that cannot start because of it, or an empty string."""
+    member = group.members.get(number)
+    # A node reports a failure until the process has run for a while, as it may after its disk has returned.
+    if member is None or not member.is_voter or member.is_reached:
+        return ""
+    return describe_corrupt_log(survey.local.get(number))
+
+
+def max_down_seconds(survey: Survey, group: PlacedGroup, number: int) -> float:
+    """For how long a replica may be down before it counts as dead."""
+    if _blocks_writes(survey, group, number) or _corrupt_log(survey, group, number):
+        return min(survey.options.unreachable_seconds, survey.replace_after)
+    return survey.replace_after
 
 
 def death(survey: Survey, group: PlacedGroup, number: int) -> str:
@@ -52,11 +91,16 @@ def death(survey: Survey, group: PlacedGroup, number: int) -> str:
     replica = survey.table.replicas.get(number)
     if replica is not None and survey.is_missing(replica):
         return "has lost its directory"
-    if down < survey.replace_after:
+    if down < max_down_seconds(survey, group, number):
         return ""
+    corrupt_log = _corrupt_log(survey, group, number)
+    if corrupt_log:
+        return f"at {group.members[number].address} {corrupt_log}"  # `find_corrupt_logs` reads this.
     local = survey.local.get(number)
     if local is not None and local.failure:
         return f"keeps failing: {local.failure}"
+    if _blocks_writes(survey, group, number):
+        return "lacks disk space, and too few other voters have enough"
     found = symptom(survey, group, number)
     if found != IS_DOWN:
         return f"has been unable to follow for {down:.0f} s, since it {found}"

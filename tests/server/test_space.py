@@ -14,7 +14,7 @@ import pytest
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space
+from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space, spare_bytes
 from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.check.procedures import Procedure
@@ -32,6 +32,10 @@ def test_a_disk_at_the_bound_does_not_flap() -> None:
     assert classify_space(249, 1000, Space.ENOUGH) is Space.FULL
     assert classify_space(260, 1000, Space.FULL) is Space.FULL
     assert classify_space(275, 1000, Space.FULL) is Space.LOW
+
+
+def test_a_node_has_no_space_to_spare_while_its_replicas_may_be_low() -> None:
+    assert [spare_bytes(free, 1000) for free in (0, 999, 1099, 1100)] == [0, 0, 0, 100]
 
 
 @pytest.mark.parametrize(
@@ -109,8 +113,9 @@ def test_a_group_that_cannot_commit_for_lack_of_space_reports_it(third: str) -> 
         await writing
         for each in (clerk, world.clerk()):
             for _ in range(5):
-                with pytest.raises(OutOfSpace):
+                with pytest.raises(OutOfSpace) as rejected:
                     await each.delete(b"kept")
+                assert "delete" not in str(rejected.value), "the error offers what it has just rejected"
                 with pytest.raises(OutOfSpace):
                     await each.put(b"new", b"2")
                 await asyncio.sleep(1)
@@ -215,6 +220,28 @@ def test_deletes_free_real_disks_without_a_restart(monkeypatch: pytest.MonkeyPat
         until_writes_are_rejected(clerk)
         clerk.delete_prefix("big/")
         until_writes_are_accepted(clerk)
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system takes root")
+def test_real_disks_without_inodes_are_reported_and_reject_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHARDKV_GROUP_RESERVE_MB", "40")
+    with OnSmallDisks() as cluster, cluster.clerk() as clerk:
+        clerk.put("before", "1")
+        for disk in cluster.disks:
+            leave_inodes(disk, 20)
+        until_writes_are_rejected(clerk)
+        assert clerk.get("before") == b"1"
+        assert "inodes left on its disk (LOW)" in cluster.run("status", check=False)
+        for disk in cluster.disks:
+            leave_inodes(disk, 10_000)
+        until_writes_are_accepted(clerk)
+
+
+def leave_inodes(disk: Path, count: int) -> None:
+    there = os.statvfs(disk)
+    total = there.f_files - there.f_ffree + count
+    subprocess.run(["mount", "-o", f"remount,nr_inodes={total}", str(disk)], check=True)
 
 
 def fill(disk: Path, file: Path, leave: int) -> None:
