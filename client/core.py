@@ -52,6 +52,7 @@ from shardkv.client.operations import (
     MAX_UNACKED,
     PARTICIPANT_TRAFFIC,
     READ_TRAFFIC,
+    SLOWED_TRAFFIC,
     TRAFFIC_CLASSES,
     WRITE_TRAFFIC,
     ClaimRenewal,
@@ -154,6 +155,7 @@ class ClerkCore:
         self._sessions: dict[ShardId, Session] = {}
         self._session_count = 0  # The number of sessions created so far.
         self._batchers: dict[tuple[Gid, int], Batcher] = {}
+        self._slowed_shards: set[ShardId] = set()  # Their groups slow their writers until they have moved.
         self.active_batchers = 0
         self._outstanding: dict[Operation, int] = {}  # Each unfinished operation, with its traffic class.
         self._last_writes: dict[bytes, Operation] = {}  # The last unfinished write to each key.
@@ -413,7 +415,11 @@ class ClerkCore:
         return session
 
     def on_wrong_group(self, shard: ShardId, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
+        self._slowed_shards.discard(shard)
         self._router.on_wrong_group(shard, gid, hint, addresses)
+
+    def on_slowed(self, shard: ShardId) -> None:
+        self._slowed_shards.add(shard)
 
     def on_group_unavailable(self, gid: Gid, operations: Sequence[Operation], is_unreachable: bool) -> None:
         self.clocks.unreachable.add(gid)
@@ -665,6 +671,8 @@ class ClerkCore:
             self.loop.call_later(REROUTE_SECONDS, self._route_all, [operation])
             return
         operation.shard = shard.id
+        if self._slowed_shards and traffic_class == WRITE_TRAFFIC and shard.id in self._slowed_shards:
+            traffic_class = SLOWED_TRAFFIC
         batcher = self._batchers.get((gid, traffic_class))
         if batcher is None:
             kind, method, is_spread, fallback_method = TRAFFIC_CLASSES[traffic_class]

@@ -470,7 +470,7 @@ class LeaseSession(Session):
 
 
 WRITE_TRAFFIC, READ_TRAFFIC, ANY_READ_TRAFFIC, STALE_READ_TRAFFIC, PARTICIPANT_TRAFFIC, LEASE_TRAFFIC = range(6)
-CLAIM_TRAFFIC = 6
+CLAIM_TRAFFIC, SLOWED_TRAFFIC = 6, 7
 # For each class: the kind of its frames, its RPC method, whether every replica serves that method, and the
 # method for the follower-read fallback, if any.
 TRAFFIC_CLASSES = {
@@ -484,6 +484,8 @@ TRAFFIC_CLASSES = {
     LEASE_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
     # A `ClaimRenewal` is submitted and ordered as a write, but sent in this class, so no bulk load holds it up.
     CLAIM_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
+    # Likewise for the writes to shards whose group slows them, so that they hold up no write to another shard.
+    SLOWED_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
 }
 Consistency = Literal["leader", "any", "stale"]
 TRAFFIC_BY_CONSISTENCY = {"leader": READ_TRAFFIC, "any": ANY_READ_TRAFFIC, "stale": STALE_READ_TRAFFIC}

@@ -101,6 +101,9 @@ class ReplyListener(Protocol):
     def on_wrong_group(self, shard: int, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve the shard, and redirects to group `hint` (0 for none)."""
 
+    def on_slowed(self, shard: int) -> None:
+        """Record that the shard's group is slowing its writers."""
+
     def on_group_unavailable(self, gid: Gid, operations: Sequence[Operation], is_unreachable: bool) -> None:
         """Drop the redirects to a group that did not serve these operations, and refresh the shard map.
 
@@ -371,6 +374,8 @@ class ReplyHandler:
             self.retry(tuple(members))
             return
         self._flow.completed += len(members)
+        if reply.addresses:  # A served section has them only if they are `frames.SLOWED`.
+            self._clerk.on_slowed(shard)
         if max(reply.statuses) <= Status.CAS_FAILED:  # The fast path: every operation has a result.
             self._clerk.complete(members, reply.statuses, reply.values)
         else:

@@ -5,6 +5,7 @@ from contextlib import closing
 
 import pytest
 
+from shardkv.server.throttle import MAX_WAIT_SECONDS
 from shardkv.storage.database import STALL_TABLES
 from shardkv.storage.rocks import RocksEngine
 from tests.sim.world import World, in_world
@@ -38,8 +39,8 @@ async def test_the_hold_of_a_reply_grows_with_level_0_up_to_a_limit(world: World
     for tables, held in (19, 0), (20, 1 / 64), (24, 1 / 32), (36, 1 / 4):
         await set_tables(world, tables)
         assert await mean_seconds() - usual == pytest.approx(held, abs=0.006)
-    await set_tables(world, 50)
-    assert 0.5 <= await duration_of(clerk.put("key", VALUE)) < 0.6
+    await set_tables(world, 56)
+    assert MAX_WAIT_SECONDS <= await duration_of(clerk.put("key", VALUE)) < MAX_WAIT_SECONDS + 0.1
 
 
 @pytest.mark.costly

@@ -10,10 +10,18 @@ from shardkv.shardkv_pb2 import PullRequest
 from shardkv.state.codec import cursor_from_pb, cursor_to_pb, items_of
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, ShardDescriptor
 from shardkv.state.values import HEADER, MARKER
-from shardkv.state.writes import DELETE_PAGE_KEYS
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
-from shardkv.wire.kv.frames import APPEND, DELETE, DELETE_RANGE, EXPIRE, PUT, TRANSACT_FULL, WITH_TTL
+from shardkv.wire.kv.frames import (
+    APPEND,
+    DELETE,
+    DELETE_RANGE,
+    EXPIRE,
+    PUT,
+    TRANSACT_FULL,
+    WITH_TTL,
+    pack_range,
+)
 from shardkv.wire.kv.transactions import Body, pack
 from shardkv.wire.kv.ttl import pack_with_ttl
 from tests.state.one_machine import write
@@ -35,17 +43,22 @@ def transaction(*writes, expected=()):
         pytest.param([(PUT, b"a", b"12345")], ITEM + 5, id="a put replaces the value"),
         pytest.param([(DELETE, b"a", b"")], ITEM, id="a delete"),
         pytest.param([(APPEND, b"a", b"1")], ITEM + OLD + 1, id="an append copies the whole value"),
-        pytest.param([(APPEND, b"b", b"1")], ITEM + 1, id="an append to an absent key"),
+        pytest.param([(APPEND, b"0", b"1")], ITEM + 1, id="an append to an absent key"),
         pytest.param([(EXPIRE, b"a", b"")], ITEM + OLD, id="a new TTL copies the whole value"),
         pytest.param([(APPEND, b"a", b"1")] * 3, ITEM + OLD + 3, id="a key is copied once"),
         pytest.param([(PUT, b"a", b""), (PUT, b"b", b"")], 2 * ITEM, id="two keys"),
-        pytest.param([(DELETE_RANGE, b"a", b"")], DELETE_PAGE_KEYS * ITEM, id="a range delete"),
+        pytest.param([(DELETE_RANGE, b"a", pack_range(b"", 0))], 12 * ITEM, id="a range delete"),
+        pytest.param([(DELETE_RANGE, b"a", pack_range(b"d", 0))], 3 * ITEM, id="a range with an end"),
+        pytest.param([(DELETE_RANGE, b"a", pack_range(b"", 5))], 5 * ITEM, id="a range with a limit"),
+        pytest.param([(DELETE_RANGE, b"c", pack_range(b"a", 0))], ITEM, id="an empty range"),
+        pytest.param([(DELETE_RANGE, b"a", b"")], ITEM, id="a malformed range"),
         pytest.param([(PUT, b"z", b"1")], 0, id="another shard"),
         pytest.param([(frames.RENEW, b"a", b""), (frames.RELEASE, b"a", b"")], 0, id="locks"),
         pytest.param([(frames.SETTLE, b"a", b""), (frames.ABANDON, b"a", b"")], 0, id="decisions"),
         pytest.param([transaction((PUT, b"a", b"1"), (PUT, b"z", b"1"))], ITEM + 1, id="a transaction"),
         pytest.param([(TRANSACT_FULL, b"a", b"?")], 0, id="a malformed transaction"),
         pytest.param([transaction(CLAIM, expected=STAMP)], 0, id="the renewal of a claim"),
+        pytest.param([transaction((WITH_TTL, b"0", CLAIM[2]), expected=STAMP)], ITEM, id="a new marker"),
         pytest.param([transaction(CLAIM)], ITEM + len(CLAIM[2]), id="an unconditional put with a TTL"),
         pytest.param([transaction((PUT, b"a", b""), expected=STAMP)], ITEM, id="a put without a TTL"),
         pytest.param(
@@ -60,7 +73,7 @@ def test_a_write_costs_what_the_copy_must_send_for_it(operations, cost):
     section = frames.pack_section(1, b"s" * 16, 0, bytes(kinds), range(len(kinds)), keys, arguments)
     writes = writes_of(frames.pack_frame(frames.WRITE, 0, 0, [section]))
     session_cost = ITEM_BYTES if cost else 0
-    assert cost_of(writes, ShardDescriptor(1, end=b"m"), Source(items=1).machine.engine) == cost + session_cost
+    assert cost_of(writes, ShardDescriptor(1, end=b"m"), Source(items=12).machine.engine) == cost + session_cost
 
 
 def copied_keys(group, baseline, start=b""):

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from shardkv.client.requests import DEFAULT_TIMEOUT
 from shardkv.observe.diagnosis import notes, problems
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.service import MigrationService
@@ -129,10 +130,14 @@ def test_a_load_that_the_copy_outruns_keeps_its_speed(share_of_link, is_slowed):
         interval = len(LARGE_VALUE) / (share_of_link * LINK_BYTES_PER_SECOND)
         load = Load(world).start(Writer(large_put, callers=1, interval=interval))
         await is_catching_up(world, move)
-        began = world_time()
+        began, target = world_time(), (await world.leader(2)).host
+        await asyncio.sleep(0.2)
+        target.pause()  # A hiccup is no trend.
+        await asyncio.sleep(0.4)
+        target.resume()
         await move.end(timeout=30)
         await load.stop()
-        assert world_time() - began > 2 * SCALED.catch_up_period_seconds
+        assert world_time() - began > SCALED.trend_periods * SCALED.catch_up_period_seconds
         assert bool((await world.leader(1)).group.throttle.held_seconds["migration"]) == is_slowed
 
     with_move(scenario)
@@ -191,6 +196,36 @@ def test_a_move_ends_over_a_link_that_needs_seconds_for_one_value():
         assert (await world.leader(1)).group.throttle.held_seconds["migration"] > 0
 
     with_move(scenario, link=6000)
+
+
+def test_many_callers_of_large_values_take_turns_within_their_timeout():
+    async def scenario(world: World, move: Move):
+        await move.begin()
+        load = Load(world).start(Writer(large_put, callers=55, interval=2))
+        await move.end(timeout=60)
+        await load.stop()
+        assert (await world.leader(1)).group.throttle.rejections["migration"] > 0
+
+    with_move(scenario)
+
+
+def test_a_clerk_does_not_let_its_slowed_writes_hold_up_those_to_other_shards():
+    async def scenario(world: World, move: Move):
+        clerk = world.clerk(DEFAULT_TIMEOUT)
+        await move.begin()
+        load = Load(world).start(
+            Writer(lambda _, *numbers: large_put(clerk, *numbers), callers=16, interval=0.4)
+        )
+        other_shard = probe(world, lambda _: clerk.put(b"0/probe", b"1"))
+        await eventually(move.is_slowing, poll_seconds=0.01)
+        await asyncio.sleep(4)  # The first frames were mixed.
+        since = world_time()
+        await move.end(timeout=60)
+        await load.stop()
+        await other_shard.stop()
+        assert other_shard.longest_call(since) < 0.05 < 1 < load.longest_call(since)
+
+    with_move(scenario)
 
 
 def test_locks_and_claims_outlast_a_slowed_load_of_their_own_clerk_and_the_status_explains_it():

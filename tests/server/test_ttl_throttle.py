@@ -70,9 +70,9 @@ async def test_a_large_debt_rejects_bulk_frames_for_a_bounded_time():
     leader = Leader()
     leader.machine.expiry.new_timers += 10**9
     with pytest.raises(Busy, match="faster than this group can expire them; come back in"):
-        await leader.write(4000)
+        await leader.write(40_000)
     assert 0 < await duration_of(leader.write(10)) < 0.01, "a frame with few TTLs waits only for its share"
-    await asyncio.sleep(2.01)
+    await asyncio.sleep(8.01)
     assert await duration_of(leader.write(4000, frames=2)) == pytest.approx(0.2, abs=0.02)
 
 
@@ -124,7 +124,7 @@ async def test_only_bulk_frames_with_ttls_wait(world: World):
     renew_claim = clerk.atomic().put("claim", "", ttl=60).commit
     for call in (lambda: put_many(None), lambda: clerk.expire("first", 60), renew_claim, lock):
         assert await duration_of(call()) < 0.2
-    bulk = asyncio.ensure_future(duration_of(put_many(60, keys=8000)))
+    bulk = asyncio.ensure_future(duration_of(put_many(60, keys=16_000)))
     await asyncio.sleep(0.1)
     other_claim = world.clerk().atomic().put("claim", "", ttl=60).commit
     for call in (held.release, lambda: clerk.get("first"), other_claim):

@@ -1,38 +1,45 @@
 """The write throttle holds replies and rejects frames by their bills, whatever the reason."""
 
 import asyncio
-from types import SimpleNamespace
+from contextlib import nullcontext
+from itertools import count
 
 import pytest
 
 from shardkv.observe.slow_parts import slow_notes
 from shardkv.raft.errors import Busy
-from shardkv.server.throttle import REPORT_SECONDS, Bill, Bucket, ThrottleReason, WriteThrottle
+from shardkv.server.throttle import PLACE_SECONDS, REPORT_SECONDS, Bill, Bucket, ThrottleReason, WriteThrottle
+from shardkv.wire.kv.frames import NO_SESSION, PUT, WRITE, pack_frame, pack_section, read_header
 from shardkv.wire.status import ReplicaStatus, SlowedWrites
 from tests.sim.loop import world_time
 from tests.sim.virtual_time import in_virtual_time
 
 
 class Leader:
-    """A frame is its own price, in each of the buckets."""
+    """The value of a frame's put is its price, in each of the buckets."""
 
     def __init__(self, *buckets):
-        self.bucket, *_ = buckets = buckets or (Bucket(ThrottleReason.MIGRATION, 7, max_wait_seconds=4),)
-        self.throttle = WriteThrottle([lambda price, _: [Bill(bucket, price) for bucket in buckets]])
+        self.bucket, *_ = buckets = buckets or (Bucket(ThrottleReason.MIGRATION, 7),)
+        self._sessions = count(1)
+        self.throttle = WriteThrottle(
+            [lambda frame, _: [Bill(bucket, float(frame[-8:])) for bucket in buckets]]
+        )
 
-    async def write(self, price, remaining_seconds=0):
+    async def write(self, price, remaining_seconds=10, session=NO_SESSION, key=b"k"):
         """Return for how long the reply was held."""
         began = world_time()
-        header = SimpleNamespace(remaining_ms=1000 * remaining_seconds)
-        await self.throttle.hold_reply(self.throttle.admit(price, header))
+        section = pack_section(7, session, 0, bytes([PUT]), [1], [key], [b"%8g" % price])
+        frame = pack_frame(WRITE, 0, 0, [section], remaining_ms=int(1000 * remaining_seconds))
+        await self.throttle.hold_reply(self.throttle.admit(frame, read_header(frame)))
         return world_time() - began
 
-    async def keep_writing(self, price, seconds, remaining_seconds=0):
+    async def keep_writing(self, price, seconds, remaining_seconds):
         """Return the total price of the admitted frames."""
+        session = next(self._sessions).to_bytes(16)
         total, end = 0.0, world_time() + seconds
         while world_time() < end:
             try:
-                await self.write(price, remaining_seconds)
+                await self.write(price, remaining_seconds, session)
                 total += price
             except Busy:
                 await asyncio.sleep(0.1)
@@ -45,7 +52,7 @@ class Leader:
 
 @pytest.mark.parametrize(
     ("prices", "remaining_seconds"),
-    [([0.1], 0), ([0.1] * 10, 0), ([0.5, 0.05, 0.05], 0), ([0.5] * 20, 0), ([0.5] * 3, 0.1)],
+    [([0.1], 10), ([0.1] * 10, 10), ([0.5, 0.05, 0.05], 10), ([0.5] * 20, 10), ([0.5] * 3, 0.1)],
     ids=["one writer", "equal writers", "mixed writers", "too many writers", "short timeouts"],
 )
 @in_virtual_time
@@ -53,6 +60,7 @@ async def test_writers_get_the_rate_of_the_bucket_and_no_more(prices, remaining_
     leader = Leader()
     totals = await asyncio.gather(*(leader.keep_writing(price, 60, remaining_seconds) for price in prices))
     assert 55 < sum(totals) < 66
+    assert min(totals) > 0.5 * max(totals), "no writer starves"
 
 
 @in_virtual_time
@@ -71,7 +79,7 @@ async def test_frames_are_free_until_the_credit_is_used_up():
     assert [await leader.write(0.4) for _ in range(4)] == pytest.approx([0, 0, 0.2, 0.4], abs=0.01)
 
 
-@pytest.mark.parametrize(("remaining_seconds", "held"), [(0, 4), (10, 4), (3, 1.5)])
+@pytest.mark.parametrize(("remaining_seconds", "held"), [(0, 0.5), (10, 4), (3, 1.5)])
 @in_virtual_time
 async def test_a_reply_is_held_for_a_bounded_time_within_its_deadline(remaining_seconds, held):
     assert await Leader().write(100, remaining_seconds) == pytest.approx(held, abs=0.01)
@@ -92,11 +100,33 @@ async def test_a_frame_that_would_wait_too_long_is_rejected_and_costs_nothing(de
     assert leader.throttle.rejections["migration"] == is_rejected
 
 
+@pytest.mark.parametrize(
+    ("first", "retry", "pause", "is_admitted"),
+    [
+        pytest.param({"session": b"a" * 16}, {"session": b"a" * 16, "key": b"x"}, 2, True, id="its session"),
+        pytest.param({"session": b"a" * 16}, {"session": b"b" * 16}, 2, False, id="another session"),
+        pytest.param({}, {"remaining_seconds": 0}, 2, True, id="its operations"),
+        pytest.param({}, {"key": b"x"}, 2, False, id="other operations"),
+        pytest.param({}, {}, 0.5, False, id="too early"),
+        pytest.param({}, {"key": b"x"}, PLACE_SECONDS + 0.1, True, id="its place has expired"),
+    ],
+)
+@in_virtual_time
+async def test_a_rejected_writer_goes_before_later_ones(first, retry, pause, is_admitted):
+    leader = Leader()
+    leader.bucket.charge(5)
+    with pytest.raises(Busy):
+        await leader.write(5, **first)
+    await asyncio.sleep(pause)
+    with nullcontext() if is_admitted else pytest.raises(Busy):
+        await leader.write(5, **retry)
+
+
 @in_virtual_time
 async def test_lifting_a_bucket_releases_its_replies_but_not_those_of_another():
-    leader = Leader(Bucket(ThrottleReason.MIGRATION, 7, max_wait_seconds=4), Bucket(ThrottleReason.COMPACTION))
+    leader = Leader(Bucket(ThrottleReason.MIGRATION, 7), Bucket(ThrottleReason.COMPACTION))
     asyncio.get_running_loop().call_later(0.1, leader.bucket.lifted.set)
-    assert await leader.write(3) == pytest.approx(0.5, abs=0.01)
+    assert await leader.write(0.5) == pytest.approx(0.5, abs=0.01)
     assert leader.throttle.held_seconds == pytest.approx({"expiry": 0, "compaction": 0.4, "migration": 0.1})
     assert leader.bucket.wait_seconds(3) == 0
 

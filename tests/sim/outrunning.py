@@ -101,6 +101,15 @@ async def cross_group_transaction(clerk, caller, call):
     await transact(clerk, [b"z/%d" % caller, *(random_key(caller, call, n) for n in range(4))])
 
 
+async def markers(clerk, caller, call):
+    """These look like the renewals of claims, but add keys."""
+    transaction = clerk.atomic()
+    for n in range(10):
+        key = random_key(caller, call, n) + bytes(600)
+        transaction.expect_absent(key).put(key, "", ttl=600)
+    await transaction.commit()
+
+
 async def job(clerk, caller, call):
     queue = clerk.queue("a/jobs", ttl=2)
     await queue.put(LARGE_VALUE)
@@ -126,6 +135,7 @@ WRITERS = {
     "extended TTLs": Writer(expire, callers=4, interval=0.07),
     "transactions": Writer(transaction, callers=6, interval=0.1),
     "cross-group transactions": Writer(cross_group_transaction, callers=6, interval=0.1),
+    "markers": Writer(markers, callers=7, interval=0.1),
     "queues": Writer(job, callers=8, interval=0.1),
     "range deletes": Writer(put_and_delete_range, callers=2, interval=0.1),
 }

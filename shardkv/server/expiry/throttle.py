@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from shardkv.server.throttle import Bill, Bucket, ThrottleReason
+from shardkv.server.throttle import MAX_WAIT_SECONDS, Bill, Bucket, ThrottleReason
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import FrameHeader
@@ -33,7 +33,7 @@ class ThrottleOptions:
     # After a quiet time, writers may be this far ahead of the rate.
     credit_seconds: float = 1.0
     # Any further debt is forgiven. It comes from writes that are not throttled, such as a restore's.
-    max_debt_seconds: float = 2.0
+    max_debt_seconds: float = 2 * MAX_WAIT_SECONDS
 
 
 OPTIONS = ThrottleOptions()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from collections import deque
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
@@ -33,7 +34,8 @@ class CatchUp:
 
     def __init__(self, position: int, journal_length: int, now: float, options: MigrationOptions) -> None:
         self._options = options
-        self._first_position, self._first_length = position, journal_length
+        # The position and the journal's length at the start of each recent period, and at the end of the last.
+        self._samples = deque([(position, journal_length)], maxlen=options.trend_periods + 1)
         self._period_began, self._period_bytes = now, 0
         self.bytes_per_second = 0.0  # The copy's rate, in the unit of `copy_cost.py`. It is 0 until measured.
         self.is_outrun = False  # This stays set, because the copy keeps up only while the writers are slowed.
@@ -45,11 +47,16 @@ class CatchUp:
             rate = self._period_bytes / elapsed
             self.bytes_per_second = (rate + self.bytes_per_second) / 2 if self.bytes_per_second else rate
             self._period_began, self._period_bytes = now, 0
-            copied = position - self._first_position
-            added = journal_length - self._first_length
-            if added > self._options.max_unslowed_share * copied:
-                self.is_outrun = True
+            self._samples.append((position, journal_length))
+            self.is_outrun = self.is_outrun or self._has_fallen_behind()
         self._period_bytes += cost
+
+    def _has_fallen_behind(self) -> bool:
+        """Whether the journal has hardly shrunk over the recent periods."""
+        if len(self._samples) <= self._options.trend_periods:
+            return False
+        (first_position, first_length), *_, (position, length) = self._samples
+        return length - first_length > self._options.max_unslowed_share * (position - first_position)
 
 
 class _Target:
@@ -59,7 +66,7 @@ class _Target:
         self.attempt = attempt  # The epoch and the attempt number.
         self.position = -1  # The highest position in the journal that it has requested.
         self.advanced_at = now
-        self.longest_gap = 0.0  # The longest time between two advances, except for those that were stalls.
+        self.longest_gaps = [0.0, 0.0]  # The two longest times between advances, the shorter one first.
         self.catch_up: CatchUp | None = None  # It is None while the target makes no progress.
         self.stall_timer: asyncio.TimerHandle | None = None
 
@@ -89,9 +96,7 @@ class CatchUpMeter:
         if position <= target.position and position < descriptor.journal_length:
             return
         target.position = position
-        gap = now - target.advanced_at
-        if gap < options.stuck_seconds:
-            target.longest_gap = max(target.longest_gap, gap)
+        target.longest_gaps = sorted([*target.longest_gaps, now - target.advanced_at])[-2:]
         target.advanced_at = now
         self._restart_stall_timer(shard, target)
 
@@ -101,17 +106,17 @@ class CatchUpMeter:
         cost = reply.ByteSize() + copy_cost.ITEM_BYTES * (reply.next.position - position)
         catch_up.record_pull(position, descriptor.journal_length, cost, now)
         if catch_up.is_outrun and shard not in self.slowed:
-            bucket = Bucket(
-                ThrottleReason.MIGRATION, shard, options.write_credit_seconds, options.max_write_wait_seconds
-            )
+            bucket = Bucket(ThrottleReason.MIGRATION, shard, options.write_credit_seconds)
             self.slowed[shard] = bucket, catch_up
 
     def _restart_stall_timer(self, shard: int, target: _Target) -> None:
         """A slow target has long gaps between its pulls, and must not be mistaken for a stalled one."""
         if target.stall_timer is not None:
             target.stall_timer.cancel()
-        usual_seconds = max(self._options.catch_up_period_seconds, 2 * target.longest_gap)
-        seconds = min(usual_seconds, self._options.stuck_seconds)
+        usual_gap, _ = target.longest_gaps  # The longest one may have been a stall.
+        seconds = min(
+            max(self._options.catch_up_period_seconds, 2 * usual_gap), self._options.max_pull_gap_seconds
+        )
         target.stall_timer = self._loop.call_later(seconds, self.lift, shard)
 
     def lift(self, shard: int) -> None:

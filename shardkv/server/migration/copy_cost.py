@@ -7,13 +7,14 @@ costly as that value. A cost is in bytes, and includes a fixed part for the CPU 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 from shardkv.raft.machine import STAMP
 from shardkv.raft.replica import Replica, unapplied_commands
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
-from shardkv.state.writes import DELETE_PAGE_KEYS
+from shardkv.state.writes import DELETE_PAGE_BYTES, DELETE_PAGE_KEYS
 from shardkv.storage.engine import Engine
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.frames import DELETE, DELETE_RANGE, PUT, WITH_TTL, MalformedFrame, Section
@@ -23,6 +24,8 @@ ITEM_BYTES = 128  # The fixed cost of an item. A chunk is full with as many item
 REPLACING_KINDS = frozenset((PUT, WITH_TTL, DELETE, transactions.PUT_KEEP_TTL))
 # These writes are free, because a delay would lose a lock, or keep the keys of a transaction locked.
 FREE_KINDS = frozenset((frames.RENEW, frames.RELEASE, frames.SETTLE, frames.ABANDON))
+
+CLAIM_RENEWAL = -1  # This replaces the kind of a write that is free if its key exists.
 
 Write = tuple[int, bytes, bytes]  # The kind, the key and the argument.
 
@@ -45,10 +48,10 @@ def _writes_of_transaction(kind: int, argument: bytes) -> Sequence[Write]:
         body = transactions.unpack(transactions.packed_body_of(kind, argument))
     except MalformedFrame:
         return ()  # It changes nothing when it is applied.
-    return () if _renews_claims(body) else body.writes
+    return [(CLAIM_RENEWAL, key, b"") for _, key, _ in body.writes] if _may_renew_claims(body) else body.writes
 
 
-def _renews_claims(body: transactions.Body) -> bool:
+def _may_renew_claims(body: transactions.Body) -> bool:
     """Whether a transaction looks like a queue's renewal, which puts an empty claim for each expected stamp."""
     puts_claims = all(
         kind == WITH_TTL and transactions.without_ttl(kind, argument) == (PUT, b"")
@@ -65,7 +68,10 @@ def cost_of(writes: Sequence[Write], descriptor: ShardDescriptor, engine: Engine
             continue
         item_bytes = ITEM_BYTES + len(key)
         if kind == DELETE_RANGE:
-            costs[key] = DELETE_PAGE_KEYS * item_bytes
+            costs[key] = item_bytes * max(1, _count_deleted(key, argument, descriptor, engine))
+        elif kind == CLAIM_RENEWAL:
+            if engine.get(layout.data_key(key)) is None:
+                costs[key] = item_bytes
         elif kind in REPLACING_KINDS:
             costs[key] = item_bytes + len(argument)
         elif key in costs:
@@ -74,6 +80,25 @@ def cost_of(writes: Sequence[Write], descriptor: ShardDescriptor, engine: Engine
             costs[key] = item_bytes + len(engine.get(layout.data_key(key)) or b"") + len(argument)
     session_bytes = ITEM_BYTES if costs else 0  # The writer's session entry changes too.
     return sum(costs.values()) + session_bytes
+
+
+def _count_deleted(start: bytes, argument: bytes, descriptor: ShardDescriptor, engine: Engine) -> int:
+    """About how many keys one page of a range deletion would remove now."""
+    try:
+        end, limit, _ = frames.unpack_range(argument)
+    except MalformedFrame:
+        return 0
+    stop = min(filter(None, (end, descriptor.end)), default=b"")
+    if stop and stop <= start:
+        return 0
+    count = size = 0
+    max_keys = min(limit or DELETE_PAGE_KEYS, DELETE_PAGE_KEYS)
+    for _, stored in islice(engine.scan(*layout.data_range(start, stop)), max_keys):
+        count += 1
+        size += len(stored)
+        if size >= DELETE_PAGE_BYTES:
+            break
+    return count
 
 
 def cost_in_flight(replica: Replica, machine: ShardMachine, descriptor: ShardDescriptor) -> int:

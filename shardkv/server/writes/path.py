@@ -213,6 +213,9 @@ class WritePath(Service):
         else:
             reply = await self._commit(frame, header)
         await self.throttle.hold_reply(holds)
+        if slowed := {hold.bucket.shard for hold in holds if hold.bucket.shard}:
+            # The clerk then sends the writes to these shards in frames of their own.
+            return frames.with_slowed_sections(reply, [shard in slowed for shard in frames.shards_of(frame)])
         return reply
 
     async def _commit_batch(self, frame: bytes, header: FrameHeader) -> bytes:
