@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 
 from shardkv.raft.errors import RaftError
@@ -51,6 +51,8 @@ class Executor:
         self._clock = asyncio.get_running_loop().time
         self.options = OPTIONS
         self.on_event = on_event  # It gets each committed step.
+        # It proposes the steps in which groups join. The server replaces it, to choose their shards.
+        self.propose_join: Callable[[ctl.AdminRequest], Awaitable[bytes]] = self._propose
         self.plan = Plan()  # The plan of the last round.
         self._monitor = Monitor(self._clock(), OPTIONS)
         self._term = 0  # The term to which the monitor belongs.
@@ -175,12 +177,16 @@ class Executor:
     async def commit(self, change: pb.NodeChange) -> str:
         """Commit a change. Returns the reason if it was rejected. Raises RaftError."""
         request = ctl.AdminRequest(nodes=change.SerializeToString(deterministic=True))
-        reply = ctl.AdminReply.FromString(await self._replica.propose(request.SerializeToString()))
+        propose = self.propose_join if change.joins else self._propose
+        reply = ctl.AdminReply.FromString(await propose(request))
         if not reply.refusal:
             for event in change.events:
                 log.info("nodes: %s%s", event.what, f": {event.reason}" if event.reason else "")
                 self.on_event(event)
-        return reply.message
+        return reply.message if reply.refusal else ""
+
+    async def _propose(self, request: ctl.AdminRequest) -> bytes:
+        return await self._replica.propose(request.SerializeToString())
 
     async def _send(self, request: MemberChange | Transfer) -> None:
         report = request.report
