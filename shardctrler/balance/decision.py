@@ -29,7 +29,9 @@ class BalanceOperation:
     reason: str
     key: bytes = b""
     to: Gid = 0
-    size: int = 0  # The bytes that move to another group, at least 1. It is 0 if unknown.
+    # The bytes that move to another group, or that are to move after a split by load. That is at least 1, or 0
+    # if unknown.
+    size: int = 0
 
 
 @dataclass(frozen=True, slots=True)

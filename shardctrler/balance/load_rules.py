@@ -158,7 +158,8 @@ def _obstacle(view: ClusterView, gid: Gid) -> str:
     pinned = view.statistics.auto.pinned
     has_pins = any(load.work and id in pinned for id, load in view.newest[gid].shards.items())
     moved = "are pinned, have moved" if has_pins else "have moved"
-    return f"its shards {moved} within half an hour, or cannot be split so that the load is divided"
+    cause = "so that the load is divided" if view.may_split else "because the limit on shards is reached"
+    return f"its shards {moved} within half an hour, or cannot be split {cause}"
 
 
 def _fill_underused(view: ClusterView) -> Steps[None]:
@@ -261,7 +262,7 @@ class _ReliefSearch:
     @cached_property
     def _spots(self) -> dict[ShardId, float]:
         """The loads of the source's shards that have a hot key or sequential keys."""
-        sampled = self._view.sampled_shards(self._source)
+        sampled = self._view.all_sampled_shards(self._source)
         return {shard.id: load.work for shard, load in sampled if is_one_spot(self._view.keys(shard))}
 
     @cached_property
@@ -337,7 +338,8 @@ class _ReliefSearch:
             if not view.helps(self._source, target, shard.id, self._wanted_work(target) / load.work):
                 return None
             reason = f"{_describe_load(view, self._source)}, and the shard has enough for several groups"
-            return _Relief(BalanceOperation("split", shard.id, reason, key), 0.0, even_size)
+            operation = BalanceOperation("split", shard.id, reason, key, size=max(1, even_size))
+            return _Relief(operation, 0.0, even_size)
         leaves_target_idler = work <= self._even_work(target)
         fits = view.work[target] + work <= OPTIONS.relieved_ratio * _fair_load(view)
         is_small_step = (fits or leaves_target_idler) and self._adds_up(self._even_work(target))
@@ -361,7 +363,7 @@ def _per_byte(work: float, size: float) -> float:
 
 def _note_hot_keys(view: ClusterView, gid: Gid) -> None:
     """Add a note for operators about each hot key in the group."""
-    for shard, load in view.sampled_shards(gid):
+    for shard, load in view.all_sampled_shards(gid):
         if view.load_weights[gid] * load.work <= view.mean_work / 2:
             continue
         hot = hot_key(view.keys(shard))

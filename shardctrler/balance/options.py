@@ -116,7 +116,7 @@ class BalancerOptions:
     # A shard that gets sequential keys must be this large before a new tail is split off.
     min_tail_split_bytes: int = 4 << 20
     # Splits by load stop at this mean number of shards per group, plus the shards that the amount of data
-    # justifies.
+    # justifies. Shards below both `nearly_empty_bytes` and `max_merge_load` do not count.
     max_shards_per_group: int = 8
     # Merges stop at this mean number of shards per group.
     min_shards_per_group: int = 4

@@ -35,7 +35,7 @@ class OperationRecord:
     other: ShardId = 0  # The new shard of a split, or the right shard of a merge.
     source: Gid = 0  # The group that gave up a shard, or 0.
     reason: str = ""
-    size: int = 0  # The bytes that moved, at least 1. It is 0 if unknown.
+    size: int = 0  # As in `decision.py::BalanceOperation`.
 
     @property
     def moved_shard(self) -> ShardId:

@@ -240,9 +240,14 @@ class ClusterView:
 
     def sampled_shards(self, gid: Gid) -> Iterator[tuple[Shard, ShardLoad]]:
         """Those few of `shards` that have sampled keys."""
+        return ((shard, load) for shard, load in self.all_sampled_shards(gid) if self.may_change(gid, shard.id))
+
+    def all_sampled_shards(self, gid: Gid) -> Iterator[tuple[Shard, ShardLoad]]:
+        """The shards with sampled keys whose load stays at the group, including those that may not change."""
         for id, load in self.newest[gid].shards.items():
-            if load.keys and self.may_change(gid, id):
-                yield self.config.by_id[id], self.mean_load(gid, id)
+            shard = self.config.by_id.get(id)
+            if load.keys and shard is not None and shard.gid == gid and id not in self._changed_shards:
+                yield shard, self.mean_load(gid, id)
 
     def keys(self, shard: Shard) -> list[list[bytes]]:
         """The keys sampled in each of the newest windows, the newest first."""
@@ -294,7 +299,25 @@ class ClusterView:
         max_shards = (
             OPTIONS.max_shards_per_group * len(self.gids) + self.total_size // OPTIONS.min_size_difference_bytes
         )
-        return self.shard_count < max_shards
+        return self.shard_count < max_shards or self.shard_count - self._unused_shard_count < max_shards
+
+    @cached_property
+    def _unused_shard_count(self) -> int:
+        """The number of shards with hardly any data or load, which do not count towards the limit on shards.
+
+        The shards of the last hour's splits by load always count. Otherwise a load that wanders through the
+        key space would leave new shards behind much faster than merges remove them.
+        """
+        splits = [
+            record for record in self.statistics.auto.operations if record.kind == "split" and record.size
+        ]
+        recent = {record.shard for record in splits} | {record.other for record in splits}
+        shards = self.config.by_id
+        return sum(
+            id in shards and shards[id].gid in self.windows and id not in recent
+            for id, peak in self.statistics.peaks.items()
+            if peak.size < OPTIONS.nearly_empty_bytes and peak.last_work < OPTIONS.max_merge_load
+        )
 
     # ---- Operations
 
