@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 
@@ -167,6 +167,16 @@ def _add_moves(message: pb.Change, moves: Sequence[Move]) -> None:
                 target=group_to_pb(target) if target else None,
             ).SerializeToString()
         message.moves.add(shard=move.shard, start=move.start, end=move.end).MergeFromString(routes[route])
+
+
+def placement_to_pb(placement: Mapping[ShardId, Gid]) -> pb.Placement:
+    return pb.Placement(shards=placement.keys(), gids=placement.values())
+
+
+def placement_in(request: pb.AdminRequest) -> dict[ShardId, Gid] | None:
+    if not request.HasField("placement"):
+        return None
+    return dict(zip(request.placement.shards, request.placement.gids, strict=False))
 
 
 def _split_from_pb(split: pb.Split) -> Split:

@@ -85,7 +85,7 @@ class Claim(_message.Message):
     def __init__(self, gid: _Optional[int] = ..., incarnation: _Optional[int] = ..., joined: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., lost: bool = ...) -> None: ...
 
 class AdminRequest(_message.Message):
-    __slots__ = ("session", "seq", "acked_below", "issued_ms", "join", "leave", "move", "split", "merge", "rebalance", "initialize", "set_user", "remove_user", "access_control", "set_quota", "remove_quota", "readdress", "set_auto", "pin", "set_move_rate", "retain", "act", "claim", "level", "rebuild", "loss", "recovered", "import_state", "nodes", "revoke", "wait_ms", "user")
+    __slots__ = ("session", "seq", "acked_below", "issued_ms", "join", "leave", "move", "split", "merge", "rebalance", "initialize", "set_user", "remove_user", "access_control", "set_quota", "remove_quota", "readdress", "set_auto", "pin", "set_move_rate", "retain", "act", "claim", "level", "rebuild", "loss", "recovered", "import_state", "nodes", "revoke", "wait_ms", "user", "placement")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     ACKED_BELOW_FIELD_NUMBER: _ClassVar[int]
@@ -118,6 +118,7 @@ class AdminRequest(_message.Message):
     REVOKE_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     session: bytes
     seq: int
     acked_below: int
@@ -150,7 +151,16 @@ class AdminRequest(_message.Message):
     revoke: bytes
     wait_ms: int
     user: str
-    def __init__(self, session: _Optional[bytes] = ..., seq: _Optional[int] = ..., acked_below: _Optional[int] = ..., issued_ms: _Optional[int] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., move: _Optional[_Union[MoveShard, _Mapping]] = ..., split: _Optional[_Union[SplitShard, _Mapping]] = ..., merge: _Optional[_Union[MergeShard, _Mapping]] = ..., rebalance: _Optional[_Union[Rebalance, _Mapping]] = ..., initialize: _Optional[_Union[Initialize, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., remove_user: _Optional[_Union[RemoveUser, _Mapping]] = ..., access_control: _Optional[_Union[SetAccessControl, _Mapping]] = ..., set_quota: _Optional[_Union[Quota, _Mapping]] = ..., remove_quota: _Optional[_Union[Quota, _Mapping]] = ..., readdress: _Optional[_Union[Group, _Mapping]] = ..., set_auto: _Optional[_Union[SetAuto, _Mapping]] = ..., pin: _Optional[_Union[Pin, _Mapping]] = ..., set_move_rate: _Optional[_Union[SetMoveRate, _Mapping]] = ..., retain: _Optional[_Union[Retention, _Mapping]] = ..., act: _Optional[_Union[Act, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., level: _Optional[int] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ..., loss: _Optional[_Union[Loss, _Mapping]] = ..., recovered: bool = ..., import_state: _Optional[bytes] = ..., nodes: _Optional[bytes] = ..., revoke: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., user: _Optional[str] = ...) -> None: ...
+    placement: Placement
+    def __init__(self, session: _Optional[bytes] = ..., seq: _Optional[int] = ..., acked_below: _Optional[int] = ..., issued_ms: _Optional[int] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., move: _Optional[_Union[MoveShard, _Mapping]] = ..., split: _Optional[_Union[SplitShard, _Mapping]] = ..., merge: _Optional[_Union[MergeShard, _Mapping]] = ..., rebalance: _Optional[_Union[Rebalance, _Mapping]] = ..., initialize: _Optional[_Union[Initialize, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., remove_user: _Optional[_Union[RemoveUser, _Mapping]] = ..., access_control: _Optional[_Union[SetAccessControl, _Mapping]] = ..., set_quota: _Optional[_Union[Quota, _Mapping]] = ..., remove_quota: _Optional[_Union[Quota, _Mapping]] = ..., readdress: _Optional[_Union[Group, _Mapping]] = ..., set_auto: _Optional[_Union[SetAuto, _Mapping]] = ..., pin: _Optional[_Union[Pin, _Mapping]] = ..., set_move_rate: _Optional[_Union[SetMoveRate, _Mapping]] = ..., retain: _Optional[_Union[Retention, _Mapping]] = ..., act: _Optional[_Union[Act, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., level: _Optional[int] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ..., loss: _Optional[_Union[Loss, _Mapping]] = ..., recovered: bool = ..., import_state: _Optional[bytes] = ..., nodes: _Optional[bytes] = ..., revoke: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., user: _Optional[str] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ...) -> None: ...
+
+class Placement(_message.Message):
+    __slots__ = ("shards", "gids")
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    GIDS_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    gids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shards: _Optional[_Iterable[int]] = ..., gids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AdminReply(_message.Message):
     __slots__ = ("refusal", "message", "num", "clock_ms", "unconfirmed")

@@ -26,6 +26,7 @@ class GroupChange(NamedTuple):
     at_ms: int
     joined: tuple[Gid, ...]
     left: tuple[Gid, ...]
+    num: int
 
 
 class MapHistory:
@@ -56,7 +57,7 @@ class MapHistory:
         outline = pb.ChangeOutline.FromString(encoded)
         if outline.joined or outline.left:
             joined = tuple(group.gid for group in outline.joined)
-            self._group_changes.append(GroupChange(outline.at_ms, joined, tuple(outline.left)))
+            self._group_changes.append(GroupChange(outline.at_ms, joined, tuple(outline.left), len(self)))
 
     def page(self, since: int, limit: int) -> list[bytes]:
         """The changes after configuration `since`, up to `limit` and about `PAGE_BYTES`, but at least one."""
@@ -72,6 +73,10 @@ class MapHistory:
     def group_changes_after(self, at_ms: int) -> Iterator[GroupChange]:
         """The joins and leaves after this time, newest first."""
         return takewhile(lambda change: change.at_ms > at_ms, reversed(self._group_changes))
+
+    def last_leave(self, gid: Gid) -> int:
+        """The last configuration in which the group left, or 0."""
+        return next((change.num for change in reversed(self._group_changes) if gid in change.left), 0)
 
     def replay(self, num: int) -> Iterator[Config]:
         """Replay the history up to configuration `num` in small steps. Only the last result is complete."""

@@ -32,6 +32,7 @@ from shardkv.shardctrler.codec import (
     decode_config,
     group_from_pb,
     group_to_pb,
+    placement_in,
 )
 from shardkv.shardctrler.history import MapHistory
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
@@ -63,10 +64,11 @@ LOSS_LEVEL = 4  # A group that has lost all of its disks can leave, and its shar
 MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited.
 NODES_LEVEL = 6  # The state can have nodes. It has them only if `shardkv init` has founded the cluster.
 POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule.
+PLACEMENT_LEVEL = 8  # The leader can choose the moves of a join, leave or rebalance.
 # An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
 # LEVEL right after its first entry.
 AUTOMATIC_LEVEL = LOSS_LEVEL
-LEVEL = POLICY_LEVEL  # The highest level that this release supports.
+LEVEL = PLACEMENT_LEVEL  # The highest level that this release supports.
 
 
 class ControllerMachine(InMemoryMachine):
@@ -202,12 +204,9 @@ class ControllerMachine(InMemoryMachine):
             return None
         _, command = unstamp(entry)
         request = pb.AdminRequest.FromString(command)
-        if request.WhichOneof("op") in ("join", "leave", "rebalance"):
-            return self._prepare(entry, partial(self._plan, request))
-        node_change = nodes_pb2.NodeChange.FromString(request.nodes)
-        if node_change.joins:
-            return self._prepare(entry, partial(self._plan_node_joins, node_change.joins))
-        return None
+        if not is_redistribution(request):
+            return None
+        return self._prepare(entry, partial(self.plan_change, request))
 
     def _prepare(self, entry: Entry, plan: Callable[[], Change | None]) -> Steps[None]:
         try:
@@ -246,7 +245,7 @@ class ControllerMachine(InMemoryMachine):
                     self.in_doubt = True
                     self.nodes.begin_recovery()
                 case "nodes":
-                    return self._apply_node_change(nodes_pb2.NodeChange.FromString(request.nodes))
+                    return self._apply_node_change(request)
                 case "rebuild":
                     return self._rebuild(request.rebuild, request.user)
                 case "loss":
@@ -321,7 +320,7 @@ class ControllerMachine(InMemoryMachine):
 
     def _change_map(self, request: pb.AdminRequest) -> None:
         """Make the change of the map that an operator has requested. Raises AdminRejection."""
-        change = self._prepared.change if self._prepared else self._plan(request)
+        change = self._prepared.change if self._prepared else self.plan_change(request)
         if change is None:
             return
         self._append_change(self._with_addresses(change), request.user)
@@ -343,29 +342,35 @@ class ControllerMachine(InMemoryMachine):
             kind = "move"  # An older controller records it so, and all replicas must have the same state.
         self.auto.record(replace(plan.record, num=self.config.num, kind=kind))
 
-    def _apply_node_change(self, change: nodes_pb2.NodeChange) -> bytes:
+    def _apply_node_change(self, request: pb.AdminRequest) -> bytes:
         """Apply a step of the nodes' planner, or an admin's request about nodes. Raises AdminRejection."""
+        change = nodes_pb2.NodeChange.FromString(request.nodes)
         self._check_level(NODES_LEVEL)
         if self.level > NODES_LEVEL and not self.nodes.founding:
             raise AdminRejection(RejectionCode.BAD_REQUEST, "this cluster was started by hand, without nodes")
         self._check_not_in_doubt()
         self.nodes.check_version(change)
         if change.joins:
-            joined = self._prepared.change if self._prepared else self._plan_node_joins(change.joins)
+            joined = self._prepared.change if self._prepared else self._plan_node_joins(request)
             self._append_change(self._with_addresses(joined))
             self.auto.record_manual_change("join", joined, self.clock_ms)
         self.nodes.apply(change, self.clock_ms)
         return self._reply()
 
-    def _plan_node_joins(self, gids: Sequence[Gid]) -> Change:
+    def _plan_node_joins(self, request: pb.AdminRequest) -> Change:
         """No operator has requested this join, so it leaves pinned shards where they are."""
-        joined = planner.join(self.config, [self.nodes.as_group(gid) for gid in gids])
+        groups = [self.nodes.as_group(gid) for gid in joining_groups(request)]
+        joined = planner.join(self.config, groups, self._placement(request))
         moves = tuple(
             move
             for move in joined.moves
             if move.shard not in self.auto.pinned or not self.config.by_id[move.shard].gid
         )
         return replace(joined, moves=moves, reason="the nodes have a new group")
+
+    def _placement(self, request: pb.AdminRequest) -> planner.Placement | None:
+        """The moves that the leader has chosen. Older controllers ignore them, so lower levels do too."""
+        return placement_in(request) if self.level >= PLACEMENT_LEVEL else None
 
     def _reply(self, refusal: RejectionCode | None = None, message: str = "") -> bytes:
         return pb.AdminReply(
@@ -486,7 +491,7 @@ class ControllerMachine(InMemoryMachine):
             reason = f"group {group.gid} runs at {','.join(addresses)}: give these addresses"
             raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
 
-    def _plan(self, request: pb.AdminRequest) -> Change | None:
+    def plan_change(self, request: pb.AdminRequest) -> Change | None:
         """The change of the map that a request requires, or None if nothing changes. Raises AdminRejection."""
         config = self.config
         self._check_not_in_doubt()
@@ -496,9 +501,11 @@ class ControllerMachine(InMemoryMachine):
                 if self.nodes.founding:
                     for group in groups:
                         self._check_rejoin(group)
-                return planner.join(config, groups)
+                return planner.join(config, groups, self._placement(request))
+            case "nodes":
+                return self._plan_node_joins(request)
             case "leave":
-                return planner.leave(config, request.leave.gids, request.leave.force)
+                return planner.leave(config, request.leave.gids, request.leave.force, self._placement(request))
             case "move":
                 return planner.move(config, request.move.shard, request.move.gid)
             case "split":
@@ -506,7 +513,7 @@ class ControllerMachine(InMemoryMachine):
             case "merge":
                 return planner.merge(config, request.merge.shard)
             case "rebalance":
-                change = planner.rebalance(config)
+                change = planner.rebalance(config, self._placement(request))
                 return change if change.moves else None
             case "retain":
                 self._check_level(POLICY_LEVEL)
@@ -690,6 +697,17 @@ class ControllerMachine(InMemoryMachine):
         self._last_addresses = received._last_addresses
         self._claims = received._claims
         self._prepared = None
+
+
+def joining_groups(request: pb.AdminRequest) -> list[Gid]:
+    """The groups that an operator or the nodes' planner adds with this request."""
+    planned = nodes_pb2.NodeChange.FromString(request.nodes).joins
+    return [*planned, *(group.gid for group in request.join.groups)]
+
+
+def is_redistribution(request: pb.AdminRequest) -> bool:
+    """Whether a request spreads the shards over the groups anew."""
+    return request.WhichOneof("op") in ("leave", "rebalance") or bool(joining_groups(request))
 
 
 def recovered_command(machine: ControllerMachine) -> bytes:

@@ -1,15 +1,17 @@
 """Validates admin requests, and plans the `Change` of the shard map that each one requires. Pure.
 
 Joins, leaves and `rebalance` give all groups the same number of shards with as few moves as possible, like the
-shard controller of MIT 6.824. Planning is deterministic, so every controller plans the same change. All
-functions raise AdminRejection if the request is invalid.
+shard controller of MIT 6.824 (`even_shares.py`), unless the leader has chosen their moves
+(`redistribution.py`). Planning is deterministic, so every controller plans the same change. All functions raise
+AdminRejection if the request is invalid.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from shardkv.shardctrler.even_shares import plan as plan
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group, unknown_shard
 from shardkv.shardctrler.shard_map import (
     NO_GROUP,
@@ -31,6 +33,9 @@ from shardkv.wire.util.text import plural
 MAX_SPLIT_KEY_BYTES = 4096
 # The limits of a retention rule. Every join repeats the rule, so it must stay small.
 MAX_RETAINED_PREFIXES, MAX_RETAINED_PREFIX_BYTES, MIN_RETAINED_BYTES = 64, 256, 1_000_000
+
+# The group to which each of some shards moves.
+Placement = Mapping[ShardId, Gid]
 
 
 def initialize(config: Config, count: int) -> Change | None:
@@ -54,7 +59,7 @@ def initialize(config: Config, count: int) -> Change | None:
     return Change(1, initial=shards)
 
 
-def join(config: Config, groups: Sequence[Group]) -> Change:
+def join(config: Config, groups: Sequence[Group], placement: Placement | None = None) -> Change:
     """Add groups, and spread the shards evenly over all groups with as few moves as possible."""
     if not groups:
         raise AdminRejection(RejectionCode.BAD_REQUEST, "join needs at least one group")
@@ -72,7 +77,7 @@ def join(config: Config, groups: Sequence[Group]) -> Change:
     num = config.num + 1
     joined = tuple(replace(group, joined=num) for group in groups)
     live = config.groups | {group.gid: group for group in joined}
-    return Change(num, joined=joined, moves=_even_moves(config, live))
+    return Change(num, joined=joined, moves=_even_moves(config, live, placement))
 
 
 def readdress(config: Config, group: Group) -> Change | None:
@@ -103,7 +108,9 @@ def _check_addresses(group: Group, used: dict[str, Gid]) -> None:
         used[address] = group.gid
 
 
-def leave(config: Config, gids: Sequence[Gid], force: bool = False) -> Change:
+def leave(
+    config: Config, gids: Sequence[Gid], force: bool = False, placement: Placement | None = None
+) -> Change:
     """Remove groups, and move their shards to the others.
 
     Removing the last group requires `force`, and leaves the shards unassigned.
@@ -121,11 +128,11 @@ def leave(config: Config, gids: Sequence[Gid], force: bool = False) -> Change:
             f"no group would be left to serve the {plural(len(config.by_id), 'shard')}: add another group "
             "first, or use --force and leave the shards without a group until one joins",
         )
-    return Change(config.num + 1, left=tuple(sorted(leaving)), moves=_even_moves(config, live))
+    return Change(config.num + 1, left=tuple(sorted(leaving)), moves=_even_moves(config, live, placement))
 
 
-def rebalance(config: Config) -> Change:
-    return Change(config.num + 1, moves=_even_moves(config, config.groups))
+def rebalance(config: Config, placement: Placement | None = None) -> Change:
+    return Change(config.num + 1, moves=_even_moves(config, config.groups, placement))
 
 
 def move(config: Config, shard_id: ShardId, gid: Gid) -> Change:
@@ -135,6 +142,12 @@ def move(config: Config, shard_id: ShardId, gid: Gid) -> Change:
     if shard.gid == gid:
         raise AdminRejection(RejectionCode.ALREADY_THERE, f"shard {shard_id} is already on group {gid}")
     return Change(config.num + 1, moves=(_move(config, shard, config.groups[gid]),))
+
+
+def move_many(config: Config, placement: Placement, reason: str) -> Change:
+    """Move several shards. Those that cannot move, or are at their target already, are skipped."""
+    targets = _possible_moves(config, config.groups, placement)
+    return Change(config.num + 1, moves=_moves(config, config.groups, targets), reason=reason)
 
 
 def split(config: Config, shard_id: ShardId, key: bytes, new_shard: ShardId) -> Change:
@@ -175,16 +188,41 @@ def require_shard(config: Config, shard_id: ShardId) -> Shard:
     return config.by_id[shard_id]
 
 
-def _even_moves(config: Config, live: dict[Gid, Group]) -> tuple[Move, ...]:
+def holders(config: Config) -> dict[ShardId, Gid]:
+    """The group to which the map last assigned each shard, or `NO_GROUP`."""
+    return {shard.id: shard.holder or shard.gid for shard in config.by_id.values()}
+
+
+def _even_moves(config: Config, live: dict[Gid, Group], placement: Placement | None) -> tuple[Move, ...]:
     """The moves that spread the shards evenly over the `live` groups, or unassign them if there are none."""
     if not live:
         return tuple(_move(config, shard, None) for shard in config.shards() if shard.gid)
-    owners = {shard.id: shard.holder or shard.gid for shard in config.by_id.values()}
-    moves = plan(owners, live)
+    moves = plan(holders(config), live) if placement is None else _follow_placement(config, live, placement)
     for shard in config.by_id.values():
         if shard.gid == NO_GROUP and shard.id not in moves:
             moves[shard.id] = shard.holder  # Its holder has joined again, so no data has to migrate.
-    return tuple(_move(config, config.by_id[shard], live[gid]) for shard, gid in sorted(moves.items()))
+    return _moves(config, live, moves)
+
+
+def _follow_placement(config: Config, live: dict[Gid, Group], placement: Placement) -> dict[ShardId, Gid]:
+    """Adapt the leader's choice to the map, which may have changed since. Every shard gets a live group."""
+    moves = _possible_moves(config, live, placement)
+    owners = holders(config) | moves
+    orphans = [shard for shard, gid in owners.items() if gid not in live]
+    even = plan(owners, live) if orphans else {}
+    return moves | {shard: even[shard] for shard in orphans}
+
+
+def _possible_moves(config: Config, live: dict[Gid, Group], placement: Placement) -> dict[ShardId, Gid]:
+    return {
+        shard: gid
+        for shard, gid in placement.items()
+        if gid in live and shard in config.by_id and config.by_id[shard].gid != gid
+    }
+
+
+def _moves(config: Config, live: dict[Gid, Group], targets: Placement) -> tuple[Move, ...]:
+    return tuple(_move(config, config.by_id[shard], live[gid]) for shard, gid in sorted(targets.items()))
 
 
 def _move(config: Config, shard: Shard, target: Group | None) -> Move:
@@ -194,40 +232,6 @@ def _move(config: Config, shard: Shard, target: Group | None) -> Move:
         # which it left, and the groups store them with the shard.
         source = config.groups.get(shard.holder) or Group(shard.holder, ())
     return Move(shard.id, shard.start, shard.end, source, target)
-
-
-# ---- Spreading shards evenly
-#
-# With s shards and g groups, s mod g groups get one shard more than the others. These are the groups that
-# already have the most. So a group gives up only the shards above its target, gains shards only up to its
-# target, and no shard moves twice.
-
-
-def plan(owners: Mapping[ShardId, Gid], live: Iterable[Gid]) -> dict[ShardId, Gid]:
-    """The new owners of the shards that must move, so that the groups' numbers of shards differ by at most one.
-
-    `owners` maps every shard to its group. A group that is not in `live` loses all its
-    shards. If `live` is empty, no shard moves. O(n log n).
-    """
-    gids = sorted(live)
-    if not gids:
-        return {}
-    held: dict[Gid, list[ShardId]] = {gid: [] for gid in gids}
-    unassigned: list[ShardId] = []
-    for shard in sorted(owners):
-        held.get(owners[shard], unassigned).append(shard)
-    base, extra = divmod(len(owners), len(gids))
-    by_size = sorted(gids, key=lambda gid: (-len(held[gid]), gid))
-    target = {gid: base + (rank < extra) for rank, gid in enumerate(by_size)}
-    for gid in gids:
-        unassigned += held[gid][target[gid] :]
-    moves: dict[ShardId, Gid] = {}
-    unassigned.sort(reverse=True)
-    for gid in gids:
-        for _ in range(target[gid] - len(held[gid])):
-            moves[unassigned.pop()] = gid
-    assert not unassigned, "a shard has no new owner"
-    return moves
 
 
 def retain(config: Config, prefixes: Sequence[bytes], minutes: int, max_bytes: int) -> Change:

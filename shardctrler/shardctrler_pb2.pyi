@@ -11,6 +11,7 @@ from shardkv.shardctrler.controller_pb2 import Shard as Shard
 from shardkv.shardctrler.controller_pb2 import Group as Group
 from shardkv.shardctrler.controller_pb2 import Claim as Claim
 from shardkv.shardctrler.controller_pb2 import AdminRequest as AdminRequest
+from shardkv.shardctrler.controller_pb2 import Placement as Placement
 from shardkv.shardctrler.controller_pb2 import AdminReply as AdminReply
 from shardkv.shardctrler.controller_pb2 import Move as Move
 from shardkv.shardctrler.controller_pb2 import Split as Split

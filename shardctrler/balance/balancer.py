@@ -25,7 +25,7 @@ from shardkv.shardctrler.balance.loads import LoadStatistics, PackedLoads, Windo
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF
 from shardkv.shardctrler.machine import DRAIN_LEVEL, ControllerMachine
-from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, quote_key
+from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, ShardId, quote_key
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
@@ -260,6 +260,12 @@ class Balancer:
             return None
         log.info("auto: configuration %d: %s", reply.num, describe_operation(operation))
         return reply.num
+
+    def shard_loads(self) -> dict[ShardId, float]:
+        """The load of every shard, or nothing if too little load was reported in this term."""
+        if self._loads is None or self._term != self._replica.term:
+            return {}
+        return self._loads.shard_loads(self._machine.config.by_id)
 
     def heat(self, visibility: KeyVisibility = ALL_KEYS) -> pb.HeatReply:
         """The heat map of the load since this replica became the leader. Raises NotLeader."""

@@ -165,6 +165,19 @@ class LoadStatistics:
         peak = self.peaks.get(shard.id)
         return ShardLoad(peak.last_work, peak.size, peak.last_keys) if peak is not None else None
 
+    def shard_loads(self, shards: Collection[ShardId]) -> dict[ShardId, float]:
+        """The last load of each of these shards. If the clients are pausing, the recent peaks stand in for it.
+
+        The result is empty if neither is worth spreading.
+        """
+        peaks = {shard: peak for shard, peak in self.peaks.items() if shard in shards}
+        loads = {shard: peak.last_work for shard, peak in peaks.items()}
+        if sum(loads.values()) < OPTIONS.min_load:
+            loads = {shard: peak.work for shard, peak in peaks.items()}
+        if sum(loads.values()) < OPTIONS.min_load:
+            return {}
+        return dict.fromkeys(shards, 0.0) | loads
+
     @property
     def total_work(self) -> float:
         return sum(windows[-1].work for windows in self.windows.values())

@@ -87,7 +87,7 @@ def test_a_new_cluster_skips_an_absent_founder_once_a_group_or_a_feature_needs_i
     async def scenario(world: World) -> None:
         assert await levels(world, 6.0) == {AUTOMATIC_LEVEL}, "it may be about to start with an older release"
         await (use(world, "retain") if needs_it_first else world.join(1))
-        assert await levels(world) == {LEVEL}
+        assert await levels(world) == {POLICY_LEVEL if needs_it_first else LEVEL}
 
     with controllers_reporting({LAST: SILENT}):
         scenario()
