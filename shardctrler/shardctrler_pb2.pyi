@@ -17,6 +17,7 @@ from shardkv.shardctrler.controller_pb2 import Move as Move
 from shardkv.shardctrler.controller_pb2 import Split as Split
 from shardkv.shardctrler.controller_pb2 import Merge as Merge
 from shardkv.shardctrler.controller_pb2 import Change as Change
+from shardkv.shardctrler.controller_pb2 import VoidedChain as VoidedChain
 from shardkv.shardctrler.controller_pb2 import Join as Join
 from shardkv.shardctrler.controller_pb2 import Leave as Leave
 from shardkv.shardctrler.controller_pb2 import MoveShard as MoveShard
@@ -170,7 +171,7 @@ class LoadReply(_message.Message):
     def __init__(self, next_ms: _Optional[int] = ...) -> None: ...
 
 class Holdings(_message.Message):
-    __slots__ = ("group", "config_num", "shards", "hand_overs", "last_shard", "accounts", "busy", "retention")
+    __slots__ = ("group", "config_num", "shards", "hand_overs", "last_shard", "accounts", "busy", "retention", "level")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CONFIG_NUM_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -179,6 +180,7 @@ class Holdings(_message.Message):
     ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
     group: _controller_pb2.Claim
     config_num: int
     shards: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Shard]
@@ -187,17 +189,20 @@ class Holdings(_message.Message):
     accounts: bytes
     busy: bool
     retention: _controller_pb2.Retention
-    def __init__(self, group: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[_controller_pb2.Shard, _Mapping]]] = ..., hand_overs: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., last_shard: _Optional[int] = ..., accounts: _Optional[bytes] = ..., busy: bool = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ...) -> None: ...
+    level: int
+    def __init__(self, group: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[_controller_pb2.Shard, _Mapping]]] = ..., hand_overs: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., last_shard: _Optional[int] = ..., accounts: _Optional[bytes] = ..., busy: bool = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., level: _Optional[int] = ...) -> None: ...
 
 class HandOver(_message.Message):
-    __slots__ = ("epoch", "move", "closed")
+    __slots__ = ("epoch", "move", "closed", "foreign_change")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     MOVE_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
+    FOREIGN_CHANGE_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     move: _controller_pb2.Move
     closed: bool
-    def __init__(self, epoch: _Optional[int] = ..., move: _Optional[_Union[_controller_pb2.Move, _Mapping]] = ..., closed: bool = ...) -> None: ...
+    foreign_change: int
+    def __init__(self, epoch: _Optional[int] = ..., move: _Optional[_Union[_controller_pb2.Move, _Mapping]] = ..., closed: bool = ..., foreign_change: _Optional[int] = ...) -> None: ...
 
 class RebuildRequest(_message.Message):
     __slots__ = ("addresses", "data_is_lost", "confirmed", "user", "lost")

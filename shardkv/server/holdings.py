@@ -36,6 +36,7 @@ class HoldingsService(Service):
         await self._replica.read_barrier()
         machine = self._machine
         reply = holdings(machine.ownership, machine.incarnation, voters(self._replica))
+        reply.level = machine.level
         reply.accounts = self._host.users_copy()
         if machine.change_log.state.terms:  # The group has learned a rule, which may be an empty one.
             reply.retention.CopyFrom(machine.change_log.rule)
@@ -102,6 +103,7 @@ class _Replay:
                 held[shard] = (event.start, event.end, event.epoch)
                 if event.peer is not None:
                     self._add_migration(shard, held[shard], source=event.peer, target=self._group)
+                    self._reply.hand_overs[-1].foreign_change = event.foreign_change
             case Event.LOST:
                 start, end, _ = held.pop(shard)
                 assert event.peer is not None

@@ -33,8 +33,9 @@ def raise_level(gids: tuple[int, ...], controllers: str | None, timeout: float, 
     moves and restores into a group faster. Level 6 gives keys versions, which conditional writes and retained
     changes need. Level 7 records locks and TTLs in the change log, for `shardkv undo`. Level 8 frees the
     expiry timers that moves leave behind, and deletes expired sessions faster. Level 9 lets `shardkv history`
-    report a gap even after a clock was set back. No data is rewritten. The default is all groups. A group keeps
-    its level unless all of its replicas are running and upgraded. It is safe to repeat the command.
+    report a gap even after a clock was set back. Level 10 lets `admin leave --data-is-lost` keep a shard that
+    was moved on while it was on its way to the lost group. No data is rewritten. The default is all groups. A
+    group keeps its level unless all of its replicas are running and upgraded. It is safe to repeat the command.
 
     \b
     Examples:
