@@ -18,6 +18,7 @@ from shardkv.shardctrler.shard_map import (
     Shard,
     ShardId,
     Split,
+    VoidedChain,
 )
 from shardkv.wire.util.proto_fields import pack_field
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
@@ -141,6 +142,7 @@ def encode_change(change: Change) -> Steps[pb.Change]:
         readdressed=[group_to_pb(group) for group in change.readdressed],
         reason=change.reason,
         retention=retention_to_pb(change.retention),
+        voided=[pb.VoidedChain(shard=each.shard, epoch=each.epoch) for each in change.voided],
     )
     yield from map_batches(partial(_add_moves, message), change.moves, MOVES_PER_STEP)
     if change.split is not None:
@@ -240,4 +242,5 @@ def _change_with(moves: Iterable[Move], message: pb.Change) -> Change:
         readdressed=tuple(map(group_from_pb, message.readdressed[:])),
         reason=message.reason,
         retention=retention_in(message),
+        voided=tuple(VoidedChain(each.shard, each.epoch) for each in message.voided[:]),
     )

@@ -64,7 +64,7 @@ LOSS_LEVEL = 4  # A group that has lost all of its disks can leave, and its shar
 MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited.
 NODES_LEVEL = 6  # The state can have nodes. It has them only if `shardkv init` has founded the cluster.
 POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule.
-PLACEMENT_LEVEL = 8  # The leader can choose the moves of a join, leave or rebalance.
+PLACEMENT_LEVEL = 8  # The leader can choose the moves of a redistribution, and a loss can void migrations.
 # An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
 # LEVEL right after its first entry.
 AUTOMATIC_LEVEL = LOSS_LEVEL

@@ -167,6 +167,17 @@ class Merge:
 
 
 @dataclass(frozen=True, slots=True)
+class VoidedChain:
+    """The migrations of `shard` after the one of `epoch` never happen, because the target of that one is lost.
+
+    The same change moves the shard from that target back to the source (`recovery/loss.py`).
+    """
+
+    shard: ShardId
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
 class Retention:
     """The keys whose changes each group keeps in its change log, for how long, and up to which size."""
 
@@ -197,6 +208,7 @@ class Change:
     reason: str = ""  # The balancer's reason for this change. It is empty if a user requested the change.
     # A new rule. A join repeats the current one, because a group learns only the changes from its join on.
     retention: Retention | None = None
+    voided: tuple[VoidedChain, ...] = ()
 
 
 @dataclass

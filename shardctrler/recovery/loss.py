@@ -5,6 +5,16 @@ also record which joins are lost (`machine.py::Claims`). A group that waits for 
 the controllers, and begins with an empty shard (`shardkv/server/migration/`). A shard that was still migrating
 to a lost group stays at its source.
 
+If the map has moved such a shard on, further groups wait for it behind the lost one. The change then voids
+those migrations (`VoidedChain`), which is safe for these reasons:
+
+- The source has not frozen the shard, so no later group of the chain can have any of its data, and each
+  reports that it still waits. Only a pull of the lost group could change that. The source cannot take the shard
+  back and pass it on meanwhile, because a chain is voided only if the source cannot end it by itself.
+- A later group would begin with an empty shard when it learns of the loss. But it acts on a loss only after it
+  has learned the change of the same log entry (`StallTracker.is_peer_lost`), which makes it give up its copy.
+- Older releases do neither. So all groups of the chain must be at a feature level that rules them out.
+
 No two groups may serve a shard afterwards. So all other groups must first report their holdings. A replica of a
 lost group that comes back queries the controllers before it serves, and exits (`shardkv/process/users.py`).
 """
@@ -12,7 +22,7 @@ lost group that comes back queries the controllers before it serves, and exits (
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from hashlib import blake2b
 
@@ -30,8 +40,9 @@ from shardkv.shardctrler.recovery.foreign_groups import (
 )
 from shardkv.shardctrler.recovery.rebuild import PendingMigration, pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
-from shardkv.shardctrler.shard_map import Config, Gid, KeyRange, Move, ShardId
+from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, KeyRange, Move, ShardId, VoidedChain
 from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.util.key_text import range_arguments
 from shardkv.wire.util.shield import shielded
@@ -40,88 +51,171 @@ Join = tuple[Gid, int]  # A group's number, and the configuration in which it jo
 
 
 def plan(
-    config: Config, lost: Iterable[Join], pending: Sequence[PendingMigration]
+    config: Config,
+    lost: Iterable[Join],
+    pending: Sequence[PendingMigration],
+    able_to_void: Collection[Gid] = (),
 ) -> tuple[pb.Loss, list[str], list[KeyRange]]:
     """Plan the removal of the `lost` joins. Returns the request, lines for the operator, and the lost ranges.
 
-    `pending` has all unfinished migrations. Raises AdminRejection if data of a lost shard remains where the map
-    cannot assign it again.
+    `pending` has all unfinished migrations in epoch order. `able_to_void` has the groups that can follow a
+    `VoidedChain`. Raises AdminRejection if data of a lost shard remains where the map cannot assign it again.
     """
-    lost = set(lost)
-    # If the number has been reused, the group that has it now stays.
-    leaving = [gid for gid, group in sorted(config.groups.items()) if (gid, group.joined) in lost]
-    change = planner.leave(config, leaving) if leaving else None
-    moves = {move.shard: move for move in change.moves} if change is not None else {}
-    outcomes: dict[ShardId, str] = {}
-    lost_ranges: dict[ShardId, KeyRange] = {}
-    for migration in pending:
-        source, target = migration.move.source, migration.move.target
-        assert source is not None and target is not None
-        if (target.gid, target.joined) in lost:
-            moves[migration.move.shard] = _move_back(config, migration, moves)
-            warning = ". What was written later is LOST" if migration.closed else ""
-            outcomes[migration.move.shard] = f"stays at group {source.gid}, which still has it{warning}"
+    loss = _LossPlan(config, set(lost), pending, able_to_void)
+    return loss.request(), loss.lines(), list(loss.lost_ranges.values())
+
+
+class _LossPlan:
+    """Decides what becomes of each shard that a lost group owns, was to get, or was to pass on."""
+
+    def __init__(
+        self,
+        config: Config,
+        lost: set[Join],
+        pending: Sequence[PendingMigration],
+        able_to_void: Collection[Gid],
+    ) -> None:
+        self._config, self._lost, self._pending, self._able_to_void = config, lost, pending, able_to_void
+        # If the number has been reused, the group that has it now stays.
+        self._leaving = [gid for gid, group in sorted(config.groups.items()) if self._is_lost(group)]
+        leave_moves = planner.leave(config, self._leaving).moves if self._leaving else ()
+        self._moves = {move.shard: move for move in leave_moves}
+        self._voided: list[VoidedChain] = []
+        self._cancelled: set[PendingMigration] = set()  # These end without a copy, so they lose nothing.
+        self._outcomes: dict[ShardId, str] = {}
+        self.lost_ranges: dict[ShardId, KeyRange] = {}
+        for migration in pending:
+            if migration not in self._cancelled:
+                self._add_migration(migration)
+        for shard in config.shards():
+            if shard.gid in self._leaving and shard.id not in self._outcomes:
+                _, target = _route(self._moves[shard.id])
+                self._outcomes[shard.id] = f"is LOST, and begins empty at group {target.gid}"
+                self.lost_ranges[shard.id] = shard
+
+    def request(self) -> pb.Loss:
+        loss = pb.Loss(num=self._config.num)
+        for gid, joined in sorted(self._lost):
+            loss.lost.add(gid=gid, joined=joined)
+        if self._leaving or self._moves:
+            moves, voided = tuple(self._moves.values()), tuple(self._voided)
+            change = Change(self._config.num + 1, left=tuple(self._leaving), moves=moves, voided=voided)
+            loss.change.CopyFrom(change_to_pb(change))
+        return loss
+
+    def lines(self) -> list[str]:
+        ranges = {id: self.lost_ranges.get(id) or self._config.by_id[id] for id in self._outcomes}
+        return [
+            f"shard {id} ({range_arguments(keys.start, keys.end, ' to ')}) {self._outcomes[id]}"
+            for id, keys in ranges.items()
+        ]
+
+    def _is_lost(self, group: Group) -> bool:
+        return (group.gid, group.joined) in self._lost
+
+    def _add_migration(self, migration: PendingMigration) -> None:
+        move = migration.move
+        source, target = _route(move)
+        if self._is_lost(target):
+            self._keep_at_source(migration)
+            if move.shard not in self.lost_ranges:  # Otherwise an earlier migration has lost its keys.
+                warning = ". What was written later is LOST" if migration.closed else ""
+                self._outcomes[move.shard] = f"stays at group {source.gid}, which still has it{warning}"
             if migration.closed:
-                lost_ranges[migration.move.shard] = migration.move
-        elif (source.gid, source.joined) in lost:
-            outcomes[migration.move.shard] = (
-                f"is LOST, and begins empty at group {target.gid}, which waits for it"
+                self.lost_ranges[move.shard] = move
+        elif self._is_lost(source):
+            self._outcomes[move.shard] = f"is LOST, and begins empty at group {target.gid}, which waits for it"
+            self.lost_ranges[move.shard] = move
+
+    def _keep_at_source(self, migration: PendingMigration) -> None:
+        """Cancel a migration to a lost group. Raises AdminRejection if that is impossible."""
+        move, shard = migration.move, self._config.by_id.get(migration.move.shard)
+        source, target = _route(move)
+        later = [each for each in self._pending if each.epoch > migration.epoch and each.move.overlaps(move)]
+        if shard is not None and later and _returns(later[0], migration):
+            self._cancelled.add(later[0])  # The source takes the shard back by itself.
+            return
+        situation = (
+            f"group {source.gid} still has shard {move.shard}, which was on its way to group {target.gid}"
+        )
+        if source.gid not in self._config.groups:
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"{situation}, but has left since: let it join again first (`shardkv admin join`)",
             )
-            lost_ranges[migration.move.shard] = migration.move
-    loss = pb.Loss(num=config.num)
-    for gid, joined in sorted(lost):
-        loss.lost.add(gid=gid, joined=joined)
-    if change is not None:
-        loss.change.CopyFrom(change_to_pb(replace(change, moves=tuple(moves.values()))))
-    for shard in config.shards():
-        if shard.gid in leaving and shard.id not in outcomes:
-            target = moves[shard.id].target
-            assert target is not None
-            outcomes[shard.id] = f"is LOST, and begins empty at group {target.gid}"
-            lost_ranges[shard.id] = shard
-    ranges = {id: lost_ranges.get(id) or config.by_id[id] for id in outcomes}
-    lines = [
-        f"shard {id} ({range_arguments(keys.start, keys.end, ' to ')}) {outcomes[id]}"
-        for id, keys in ranges.items()
-    ]
-    return loss, lines, list(lost_ranges.values())
+        is_whole = shard is not None and (shard.start, shard.end) == (move.start, move.end)
+        is_moved_on = shard is None or shard.epoch != migration.epoch
+        if not is_whole or (is_moved_on and not self._is_only_copy(migration, later)):
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"{situation}, but was split, merged or moved on since: only a new cluster can have all of its "
+                "keys, from a backup (`shardkv restore`)",
+            )
+        if is_moved_on:
+            self._check_able_to_void([migration, *later], situation)
+            self._voided.append(VoidedChain(move.shard, migration.epoch))
+            self._cancelled.update(later)
+        self._moves[move.shard] = replace(move, source=target, target=self._config.groups[source.gid])
+
+    def _is_only_copy(self, migration: PendingMigration, later: Sequence[PendingMigration]) -> bool:
+        """Whether the source has the only data of a shard, and all its later owners are lost or wait for it."""
+        if migration.closed or any(_shape(each.move) != _shape(migration.move) for each in later):
+            return False
+        waiting = {_route(migration.move)[0].gid}
+        for each in later:
+            source, target = _route(each.move)
+            if source.gid not in waiting and not self._is_lost(source):
+                return False
+            waiting.add(target.gid)
+        holder = self._config.by_id[migration.move.shard].holder
+        return holder in waiting or holder in self._leaving
+
+    def _check_able_to_void(self, chain: Sequence[PendingMigration], situation: str) -> None:
+        """Raises AdminRejection unless every remaining group of the chain would drop its part in it."""
+        gids = {group.gid for each in chain for group in _route(each.move) if not self._is_lost(group)}
+        unable = " ".join(str(gid) for gid in sorted(gids) if gid not in self._able_to_void)
+        if unable:
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"{situation}, but was moved on since. To keep its keys, the groups of those moves need "
+                f"feature level {Feature.VOIDED_CHAINS.level}: start and upgrade them, let any that has left "
+                f"join again, run `shardkv admin raise-level {unable}`, and repeat this command",
+            )
 
 
-def _move_back(config: Config, migration: PendingMigration, moves: dict[ShardId, Move]) -> Move:
-    """The move that returns a shard to the source of its migration. Raises AdminRejection if the map has
-    changed the shard since.
-    """
-    move, shard = migration.move, config.by_id.get(migration.move.shard)
+def _route(move: Move) -> tuple[Group, Group]:
     assert move.source is not None and move.target is not None
-    source_group = config.groups.get(move.source.gid)
-    situation = (
-        f"group {move.source.gid} still has shard {move.shard}, which was on its way to group {move.target.gid}"
+    return move.source, move.target
+
+
+def _shape(move: Move) -> tuple[ShardId, bytes, bytes]:
+    return move.shard, move.start, move.end
+
+
+def _returns(following: PendingMigration, migration: PendingMigration) -> bool:
+    """Whether `following` cancels `migration` at its source, as in `ShardDescriptor.is_returning`."""
+    source, target = _route(migration.move)
+    next_source, next_target = _route(following.move)
+    return (
+        (next_source.gid, next_source.joined, next_target.gid) == (target.gid, target.joined, source.gid)
+        and _shape(following.move) == _shape(migration.move)
+        and following.foreign_change <= migration.epoch
     )
-    if source_group is None:
-        raise AdminRejection(
-            RejectionCode.UNSAFE,
-            f"{situation}, but has left since: let it join again first (`shardkv admin join`)",
-        )
-    unchanged = shard is not None and (shard.start, shard.end, shard.epoch) == (
-        move.start,
-        move.end,
-        migration.epoch,
-    )
-    if not unchanged or move.shard not in moves:
-        raise AdminRejection(
-            RejectionCode.UNSAFE,
-            f"{situation}, but was split, merged or moved on since: only a new cluster can have all of its "
-            "keys, from a backup (`shardkv restore`)",
-        )
-    return replace(moves[move.shard], target=source_group)
 
 
 class GroupLossRecovery:
     """Collects the holdings of all groups, and then shows or commits the plan."""
 
     def __init__(
-        self, replica: Replica, machine: ControllerMachine, dialer: Dialer, nodes: NodeService
+        self,
+        replica: Replica,
+        machine: ControllerMachine,
+        dialer: Dialer,
+        nodes: NodeService,
+        allow_voiding: Callable[[], Awaitable[object]],
     ) -> None:
+        """`allow_voiding` raises the controllers' feature level. It raises AdminRejection and RaftError."""
+        self._allow_voiding = allow_voiding
         self._replica, self._machine, self._dialer, self._nodes = replica, machine, dialer, nodes
 
     async def rebuild(self, request: pb.RebuildRequest) -> bytes:
@@ -133,7 +227,13 @@ class GroupLossRecovery:
         self._replica.check_leader()
         try:
             lost, found = await self._survey(set(request.lost))
-            loss, lines, ranges = plan(self._machine.config, lost, pending_migrations(found))
+            config = self._machine.config
+            able_to_void = {
+                holdings.group.gid
+                for holdings in found
+                if holdings.level >= Feature.VOIDED_CHAINS.level and holdings.config_num >= config.num
+            }
+            loss, lines, ranges = plan(config, lost, pending_migrations(found), able_to_void)
             if not lines and not loss.HasField("change"):
                 raise AdminRejection(
                     RejectionCode.UNSAFE,
@@ -146,6 +246,11 @@ class GroupLossRecovery:
         digest = blake2b(loss.SerializeToString(deterministic=True), digest_size=16).hexdigest()
         if request.confirmed != digest:
             return as_json(lines, ranges, plan=digest)
+        try:
+            if loss.change.voided:
+                await self._allow_voiding()
+        except AdminRejection as rejected:
+            return as_json(lines, refused=str(rejected))
         # Both entries must be proposed, even if the caller disconnects between them.
         reply, note = await shielded(asyncio.ensure_future(self._commit(loss, request.user)))
         if reply.refusal:

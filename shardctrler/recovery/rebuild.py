@@ -40,12 +40,14 @@ class PendingMigration:
     epoch: int
     move: Move
     closed: bool = False  # The source has stopped serving, so the target may have newer data.
+    foreign_change: int = 0  # See `pb.HandOver`.
 
     @classmethod
     def of(cls, message: pb.HandOver) -> PendingMigration:
         move = message.move
         source, target = group_from_pb(move.source), group_from_pb(move.target)
-        return cls(message.epoch, Move(move.shard, move.start, move.end, source, target), message.closed)
+        decoded = Move(move.shard, move.start, move.end, source, target)
+        return cls(message.epoch, decoded, message.closed, message.foreign_change)
 
 
 def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: bool = False) -> pb.Rebuild:

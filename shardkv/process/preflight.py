@@ -3,13 +3,12 @@
 The controllers' state machine is deterministic and cannot query anything. So it would accept changes that make
 keys wait for a group that is down, or that lock processes out. These checks run before the proposal, for every
 kind of client: the command line, the library and gRPC. Where that helps, they first return shards to their
-source. Otherwise they reject the request. The request's `force` flag skips them.
+source (`shardctrler/redirects.py`). Otherwise they reject the request. The request's `force` flag skips them.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -22,9 +21,9 @@ from shardkv.observe.nodes import placement_problems
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
 from shardkv.process.revocation_checks import check_admin_remains, check_revocation
 from shardkv.raft.replica import all_addresses, voters
-from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import ANY_INCARNATION
+from shardkv.shardctrler.redirects import RedirectGuard
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.shardctrler.shard_map import Config, Gid, Group, ShardId
@@ -55,9 +54,14 @@ class PreflightChecks:
             case "join":
                 # Use at most half of the time for which the caller waits.
                 timeout = request.wait_ms / 2000 if request.wait_ms else STARTING_SECONDS
-                return await self._check_join(request.join.groups, min(timeout, STARTING_SECONDS))
+                warning = await self._check_join(request.join.groups, min(timeout, STARTING_SECONDS))
+                await self._return_shards(request)
+                return warning
+            case "move" | "rebalance" | "nodes":
+                await self._return_shards(request)
             case "leave" if not request.leave.force:
-                await self._prepare_leave(request)
+                await self._check_leave(request)
+                await self._return_shards(request)
             case "split" if not request.split.force:
                 await self._check_split_or_merge(request.split.shard)
             case "merge" if not request.merge.force:
@@ -95,18 +99,16 @@ class PreflightChecks:
                 "move ends",
             )
 
-    async def _prepare_leave(self, request: pb.AdminRequest) -> None:
-        """Check that the data fits, and return shards that are migrating to a leaving group that is down.
-
-        Otherwise such a shard would move on to a third group, which would try to pull it from the group that is
-        down, and clients would be routed to that third group.
+    async def _check_leave(self, request: pb.AdminRequest) -> None:
+        """Check that the data fits, and that each shard which migrates to a leaving group that is down can
+        return to its source.
         """
         config = self._config
         gids = set(request.leave.gids)
         present = [config.groups[gid] for gid in sorted(gids & config.groups.keys())]
         statuses = await asyncio.gather(*map(self._statuses, present))
         leaders = {group.gid: leader_among(each) for group, each in zip(present, statuses, strict=True)}
-        await self._check_space(config, request.leave.gids, leaders.values())
+        await self._check_space(config, request, leaders.values())
         down = {gid for gid, leader in leaders.items() if leader is None}
         if not down or not config.groups.keys() - gids:
             return  # All leaving groups are up, or no group would remain, which the state machine rejects.
@@ -126,14 +128,9 @@ class PreflightChecks:
                     f"{each}. With --force group {each.target} leaves, and the shard's keys are unavailable "
                     "until it replies",
                 )
-        for each in blocked:
-            if each.source not in gids and self._config.by_id[each.shard].gid == each.target:
-                await self._propose_step(request, move=pb.MoveShard(shard=each.shard, gid=each.source))
-                # A manual move pins the shard, but no operator chose this placement.
-                await self._propose_step(request, pin=pb.Pin(shard=each.shard, pinned=False))
 
     async def _check_space(
-        self, config: Config, gids: Sequence[Gid], leaders: Iterable[ReplicaStatus | None]
+        self, config: Config, request: pb.AdminRequest, leaders: Iterable[ReplicaStatus | None]
     ) -> None:
         """Reject a leave whose shards do not fit on the disks of the groups to which they would move."""
         sizes = {
@@ -144,7 +141,8 @@ class PreflightChecks:
         }
         arriving = Counter[Gid]()
         with suppress(AdminRejection):  # The state machine rejects an invalid request.
-            for move in planner.leave(config, gids).moves if sizes else ():
+            change = self._server.machine.plan_change(request) if sizes else None
+            for move in change.moves if change else ():
                 assert move.target is not None
                 arriving[move.target.gid] += sizes.get(move.shard, 0)
         arriving = +arriving  # This drops the groups that get no bytes.
@@ -159,14 +157,9 @@ class PreflightChecks:
                 "large shards first. With --force the command goes on, and the moves wait for space",
             )
 
-    async def _propose_step(self, on_behalf_of: pb.AdminRequest, **operation: pb.MoveShard | pb.Pin) -> None:
-        """Propose a preparatory step on behalf of a request. Raises RaftError."""
-        step = pb.AdminRequest(
-            session=os.urandom(16), seq=1, issued_ms=self._server.replica.now_ms(), user=on_behalf_of.user
-        )
-        for name, message in operation.items():
-            getattr(step, name).CopyFrom(message)
-        await self._server.replica.propose(step.SerializeToString())
+    async def _return_shards(self, request: pb.AdminRequest) -> None:
+        server = self._server
+        await RedirectGuard(server.machine, server.redistributor, self._dialer, request).return_shards()
 
     async def _has_leader(self, gid: Gid) -> bool:
         """Whether the group has a reachable leader, or does not exist."""

@@ -15,6 +15,10 @@ the whole migration, because the map returns the shard. A target that has instal
 a target that gave up does not install. A source that has not frozen needs no such reply: when the map returns
 the shard, it just continues to serve.
 
+A source cannot take back a shard that the map has passed on from the target to a third group. If that target is
+lost before the source has frozen, the map *voids* the rest of the chain (`shardctrler/recovery/loss.py`). Each
+group then rewrites its queue as if the map had returned the shard at once.
+
 Two groups may have the same id: the first one left or lost its disks, and then the second one joined. Each must
 follow only the map changes that concern itself. So a group is identified by its id and the configuration in
 which it joined. `joins` has this group's own joins, as claimed from the controllers (`shardctrler/machine.py`).
@@ -31,9 +35,9 @@ from bisect import bisect_right, insort
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
-from shardkv.shardctrler.shard_map import Change, Gid, Group, KeyRange, ShardId, overlap
+from shardkv.shardctrler.shard_map import Change, Gid, Group, KeyRange, ShardId, VoidedChain, overlap
 from shardkv.state.floors import Floors, join_floors, split_floors, uniform_floors
 
 # ---- States, events and transitions
@@ -347,6 +351,9 @@ class Ownership:
         """Queue the events of the next configuration for our shards, and fire those that can fire."""
         assert change.num == self.config_num + 1, "configurations must be learned in order"
         self.config_num = change.num
+        for chain in change.voided:
+            self._void(chain, change.num)
+        voided = {chain.shard for chain in change.voided}
         for move in change.moves:
             source, target = move.source, move.target
             if target is None:
@@ -357,7 +364,7 @@ class Ownership:
                 # This holds even if the source has our id: it held the shard, and is another group.
                 event = Event.CREATED if source is None else Event.GAINED
                 known = self.descriptors.get(move.shard)
-                foreign_change = known.foreign_change if known is not None else 0
+                foreign_change = known.foreign_change if known is not None and move.shard not in voided else 0
                 self._queue(
                     move.shard,
                     QueuedEvent(event, change.num, move.start, move.end, source, foreign_change=foreign_change),
@@ -376,6 +383,21 @@ class Ownership:
         # This comes last, because a source that has joined again may have new addresses.
         self._follow_addresses(change)
         return self._drain()
+
+    def _void(self, chain: VoidedChain, num: int) -> None:
+        """Drop our part in the shard's migrations after `chain.epoch`. A copy that has begun will be given up.
+
+        Only groups that have such a part change, and the controllers have checked that all of them are at
+        `Feature.VOIDED_CHAINS`. So no replica that ignores the chain derives another state.
+        """
+        descriptor = self.descriptors.get(chain.shard)
+        if descriptor is None:
+            return
+        if descriptor.state is State.PULLING and descriptor.epoch > chain.epoch:
+            descriptor.queue = [QueuedEvent(Event.LOST, num, peer=descriptor.peer)]
+        else:
+            descriptor.queue = list(takewhile(lambda pending: pending.epoch <= chain.epoch, descriptor.queue))
+        self.changed.add(chain.shard)
 
     def _mark_foreign_changes(self, change: Change) -> None:
         """Mark our former shards that their new owner splits, merges or passes on in this change."""

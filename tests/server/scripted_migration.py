@@ -18,7 +18,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.raft.retention import RetentionLeases
 from shardkv.server.migration import target, tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
-from shardkv.shardctrler.shard_map import Change, Move
+from shardkv.shardctrler.shard_map import Change, Config, Move
 from shardkv.state import commands, layout
 from shardkv.state.codec import cursor_from_pb, cursor_to_pb, put_items, table_to_pb
 from shardkv.state.machine import JOINS, ShardMachine
@@ -121,6 +121,9 @@ class Controllers:
 
     async def lost_joins(self, timeout):
         return self.lost
+
+    async def query(self, num, timeout):
+        return Config(num=max((change.num for change in self.log), default=0))
 
 
 class Levels:

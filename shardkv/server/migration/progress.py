@@ -7,7 +7,7 @@ code for programs in `reason`. `StallReason` lists the codes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from typing import NamedTuple
@@ -77,7 +77,15 @@ class Stall(NamedTuple):
 class StallTracker:
     """Records stalled migrations, and finds out whether the peer group of one has been declared lost."""
 
-    def __init__(self, controller: ControllerClient, peers: PeerClient, options: MigrationOptions) -> None:
+    def __init__(
+        self,
+        controller: ControllerClient,
+        peers: PeerClient,
+        options: MigrationOptions,
+        has_learned_map: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        """`has_learned_map` returns whether the group has learned all changes of the map that concern it."""
+        self._has_learned_map = has_learned_map
         self._controller, self._peers, self._options = controller, peers, options
         self.stalls: dict[tuple[int, int], Stall] = {}  # Keyed by shard and epoch.
         # The group id and join configuration of each group whose disks are lost, according to the controllers.
@@ -133,6 +141,10 @@ class StallTracker:
         """Whether an admin has declared that the peer group of a stalled migration lost all of its disks.
 
         All tasks share one cached result, because the controllers send it with the whole shard map.
+
+        The change that goes with a loss may cancel a migration from the lost group, because an earlier owner
+        still serves the shard. The target must not begin with an empty shard then. So a loss counts only once
+        this group has learned that change, and never for an incoming migration that is cancelled.
         """
         assert descriptor.peer is not None
         now = asyncio.get_running_loop().time()
@@ -141,8 +153,14 @@ class StallTracker:
         if is_due and join not in self._lost_joins and now >= self._next_lost_poll_at:
             self._next_lost_poll_at = now + self._options.lost_poll_seconds
             with suppress(ControllerUnavailable):
-                self._lost_joins = await self._controller.lost_joins(CALL_SECONDS)
-        return join in self._lost_joins
+                await self._poll_lost_joins()
+        is_cancelled = descriptor.state is State.PULLING and descriptor.is_returning
+        return join in self._lost_joins and not is_cancelled
+
+    async def _poll_lost_joins(self) -> None:
+        lost = await self._controller.lost_joins(CALL_SECONDS)
+        if lost != self._lost_joins and (self._has_learned_map is None or await self._has_learned_map()):
+            self._lost_joins = lost
 
 
 class MigrationLog:

@@ -75,7 +75,7 @@ class LeaderTasks:
         self._tasks: dict[TaskKey, asyncio.Task[None]] = {}
         self._peers = PeerClient(dialer, rng)
         self._log = MigrationLog(asyncio.get_running_loop().time)
-        self._tracker = StallTracker(controller, self._peers, options)
+        self._tracker = StallTracker(controller, self._peers, options, self._has_learned_map)
         pacer = Pacer(options, lambda: controller.max_move_rate)
         self._fetcher = ShardFetcher(
             replica, machine, self._peers, self._tracker, pacer, options, levels, self._back_off
@@ -149,6 +149,14 @@ class LeaderTasks:
                     )
                 elif changes:
                     await self._claim(changes[0].num)
+
+    async def _has_learned_map(self) -> bool:
+        """Whether the group has learned the latest configuration, or learns no more because another group has
+        taken its id. Raises ControllerUnavailable.
+        """
+        latest = await self._controller.query(None, CALL_SECONDS)
+        ownership = self._machine.ownership
+        return ownership.config_num >= latest.num or ownership.foreign_joins_through > ownership.config_num
 
     async def _repeat_ignored_rule(self) -> None:
         """Commit the retention rule that the group learned before it reached level 6.

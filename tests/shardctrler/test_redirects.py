@@ -1,0 +1,317 @@
+"""Tests that redirecting an unfinished move hides no key, and that a shard behind a lost group keeps its keys.
+
+In each scenario, group `n` begins with shard `n`, and shard 1 is on its way from group 1 to group 3.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from random import Random
+from unittest import mock
+
+import pytest
+
+from shardkv.process.preflight import PreflightChecks
+from shardkv.server.holdings import holdings
+from shardkv.server.migration.tasks import LeaderTasks
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
+from shardkv.shardctrler.recovery import loss
+from shardkv.shardctrler.recovery.rebuild import pending_migrations
+from shardkv.shardctrler.rejections import AdminRejection
+from shardkv.state.ownership import State
+from shardkv.wire.kv.features import Feature
+from tests.cases import cases
+from tests.server.migrations import freeze, state_at
+from tests.sim.lost_groups import give_up
+from tests.sim.network import SimDialer
+from tests.sim.world import World, in_world
+
+pytestmark = pytest.mark.costly
+
+KEY = b"1/key"
+four_groups = in_world(groups=(1, 2, 3, 4), controllers=1, replicas=1, shards=4)
+
+
+def use_preflight(world: World) -> None:
+    server = world.of(0)[0].controller
+    server.host.preflight = PreflightChecks(server, SimDialer(world.network, "guard:1"), world.overview).check
+
+
+async def stall(world: World, *further_owners: int) -> None:
+    """Shard 1 moves to group 3, which is down, and then on without any check, as in version 0.10."""
+    await world.clerk().put(KEY, b"0")
+    await world.crash(world.of(3)[0])
+    for gid in (3, *further_owners):
+        await world.move(1, gid)
+        await asyncio.sleep(0.5)
+    use_preflight(world)
+
+
+async def assert_available(world: World) -> None:
+    """A new clerk can read and write the key."""
+    clerk = world.clerk(8.0)
+    await clerk.put(KEY, b"%d" % (int(await clerk.get(KEY)) + 1))
+
+
+async def lose_group_3(world: World) -> None:
+    world.wipe_group(3)
+    lines = await give_up(world, 3)
+    assert not any(line.startswith("shard 1 ") and "LOST" in line for line in lines), lines
+    await world.settle()
+    await assert_available(world)
+
+
+@pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
+@pytest.mark.parametrize("command", ["move", "leave", "join", "rebalance"])
+def test_a_redirected_shard_arrives_although_its_first_target_is_down(command: str, level: int) -> None:
+    @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
+    async def scenario(world: World) -> None:
+        machine = world.of(0)[0].controller.machine
+        await world.split(1, b"1")  # The key is now in the shard with the highest id, which moves first.
+        await world.settle()
+        await world.clerk().put(KEY, b"0")
+        await world.crash(world.of(3)[0])
+        await world.move(4, 3)
+        if command == "rebalance":
+            await world.move(2, 3)
+        use_preflight(world)
+        with mock.patch.object(machine, "level", level), mock.patch.object(machine, "_upgrade_level"):
+            match command:
+                case "move":
+                    await world.move(4, 2)
+                case "leave":
+                    await world.leave(3)
+                case "join":
+                    await world.join(4)
+                case "rebalance":
+                    await world.controller.admin(pb.AdminRequest(rebalance={}), 60)
+        await asyncio.sleep(3)
+        owner = machine.config.by_id[4].gid
+        assert owner != 3 and state_at(world, owner, 4) == {State.SERVING}
+        await assert_available(world)
+        await world.start_all()
+        await world.settle()
+        await assert_available(world)
+
+    scenario()
+
+
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3, compact_bytes=64 << 20)
+async def test_a_first_target_may_fail_after_the_redirect(world: World) -> None:
+    clerk = world.clerk()
+    await clerk.put(KEY, b"0")
+    for number in range(15):
+        await clerk.put(b"1/%d" % number, bytes(100_000))
+    await world.controller.admin(pb.AdminRequest(set_move_rate={"bytes_per_second": 100_000}), 60)
+    await asyncio.sleep(1)
+    use_preflight(world)
+    await world.move(1, 3)
+    await world.move(1, 2)
+    await world.crash(world.of(3)[0])
+    await assert_available(world)
+
+
+@four_groups
+async def test_a_shard_that_has_arrived_moves_on_in_one_change(world: World) -> None:
+    use_preflight(world)
+    num = await world.move(1, 3)
+    await world.settle()
+    assert await world.move(1, 2) == num + 1
+
+
+@four_groups
+async def test_the_balancer_redirects_no_stalled_move(world: World) -> None:
+    await stall(world)
+    await world.controller.admin(pb.AdminRequest(pin={"shard": 1, "pinned": False}), 60)
+    await world.set_auto("on")
+    await asyncio.sleep(130)  # The dead group is excluded from balancing by then.
+    clerk = world.clerk()
+    for _ in range(20):
+        await asyncio.gather(clerk.multi_get([b"1/%d" % n for n in range(300)]), asyncio.sleep(0.5))
+    assert (await world.config()).lookup(KEY).gid == 3
+    await assert_available(world)
+
+
+@four_groups
+async def test_a_shard_whose_source_has_left_stays_until_it_can_return(world: World) -> None:
+    await stall(world)
+    await world.leave(1)
+    with pytest.raises(AdminRefused, match="let group 1 join again"):
+        await world.move(1, 2)
+    await world.split(2, b"@", force=True)
+    server = world.of(0)[0].controller
+    request = pb.AdminRequest(rebalance={}, placement={"shards": [1, 2], "gids": [2, 4]})
+    await server.host.preflight(request)
+    assert [move.shard for move in server.machine.plan_change(request).moves] == [2]
+    await assert_available(world)
+    await world.join(1)
+    await world.move(1, 2)
+    await assert_available(world)
+
+
+@four_groups
+async def test_a_stranded_shard_can_return_but_not_go_where_it_would_hide_again(world: World) -> None:
+    await stall(world, 2)
+    await world.move(1, 1)
+    await assert_available(world)
+    with pytest.raises(AdminRefused, match="group 2 already waits for it behind that group"):
+        await world.move(1, 2)
+    await world.move(1, 4)
+    await assert_available(world)
+    await world.start_all()
+    await world.settle()
+    await assert_available(world)
+
+
+@pytest.mark.parametrize("owners", [(2,), (2, 1), (2, 4), (2, 3), (2, 3, 1), (2, 1, 2), (1, 3, 2), (2, 4, 2)])
+def test_a_shard_that_was_moved_on_from_a_lost_group_keeps_its_keys(owners: tuple[int, ...]) -> None:
+    @four_groups
+    async def scenario(world: World) -> None:
+        await stall(world, *owners)
+        await lose_group_3(world)
+        await world.move(1, 2)
+        await world.settle()
+        await world.restart(world.of(1)[0])
+        await world.restart(world.of(2)[0])
+        await assert_available(world)
+
+    scenario()
+
+
+@four_groups
+async def test_a_forced_leave_can_be_followed_by_a_loss(world: World) -> None:
+    await stall(world)
+    await world.leave(3, force=True)
+    await lose_group_3(world)
+
+
+@four_groups
+async def test_a_group_that_learns_the_map_late_does_not_begin_empty(world: World) -> None:
+    await stall(world, 2)
+    late = world.of(2)[0].group.machine.ownership
+    world.wipe_group(3)
+
+    async def never_claim(self, joined: int) -> None:
+        await asyncio.sleep(1)
+
+    with (
+        mock.patch.object(late, "may_learn", return_value=False),
+        mock.patch.object(LeaderTasks, "_claim", never_claim),
+    ):
+        await give_up(world, 3)
+        await asyncio.sleep(30)
+        assert state_at(world, 2, 1) == {State.PULLING}
+    await world.settle()
+    await assert_available(world)
+
+
+@four_groups
+async def test_moves_are_voided_only_if_their_groups_have_the_level(world: World) -> None:
+    await stall(world, 2)
+    world.wipe_group(3)
+    machine = world.of(0)[0].controller.machine
+    machine.level = POLICY_LEVEL
+    world.of(0)[0].controller._is_founder = False
+    with mock.patch.object(world.of(2)[0].group.machine, "level", Feature.VOIDED_CHAINS.level - 1):
+        shown = await world.controller.rebuild((), True, "", 10.0, [3])
+    assert "`shardkv admin raise-level 2`" in shown["refused"]
+    assert "plan" in await world.controller.rebuild((), True, "", 10.0, [3]) and machine.level == POLICY_LEVEL
+    await lose_group_3(world)
+    assert machine.level == PLACEMENT_LEVEL
+
+
+@four_groups
+async def test_a_shard_that_was_split_behind_a_lost_group_is_not_given_up(world: World) -> None:
+    await stall(world, 2)
+    await world.split(1, b"1", force=True)
+    await asyncio.sleep(1)
+    world.wipe_group(3)
+    assert "only a new cluster" in (await world.controller.rebuild((), True, "", 10.0, [3]))["refused"]
+
+
+@pytest.mark.parametrize("is_passed_on", [False, True])
+def test_no_move_is_voided_once_a_later_group_has_begun_empty(is_passed_on: bool) -> None:
+    """The source had left and was down at the first loss, so nobody knew of its copy."""
+
+    @four_groups
+    async def scenario(world: World) -> None:
+        await stall(world, 2)
+        await world.leave(1)
+        (source,) = world.of(1)
+        report = holdings(source.group.machine.ownership, source.group.machine.incarnation, [source.address])
+        await world.crash(source)
+        world.invariants.forget(1)
+        world.wipe_group(3)
+        await give_up(world, 3)
+        await world.settle()
+        if is_passed_on:
+            await world.crash(world.of(4)[0])
+            await world.move(1, 4)
+        await world.join(1)
+        await asyncio.sleep(1)
+        emptied = holdings(world.of(2)[0].group.machine.ownership, 0, [])
+        pending = pending_migrations([report, emptied])
+        lost = [(3, pending[0].move.target.joined)]
+        with pytest.raises(AdminRejection, match="only a new cluster"):
+            loss.plan(await world.config(), lost, pending, able_to_void={1, 2, 4})
+
+    scenario()
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_a_frozen_shard_survives_the_loss_of_its_target_only_if_it_has_returned(is_checked: bool) -> None:
+    @in_world(groups=(1, 2, 3), controllers=1, replicas=1)
+    async def scenario(world: World) -> None:
+        shard, keys, values = await freeze(world)
+        world.wipe_group(2)
+        if is_checked:
+            use_preflight(world)
+        await world.move(shard, 3)
+        await asyncio.sleep(1)
+        if not is_checked:
+            assert "only a new cluster" in (await world.controller.rebuild((), True, "", 10.0, [2]))["refused"]
+            return
+        await give_up(world, 2)
+        await world.settle()
+        assert await world.clerk().get(keys[1]) == values[keys[1]]
+
+    scenario()
+
+
+@pytest.mark.parametrize("seed", cases(range(10), fast=3))
+def test_no_accepted_command_hides_the_key(seed: int) -> None:
+    """The world's invariants check that no two groups serve a shard."""
+
+    @in_world(groups=(1, 2, 3, 4), controllers=1, replicas=1, shards=4, seed=seed)
+    async def scenario(world: World) -> None:
+        rng = Random(seed)
+        await stall(world, *rng.choice([(), (), (2, 1), (4, 2, 1)]))
+        for _ in range(6):
+            gid = rng.choice([1, 2, 4])
+            with suppress(AdminRefused):
+                match rng.randrange(5):
+                    case 0:
+                        await world.leave(gid)
+                    case 1:
+                        await world.join(gid)
+                    case 2:
+                        await world.controller.admin(pb.AdminRequest(rebalance={}), 60)
+                    case _:
+                        await world.move(1, rng.choice([gid, 3]))
+            await asyncio.sleep(rng.choice([0, 0, 1]))
+            if rng.random() < 0.5:
+                await assert_available(world)
+        await assert_available(world)
+        if rng.random() < 0.5:
+            await world.start_all()
+            await world.settle()
+            await assert_available(world)
+            return
+        for gid in {1, 2, 4} - (await world.config()).groups.keys():
+            await world.join(gid)
+        await lose_group_3(world)
+
+    scenario()
