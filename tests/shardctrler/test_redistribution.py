@@ -15,6 +15,7 @@ from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.even_shares import plan, plan_by_load
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL, ControllerMachine
 from shardkv.shardctrler.shard_map import Config, Group
+from tests.sim.node_world import NodeWorld, with_nodes
 from tests.sim.world import World, in_world
 
 BOTH_LEVELS = pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
@@ -187,6 +188,26 @@ def test_only_the_leader_chooses_a_placement_and_only_at_its_level(level: int) -
         assert (machine.plan_change(request) is not None) == (level == PLACEMENT_LEVEL)
         await world.controller.admin(request, 60)
         assert await owners_in(world) == {1: 1, 2: 2}
+
+    with at_level(level):
+        scenario()
+
+
+@pytest.mark.costly
+@BOTH_LEVELS
+def test_a_group_that_the_nodes_create_does_not_gather_the_busy_shards(level: int) -> None:
+    @with_nodes(slots=(2, 2, 2), shards=6, auto="on")
+    async def scenario(world: NodeWorld) -> None:
+        await world.set_auto("dry-run")
+        before = await owners_in(world)
+        await world.controller.admin(pb.AdminRequest(pin={"shard": 1, "pinned": True}), 60)
+        await read_for_a_while(world, [3, 6])
+        for _ in range(3):
+            world.add_node(1)
+        await world.until(lambda: len(world.of(3)) == 3)
+        await world.rest()
+        owners = await owners_in(world)
+        assert 3 in owners.values() and all(owners[shard] == before[shard] for shard in (1, 3, 6))
 
     with at_level(level):
         scenario()
