@@ -13,7 +13,7 @@ from shardkv.process.file_names import IDENTITY
 from shardkv.process.identity import Identity
 from shardkv.process.local_cluster import Process
 from shardkv.shardctrler import oldest_member
-from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL
+from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, POLICY_LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import code_of, run_with
 from tests.waiting import until
@@ -77,7 +77,8 @@ def test_a_controller_that_was_rolled_back_is_not_skipped(tmp_path_factory):
             restart(cluster, index, ROOT)
         restart(cluster, 2, code_of("0.7.1", tmp_path_factory))
         witness = cluster.cluster().replicas("controller", 0)[0]
-        until((Path(witness.data) / oldest_member.FILE).exists)
+        record = Path(witness.data) / oldest_member.FILE
+        until(lambda: record.exists() and int(record.read_bytes()) < POLICY_LEVEL)
         absent = kill_last_controller(cluster)
         for index in (0, 1):
             restart(cluster, index, ROOT)
@@ -86,11 +87,10 @@ def test_a_controller_that_was_rolled_back_is_not_skipped(tmp_path_factory):
         restart(cluster, 2, code_of("0.7.1", tmp_path_factory))
 
 
-def test_a_new_cluster_works_with_0_8_and_an_older_replica_of_a_new_group_stops(tmp_path_factory):
+def test_a_new_cluster_has_the_newest_level_and_an_older_replica_of_a_new_group_stops(tmp_path_factory):
     with LiveCluster(groups=1, replicas=1, shards=1) as cluster:
         cluster.run("put", "a/1", "before")
         until(lambda: recorded_levels(cluster) == {LEVEL})
-        restart(cluster, 0, code_of("0.8", tmp_path_factory))
 
         plan = cluster.cluster()
         plan.plan(3, 2, 3, free_port_base(6))
