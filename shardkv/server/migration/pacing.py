@@ -6,8 +6,10 @@ then start every `latency / window` seconds. As in Google's Swift, a window belo
 copy is idle for the remainder. A chunk's latency includes its wait for the CPUs and disks that it shares with
 clients, so copies also slow down when commits do.
 
-Two bounds apply on top. The minimum rate ensures that a migration ends, however slow commits are. An operator's
-limit (`shardkv admin move-rate`) overrides everything else. The journal and a frozen shard are never paced.
+Two bounds apply on top. The minimum rate ensures that a migration ends, however slow commits are. It rises with
+the writes to the moving shards, because all that is written during the copy must be copied too, at a higher
+cost. An operator's limit (`shardkv admin move-rate`) overrides everything else. The journal and a frozen shard
+are never paced.
 """
 
 from __future__ import annotations
@@ -15,16 +17,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import NamedTuple
 
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.shard_map import Gid
 
 
-class _LoadSample(NamedTuple):
-    at: float
-    work: int  # The work units that a replica has counted so far (`state/shard_load.py`).
-    work_per_second: float  # Infinite until the second sample, because an unknown load may be high.
+class CounterRate:
+    """The rate at which a counter of some replica grows."""
+
+    def __init__(self, per_second: float) -> None:
+        self.per_second = per_second  # The initial value holds until the second sample.
+        self._sample: tuple[float, int] | None = None  # The time and the count.
+
+    def observe(self, count: int, now: float, min_seconds: float) -> None:
+        """Record the count. Samples are at least `min_seconds` apart."""
+        if self._sample is None or count < self._sample[1]:
+            self._sample = now, count  # The count drops when a shard leaves or another replica replies.
+            return
+        sampled_at, sampled_count = self._sample
+        if now - sampled_at >= min_seconds:
+            self.per_second = (count - sampled_count) / (now - sampled_at)
+            self._sample = now, count
 
 
 class Pacer:
@@ -34,33 +47,36 @@ class Pacer:
         """`max_rate` returns the operator's limit in bytes per second, or 0 if there is none."""
         self._options, self._max_rate = options, max_rate
         self._now = asyncio.get_running_loop().time
-        self._samples: dict[Gid, _LoadSample] = {}
+        self._loads: dict[Gid, CounterRate] = {}  # In the work units of `state/shard_load.py`.
         self._next_chunk_at = -inf
         self._rate_of_turns = 0  # The limit with which `_next_chunk_at` was computed.
 
     def observe(self, gid: Gid, work: int) -> None:
         """Record the work that a group has done for clients so far."""
-        now, last = self._now(), self._samples.get(gid)
-        if last is None or work < last.work:  # The count drops when a shard leaves or another replica replies.
-            self._samples[gid] = _LoadSample(now, work, last.work_per_second if last else inf)
-        elif now - last.at >= self._options.load_sample_seconds:
-            self._samples[gid] = _LoadSample(now, work, (work - last.work) / (now - last.at))
+        load = self._loads.setdefault(gid, CounterRate(inf))  # An unknown load may be high.
+        load.observe(work, self._now(), self._options.load_sample_seconds)
 
     def client_load(self, *gids: Gid) -> float:
         """The work units per second that these groups do for clients."""
-        return sum(self._samples[gid].work_per_second if gid in self._samples else inf for gid in gids)
+        return sum(self._loads[gid].per_second if gid in self._loads else inf for gid in gids)
 
     def max_bytes(self, seconds: float) -> float:
         """How much the operator's limit allows in this time."""
         return self._max_rate() * seconds or inf
 
-    async def admit(self, size: int, items: int, latency_seconds: float, load: float) -> None:
-        """Wait for a chunk's turn, or until the operator changes the limit. `load` is from `client_load`."""
+    async def admit(
+        self, size: int, items: int, latency_seconds: float, load: float, write_rate: float = 0.0
+    ) -> None:
+        """Wait for a chunk's turn, or until the operator changes the limit.
+
+        `load` is from `client_load`. `write_rate` is what clients write to the moving shards per second.
+        """
         options, max_rate = self._options, self._max_rate()
         seconds = latency_seconds * min(load / options.work_per_second_at_window_1, 1 / options.min_window)
         # Many small items cost as much as the bytes that fill a chunk in their place.
         weighted_size = max(size, items * options.chunk_bytes / options.chunk_items)
-        seconds = min(seconds, weighted_size / options.min_bytes_per_second)
+        min_rate = max(options.min_bytes_per_second, options.min_write_rate_factor * write_rate)
+        seconds = min(seconds, weighted_size / min_rate)
         if max_rate:
             seconds = max(seconds, size / max_rate)
         if max_rate != self._rate_of_turns:
