@@ -14,6 +14,7 @@ from shardkv.raft.retention import RetentionLeases
 from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions
 from shardkv.server.migration.service import MigrationService
+from shardkv.state import journal
 from shardkv.state.codec import cursor_from_pb, cursor_to_pb, items_of
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
 from shardkv.wire.calls import parse_reply
@@ -126,16 +127,28 @@ def prefetched_for(machine, request, **options):
 
 def test_only_a_pull_that_will_read_the_journal_prefetches_its_next_items():
     machine = with_changes(b"a", b"b", b"c")
-    assert prefetched_for(machine, request_from(Cursor(JOURNAL)), chunk_items=2) == [b"da", b"db"]
+    assert prefetched_for(machine, request_from(Cursor(JOURNAL)), chunk_items=2, freeze_items=0) == [
+        b"da",
+        b"db",
+    ]
     assert prefetched_for(machine, request_from(Cursor(DATA))) == []
     assert prefetched_for(machine, request_from(Cursor(JOURNAL), epoch=1)) == []
+
+
+@pytest.mark.parametrize(("freeze_items", "items"), [(5, 2), (6, 6)])
+def test_a_pull_prefetches_only_its_page_unless_the_shard_may_freeze(freeze_items, items):
+    machine, request = with_changes(b"a", b"b", b"c"), request_from(Cursor(JOURNAL), is_busy=True)
+    assert machine.ownership.descriptors[1].journal_length == 6
+    listed = [item for _, item in journal.since(machine.engine, 1, 0)]
+    prefetched = prefetched_for(machine, request, chunk_items=6, freeze_items=freeze_items)
+    assert prefetched == list(dict.fromkeys(listed[:items]))
 
 
 def test_the_deadlines_of_the_journals_items_are_prefetched_too():
     group = Source(level=Feature.TTLS.level)
     group.apply([write(1, frames.WITH_TTL, b"a", pack_with_ttl(5000, frames.PUT, b"new"))])
     request = request_from(Cursor(JOURNAL), level=Feature.TTLS.level)
-    assert prefetched_for(group.machine, request, chunk_items=1) == [b"da", b"xa"]
+    assert prefetched_for(group.machine, request, chunk_items=1, freeze_items=0) == [b"da", b"xa"]
 
 
 async def serve_pull(machine, request, leases):

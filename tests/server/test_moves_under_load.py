@@ -143,6 +143,20 @@ def test_a_load_that_the_copy_outruns_keeps_its_speed(share_of_link, is_slowed):
     with_move(scenario)
 
 
+@pytest.mark.parametrize(("value_bytes", "seconds"), [(100, (6, 12)), (2000, (2, 4.5))])
+def test_the_copy_of_the_data_is_paced_only_while_its_shard_gets_few_writes(value_bytes, seconds):
+    async def scenario(world: World, move: Move):
+        await put_batch(world.clerk(), [random_key(n, n) for n in range(1500)])
+        await move.begin()
+        writer = Writer(lambda clerk, *_: clerk.put(b"a/key", bytes(value_bytes)), callers=1, interval=0.05)
+        began, load = world_time(), Load(world).start(writer)
+        await is_catching_up(world, move)
+        assert seconds[0] < world_time() - began < seconds[1]
+        await load.stop()
+
+    with_move(scenario, migration=replace(SCALED, work_per_second_at_window_1=0.1, min_window=0.01))
+
+
 def test_a_low_move_rate_slows_nobody_and_does_not_prolong_the_copy():
     async def scenario(world: World, move: Move):
         await put_batch(world.clerk(), [random_key(n, n) for n in range(3500)])

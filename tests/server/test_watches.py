@@ -165,7 +165,7 @@ def test_a_watch_does_not_follow_an_old_hint_for_ever() -> None:
         async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
             if method == "kv.watch":
                 self.asked.append(address)
-                if address == "g:2" or len(self.asked) == 1:
+                if address == "g:2" or self.asked.count("g:1") == 1:
                     ranges = unpack_poll(payload)[2][0].ranges
                     return ok_reply(pack_updates([WatchUpdate(segments=(WatchSegment(ranges, None, 0),))]))
             return await super().call(address, method, payload, timeout)
@@ -176,7 +176,7 @@ def test_a_watch_does_not_follow_an_old_hint_for_ever() -> None:
             await clerk.put("a/1", b"one")
             clerk._core._router.on_wrong_group(group.config.lookup(b"a/1").id, 1, 2, ("g:2",))
             assert await next_pairs(clerk.watch("a/"), 2) == [(b"a/", b"a0"), (b"a/1", b"one")]
-            assert group.asked[:3] == ["g:1", "g:2", "g:1"]
+            assert group.asked[:3] == ["g:2", "g:1", "g:1"]
 
     asyncio.run(scenario())
 
