@@ -108,13 +108,10 @@ def _progress(copy: ObservedCopy, target: ShardStatus, source: ShardStatus | Non
     text = PHASES.get(phase, phase)
     if not copy.copied_bytes:
         return text
-    megabytes = f"{copy.copied_bytes / 1e6:,.1f} MB"
-    if copy.share.percent is None:
-        return f"{text}, {megabytes} copied"
-    text += f", {copy.share.percent} % copied"
     remaining = _remaining_bytes(target, source)
-    if not remaining:  # The percentage stands still without an estimate, so the bytes show the progress.
-        return f"{text} ({megabytes})"
+    if not remaining:  # A percentage would stand still without an estimate, so the bytes show the progress.
+        return f"{text}, {copy.copied_bytes / 1e6:,.1f} MB copied"
+    text += f", {copy.share.percent} % copied"
     if target.bytes_per_second is not None:
         seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
     else:

@@ -140,10 +140,10 @@ def percent_in(text):
     [
         pytest.param([(10, 90), (50, 50), (90, 10)], [10, 50, 90], id="exact estimates"),
         pytest.param([(50, 50), (60, 240), (180, 120)], [50, 52, 76], id="writes add data"),
-        pytest.param([(50, 50), (0, 0), (10, 40), (40, 10)], [50, 50, 60, 90], id="a new leader"),
+        pytest.param([(50, 50), (0, 0), (10, 40), (40, 10)], [50, None, 60, 90], id="a new leader"),
         pytest.param([(50, 50), (10, 40)], [50, 60], id="a new leader between two polls"),
-        pytest.param([(10, 0), (20, 80), (40, 0), (60, 40)], [None, 20, 20, 60], id="no estimate at times"),
-        pytest.param([(100, 1), (200, 2), (300, 0)], [99, 99, 99], id="nearly done"),
+        pytest.param([(10, 0), (20, 80), (40, 0), (60, 40)], [None, 20, None, 60], id="no estimate at times"),
+        pytest.param([(100, 1), (200, 2), (300, 0)], [99, 99, None], id="nearly done"),
     ],
 )
 def test_the_percentage_of_a_move_never_falls(reports, expected):
