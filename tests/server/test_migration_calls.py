@@ -113,11 +113,25 @@ LAST_PULL = request_from(Cursor(JOURNAL)).SerializeToString()
 
 
 @in_virtual_time
-async def test_a_follower_redirects_only_the_pull_that_would_freeze_the_shard():
+async def test_a_follower_redirects_only_the_pulls_of_the_journal():
     service = service_for(Source().machine, is_leader=False, leader_address="a:2")
     code, _ = parse_reply(await service.pull(request_from(Cursor(DATA)).SerializeToString()))
     assert code is Code.OK
     assert parse_reply(await service.pull(LAST_PULL)) == (Code.NOT_LEADER, b"a:2")
+
+
+@pytest.mark.parametrize("excess_bytes", [0, 1])
+@in_virtual_time
+async def test_a_source_freezes_only_if_the_writes_in_its_log_are_small(excess_bytes, monkeypatch):
+    group = Source()
+
+    async def propose(command):
+        group.apply([command])
+
+    in_flight = DEFAULT_OPTIONS.freeze_bytes + excess_bytes
+    monkeypatch.setattr("shardkv.server.migration.service.cost_in_flight", lambda *_: in_flight)
+    _, body = parse_reply(await service_for(group.machine, propose=propose).pull(LAST_PULL))
+    assert pb.PullReply.FromString(body).frozen == (not excess_bytes)
 
 
 @in_virtual_time

@@ -8,7 +8,15 @@ import pytest
 
 from shardkv.observe.slow_parts import slow_notes
 from shardkv.raft.errors import Busy
-from shardkv.server.throttle import PLACE_SECONDS, REPORT_SECONDS, Bill, Bucket, ThrottleReason, WriteThrottle
+from shardkv.server.throttle import (
+    MAX_WAIT_SECONDS,
+    PLACE_SECONDS,
+    REPORT_SECONDS,
+    Bill,
+    Bucket,
+    ThrottleReason,
+    WriteThrottle,
+)
 from shardkv.wire.kv.frames import NO_SESSION, PUT, WRITE, pack_frame, pack_section, read_header
 from shardkv.wire.status import ReplicaStatus, SlowedWrites
 from tests.sim.loop import world_time
@@ -98,6 +106,13 @@ async def test_a_frame_that_would_wait_too_long_is_rejected_and_costs_nothing(de
     else:
         await leader.write(5)
     assert leader.throttle.rejections["migration"] == is_rejected
+
+
+@in_virtual_time
+async def test_a_writer_that_would_wait_exactly_as_long_as_allowed_takes_no_place_in_line():
+    bucket = Bucket(ThrottleReason.EXPIRY)
+    bucket.debt_seconds = lambda: MAX_WAIT_SECONDS
+    assert [bucket.excess_seconds(5, writer) for writer in (b"a", b"b")] == [0, 0]
 
 
 @pytest.mark.parametrize(

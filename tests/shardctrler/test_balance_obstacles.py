@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from shardkv.shardctrler.balance.cooldowns import Cooldowns
 from shardkv.shardctrler.balance.loads import Peak
+from shardkv.shardctrler.balance.move_limits import MoveLimits
 from shardkv.shardctrler.balance.state import OperationRecord
+from shardkv.shardctrler.balance.view import ClusterView
+from shardkv.wire.util.steps import run_at_once
 from tests.shardctrler.balance_scenes import Scene
 from tests.shardctrler.load_reports import MB
 
@@ -40,6 +44,19 @@ def test_a_split_by_load_in_place_can_be_told_from_one_by_size() -> None:
     scene.sample(1)
     (split,) = scene.decide().operations
     assert split.kind == "split" and not split.to and split.size
+
+
+def test_the_sampled_shards_of_a_group_are_those_with_keys_that_it_still_owns() -> None:
+    scene = Scene([500.0] * 3, [500.0])
+    for id in 1, 2, 4:
+        scene.sample(id)
+    windows = scene.windows()
+    windows[1][-1].shards.update({4: scene.loads[4], 99: scene.loads[4]})  # These have moved and were merged.
+    statistics = scene.statistics(windows=windows)
+    cooldowns = run_at_once(Cooldowns.in_steps(statistics.auto, statistics.now_ms))
+    limits = MoveLimits(statistics, {gid: each[-1] for gid, each in windows.items()})
+    view = ClusterView(statistics, [1, 2], cooldowns, limits)
+    assert [shard.id for shard, _ in view.all_sampled_shards(1)] == [1, 2]
 
 
 @pytest.mark.parametrize("is_pinned", [False, True])

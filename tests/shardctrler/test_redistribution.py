@@ -80,6 +80,11 @@ def test_a_new_group_gets_no_more_than_its_share_of_the_load(each_group: list[in
     assert max(group_loads(owners | moves, loads).values()) == busiest
 
 
+def test_among_equal_loads_a_group_gives_up_the_same_shards_as_without_any():
+    owners = dict.fromkeys(range(1, 7), 1)
+    assert plan_by_load(owners, [1, 2], dict.fromkeys(owners, 10.0)) == plan(owners, [1, 2])
+
+
 def test_the_busy_shards_of_a_leaving_group_go_to_the_idlest_groups() -> None:
     owners = {shard: (shard + 5) // 6 for shard in range(1, 25)}
     loads = dict.fromkeys(owners, 0.0) | {13: 100.0, 23: 50.0, 24: 50.0}
