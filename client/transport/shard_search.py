@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_map import Config, Gid, Group, Shard
+from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Shard
 from shardkv.wire.calls import WITHOUT_SIZES
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.rpc.status import fetch_status
@@ -29,6 +29,15 @@ MAX_CANDIDATES = 8  # One search asks at most this many groups.
 StatusListener = Callable[[Gid, str, ReplicaStatus], None]
 
 
+def _sources_in(change: Change, target: Gid) -> list[Group]:
+    """The groups from which this change moves shards to `target`."""
+    sources: dict[Gid, Group] = {}
+    for move in change.moves:
+        if move.source is not None and move.target is not None and move.target.gid == target:
+            sources[move.source.gid] = move.source
+    return list(sources.values())
+
+
 class ShardSearch:
     """Finds the candidates, and asks them. The `Router` decides what follows from their statuses."""
 
@@ -41,18 +50,19 @@ class ShardSearch:
         self._last_search: dict[Gid, int] = {}  # The number of the last search that has asked each group.
 
     async def fetch_sources(self, shards: Sequence[Shard]) -> None:
-        """Look up the previous owners of the first shards. Raises the errors of `ControllerClient.changes`."""
-        migrations = dict.fromkeys((shard.epoch, shard.gid) for shard in shards if shard.epoch)
-        missing = [migration for migration in list(migrations)[:MAX_EPOCHS] if migration not in self._sources]
+        """Look up the previous owners of the first shards for which they are not known yet.
+
+        Raises the errors of `ControllerClient.changes`.
+        """
+        distinct = dict.fromkeys((shard.epoch, shard.gid) for shard in shards if shard.epoch)
+        migrations = list(distinct)[:MAX_CACHED_EPOCHS]  # More would evict each other for ever.
+        missing = [migration for migration in migrations if migration not in self._sources][:MAX_EPOCHS]
         if len(self._sources) + len(missing) > MAX_CACHED_EPOCHS:
             self._sources.clear()
         for epoch, target in missing:
-            sources: dict[Gid, Group] = {}
+            # A controller that lags returns no change. The next search must then ask again.
             for change in await self._controller.changes(epoch - 1, 0.0, CALL_SECONDS, limit=1):
-                for move in change.moves:
-                    if move.source is not None and move.target is not None and move.target.gid == target:
-                        sources[move.source.gid] = move.source
-            self._sources[epoch, target] = list(sources.values())
+                self._sources[epoch, target] = _sources_in(change, target)
 
     def sources_of(self, shards: Sequence[Shard]) -> list[Group]:
         """The known previous owners that may still have some of these shards."""

@@ -9,6 +9,7 @@ from functools import partial
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.client import ShardKVError
 from shardkv.client.transport import shard_search
 from shardkv.client.transport.router import OUTAGE_GAP_SECONDS, OUTAGE_SECONDS, STALE_SECONDS, Router
 from shardkv.shardctrler import shardctrler_pb2 as controller_pb
@@ -258,6 +259,42 @@ async def test_a_source_is_found_again_after_a_search_for_other_shards_of_the_sa
     await asyncio.sleep(1)
     assert [router.lookup(key)[1] for key in (b"0", b"1", ELSEWHERE)] == [SOURCE, SOURCE, BYSTANDER]
     await router.close()
+
+
+@in_world(**SETTINGS | {"controllers": 3})
+async def test_a_source_is_found_after_a_search_at_a_controller_that_lacks_the_move(world: World):
+    current = await world.leader(0)
+    outdated = next(process for process in world.of(0) if process is not current)
+    world.network.isolate(outdated.address, world.controllers)
+    await lose_target(world, "dead")
+    router = Router(world.controller)
+    await router.load(TIMEOUT)
+    for controller, routed_gid in ((outdated, TARGET), (current, SOURCE)):
+        world.controller._leader.on_reply(controller.address)
+        router.search(TARGET, ())
+        await asyncio.sleep(1)
+        assert router.lookup(b"0/key")[1] == routed_gid
+    await router.close()
+
+
+@in_world(**SETTINGS)
+async def test_a_source_is_found_while_calls_wait_for_many_later_shards_of_the_target(world: World):
+    keys = [ELSEWHERE + bytes([number]) for number in range(shard_search.MAX_EPOCHS)]
+    for key in keys:
+        await world.split((await world.config()).lookup(key).id, key)
+    await world.clerk().put("0/key", "old")
+    await world.settle()
+    for process in world.of(SOURCE):
+        world.network.isolate(process.address, [peer.address for peer in world.of(TARGET)])
+    await world.move(1, TARGET)
+    for key in keys:
+        await world.move((await world.config()).lookup(key).id, TARGET)
+    await asyncio.sleep(3)
+    strike(world, TARGET, "dead")
+    clerk = world.clerk(TIMEOUT)
+    *lost, found = await asyncio.gather(*map(clerk.get, [*keys, b"0/key"]), return_exceptions=True)
+    assert found == b"old"
+    assert all(isinstance(each, ShardKVError) for each in lost)
 
 
 # ---- What a search costs
