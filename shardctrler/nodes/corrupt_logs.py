@@ -1,7 +1,8 @@
 """Recognises a replica whose Raft log is corrupt, and finds such replicas in the planner's history. Pure.
 
 Such a replica exits at its start with the text of `raft/errors.py::CorruptLog`. Nodes of all releases pass that
-text on as the replica's failure, and the history has only text too. So this module owns both phrases.
+text on as the replica's failure, and the history has only text too. So this module owns both phrases,
+and `tests/compat/test_phrases.py` pins them.
 """
 
 from __future__ import annotations

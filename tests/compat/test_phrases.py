@@ -6,6 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.raft.errors import CorruptLog
+from shardkv.shardctrler import nodes_pb2
+from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log, find_corrupt_logs
 from shardkv.shardctrler.shard_map import quote_key
 from shardkv.shardctrler.visibility import QUOTED_KEY
 from shardkv.wire import calls, upgrades
@@ -72,6 +75,19 @@ def test_an_unknown_frame_version_is_reported_in_the_released_wording() -> None:
 def test_keys_in_balancer_messages_are_quoted_so_that_they_can_be_hidden() -> None:
     assert quote_key(b"user/1") == "'user/1'"
     assert QUOTED_KEY.findall(f"split at {quote_key(b'user/1')} now") == ["'user/1'"]
+
+
+def test_a_corrupt_log_is_recognised_in_the_released_wording() -> None:
+    """A node reports only the last line of a replica's log, and the planner's history stores only text."""
+    finding = "wal-1.log: corrupt at byte 7: a bad batch"
+    assert CorruptLog("wal-1.log", 7, "a bad batch").finding == finding
+
+    local = nodes_pb2.LocalReplica(failure=f"shardkv: {finding}. The replica may have lost votes or entries")
+    assert describe_corrupt_log(local) == f"has a corrupt log: {finding}"
+
+    stored = nodes_pb2.NodeEvent(reason=f"replica 13 of group 1 at a:1 has a corrupt log: {finding}")
+    (found,) = find_corrupt_logs(nodes_pb2.NodeList(), [stored])
+    assert (found.gid, found.address, found.file) == (1, "a:1", "wal-1.log")
 
 
 RELEASED_REJECTIONS = [
