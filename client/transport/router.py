@@ -237,17 +237,20 @@ class Router:
         outage.last_at = now
         outage.shards.update(shards)
         if now - outage.first_at >= OUTAGE_SECONDS and not self._is_searching(gid):
-            self.search(gid, outage.shards)
+            self.search(gid, outage.shards, failed=outage.shards)
             outage.shards = set()
 
-    def search(self, gid: Gid, wanted: Collection[ShardId]) -> None:
+    def search(self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId] = ()) -> None:
         """Start to search for the shards that are routed to `gid`, unless that search is already running.
 
         The `wanted` shards come first. A previous owner that has left the shard map is not found if all its
         members have been replaced since.
+
+        The search includes the shards that have `failed` at `gid`, even if their redirects have been dropped.
+        An owner that has missed changes of the map may give the same outdated redirect for ever.
         """
         if self.config is not None and not self._is_searching(gid):
-            self._searches[gid] = asyncio.get_running_loop().create_task(self._run_search(gid, wanted))
+            self._searches[gid] = asyncio.get_running_loop().create_task(self._run_search(gid, wanted, failed))
 
     def _is_searching(self, gid: Gid) -> bool:
         return gid in self._searches and not self._searches[gid].done()
@@ -255,9 +258,9 @@ class Router:
     def _route_of(self, shard: Shard) -> Gid:
         return self._redirects.get(shard.id, shard.gid)
 
-    async def _run_search(self, gid: Gid, wanted: Collection[ShardId]) -> None:
+    async def _run_search(self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId]) -> None:
         assert self.config is not None
-        shards = [shard for shard in self.config.in_order if self._route_of(shard) == gid]
+        shards = [shard for shard in self.config.in_order if self._route_of(shard) == gid or shard.id in failed]
         # The latest migrations are the most likely to be still in progress.
         shards.sort(key=lambda shard: (shard.id not in wanted, -shard.epoch))
         if shards:
@@ -294,8 +297,9 @@ class Router:
             # A previous owner that is still copying the shard redirects to its own source.
             is_passing_through = state == "PULLING" and candidate != shard.gid
             # A refresh or a redirect may have moved the shard while the replica was replying.
-            is_current = self.config.by_id.get(shard.id) == shard and self._route_of(shard) == gid
-            if is_current and (state in ("SERVING", "LENDING") or is_passing_through):
+            route = self._route_of(shard)
+            is_current = self.config.by_id.get(shard.id) == shard and route in (gid, shard.gid)
+            if is_current and route != candidate and (state in ("SERVING", "LENDING") or is_passing_through):
                 self._redirect_to_found(shard, candidate)
                 # Another guess might be a frozen replica.
                 self.leader(candidate, self._controller.rng).on_reply(address)

@@ -297,6 +297,34 @@ async def test_a_source_is_found_while_calls_wait_for_many_later_shards_of_the_t
     assert all(isinstance(each, ShardKVError) for each in lost)
 
 
+@pytest.mark.parametrize("fault", cases(["dead", "frozen"], fast=1))
+def test_a_source_is_found_although_the_target_redirects_to_an_earlier_owner_that_is_down(fault):
+    @in_world(**SETTINGS)
+    async def scenario(world: World):
+        await world.join(4)
+        await world.split(1, b"0/")  # A mirror of all keys then reads only another shard before it watches.
+        await world.settle()
+        shard = (await world.config()).lookup(b"0/").id
+        for gid in (TARGET, 4):
+            await world.move(shard, gid)
+            await world.settle()
+        for process in world.of(TARGET):  # It keeps naming group 4, because it learns of no further move.
+            world.network.isolate(process.address, world.controllers)
+        await world.move(shard, SOURCE)
+        await asyncio.sleep(3)
+        await world.move(shard, TARGET)
+        calls = await prepare_calls(world, "new")
+
+        async def mirror_all_keys():
+            with await world.clerk(TIMEOUT).mirror("") as copy:
+                assert b"0/new get/" in copy
+
+        strike(world, 4, fault)
+        await assert_all_succeed(calls | {"mirror of all keys": mirror_all_keys})
+
+    scenario()
+
+
 # ---- What a search costs
 
 
