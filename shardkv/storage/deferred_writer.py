@@ -11,6 +11,14 @@ from shardkv.raft.errors import CorruptState
 from shardkv.storage.tables import WITHOUT_WAL
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """The event loop of this thread, or None if none is running."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 class DeferredWriter:
     """Defers each write to RocksDB by two loop iterations, so that clients get their replies first.
 
@@ -23,22 +31,27 @@ class DeferredWriter:
     While a batch waits, only the event loop's thread may use the writer.
     """
 
-    def __init__(self, database: Rdict, failed: Callable[[Exception], Exception]) -> None:
+    def __init__(
+        self,
+        database: Rdict,
+        failed: Callable[[Exception], Exception],
+        callback_loop: Callable[[], asyncio.AbstractEventLoop | None] = running_loop,
+    ) -> None:
         """`failed` reports a fault to the engine's owner, and returns the typed error to raise."""
+        self._callback_loop = callback_loop
         self._database, self._failed = database, failed
         self._waiting: WriteBatch | None = None
         self._fault: Exception | None = None
 
     def write(self, batch: WriteBatch) -> None:
-        """Write `batch` after the replies that are ready now, or at once if no event loop runs.
+        """Write `batch` after the replies that are ready now, or at once if `callback_loop` returns None.
 
         Raises what `finish` raises.
         """
         self.finish()
         self._waiting = batch
-        try:
-            loop = asyncio.get_running_loop()
-        except RuntimeError:
+        loop = self._callback_loop()
+        if loop is None:
             self.finish()
             return
         # The loop's next iteration runs the calls that wait for their entries, which send the replies. The
