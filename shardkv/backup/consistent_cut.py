@@ -24,6 +24,7 @@ from enum import IntEnum
 from typing import NamedTuple, TypeVar
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.backup.known_levels import check_command_level
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import EntryKind, Index
 from shardkv.state import commands
@@ -75,13 +76,14 @@ class EntryEvents:
 
 
 def events_in(entries: Iterable[pb.LoggedEntry]) -> list[EntryEvents]:
-    """Extract the events of all entries that have any."""
+    """Extract the events of all entries that have any. Raises BackupError at a level that is too new."""
     found = []
     for logged in entries:
         if logged.kind != EntryKind.COMMAND:
             continue
         data = logged.data
         if data[STAMP.size] != commands.FRAME:
+            check_command_level(data)
             if handover := handover_in(data):
                 found.append(EntryEvents(logged.index, handover=handover))
             continue

@@ -14,8 +14,8 @@ from collections.abc import Mapping
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.consistent_cut import Phase, handover_in
+from shardkv.backup.known_levels import check_command_level, check_state_level
 from shardkv.backup.manifest import BackupError
-from shardkv.raft.errors import StorageError
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
 from shardkv.shardctrler.shard_map import Gid, Group
@@ -66,9 +66,10 @@ class OwnershipReplay:
         # The change log's rows are not among the metadata, so its state is left out too.
         engine.write([], {**metadata, layout.CHANGE_LOG: None, layout.CHANGE_LOG_TAIL: None}, applied)
         try:
-            self._machine = ShardMachine(gid, engine)
-        except StorageError as error:
+            check_state_level(engine)
+        except BackupError as error:
             raise BackupError(f"group {gid} cannot be backed up: {error}") from None
+        self._machine = ShardMachine(gid, engine)
         self.ownership = self._machine.ownership
         # Once this is set, the descriptors are no longer known.
         self.has_seen_restore = any(each.restore_lock for each in self.ownership.descriptors.values())
@@ -93,9 +94,10 @@ class OwnershipReplay:
         if self.has_seen_restore:
             return
         try:
-            self._machine.apply([step])
-        except StorageError as error:
+            check_command_level(step.data)
+        except BackupError as error:
             raise BackupError(f"group {self.ownership.gid} cannot be backed up: {error}") from None
+        self._machine.apply([step])
         self._finish_session_copies()
 
     def _finish_session_copies(self) -> None:

@@ -18,6 +18,7 @@ from shardkv.backup.archive import ArchivedGroup
 from shardkv.backup.archive_history import History
 from shardkv.backup.consistent_cut import Handover, ParticipantId
 from shardkv.backup.holders import HeldRange
+from shardkv.backup.known_levels import check_command_level, check_state_level
 from shardkv.backup.manifest import Damaged, GroupBackup
 from shardkv.backup.restore_run import chunks_of
 from shardkv.backup.store import Store
@@ -55,6 +56,7 @@ class RebuiltGroup:
         self._partition.finish_loading(SnapshotMeta(group_backup.index, group_backup.term))
         if group_backup.incarnation == release_0_1.INCARNATION:
             release_0_1.convert_state(self._engine)
+        check_state_level(self._engine)
         self.machine = ShardMachine(self.gid, self._engine)
         if f"{self.machine.incarnation:016x}" != self.name.incarnation:
             raise Damaged(
@@ -70,7 +72,7 @@ class RebuiltGroup:
         self.machine = ShardMachine(self.gid, self._engine)
 
     def replay(self, entries: Iterable[pb.LoggedEntry], until: Index) -> None:
-        """Apply the next entries, up to an index. Raises Damaged if there is a gap."""
+        """Apply the next entries, up to an index. Raises BackupError for a gap or a newer level."""
         batch: list[Entry] = []
         last = self.machine.applied.index
         for item in entries:
@@ -78,6 +80,8 @@ class RebuiltGroup:
                 continue
             if item.index != last + 1:
                 raise Damaged(f"the log of group {self.gid} has no entry {last + 1}")
+            if item.kind == EntryKind.COMMAND:
+                check_command_level(item.data)
             batch.append(Entry(item.index, item.term, EntryKind(item.kind), item.data))
             last = item.index
         if self.name.incarnation == release_0_1.INCARNATION:
