@@ -38,6 +38,7 @@ from shardkv.shardctrler.shard_map import Config, Gid, Retention
 from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
 from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
+from shardkv.wire.util.text import format_time
 
 logger = logging.getLogger(__name__)
 
@@ -80,12 +81,13 @@ def to_wall_ms(since: datetime | float, name: str = "since") -> int:
     seconds = since.timestamp() if isinstance(since, datetime) else since
     if not isfinite(seconds) or seconds > datetime(9999, 1, 1, tzinfo=UTC).timestamp():
         raise ValueError(f"`{name}` must be a Unix time in seconds before the year 9999, not {since!r}")
-    return max(0, int(seconds * 1000))
+    # A float may lie just below the millisecond that it stands for, so round to microseconds first.
+    return round(max(0, seconds) * 1_000_000) // 1000
 
 
 def describe_future(subject: str, seconds: float, now: float) -> str:
     """Say how a time in the future was read. `subject` names the argument, and the others are Unix times."""
-    read, current = (f"{datetime.fromtimestamp(each, UTC):%Y-%m-%d %H:%M:%S} UTC" for each in (seconds, now))
+    read, current = (format_time(int(each * 1000)) for each in (seconds, now))
     return f"{subject} was read as {read}, which is in the future: this machine's clock shows {current}"
 
 
@@ -247,5 +249,5 @@ def _describe_gap(gid: Gid, covered_from_ms: int) -> str:
         )
     return (
         f"the history is incomplete: the change log of group {gid} covers these keys only from "
-        f"{_time(covered_from_ms).isoformat(timespec='milliseconds')} on"
+        f"{format_time(covered_from_ms)} on"
     )

@@ -18,6 +18,7 @@ from shardkv.client.history import MAX_SKEW_SECONDS, HistoryPager, PastChange, t
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
 from shardkv.wire.kv.watches import Span
+from shardkv.wire.util.text import format_time
 
 MIN_UNIX_SECONDS = 10**8  # As a Unix time this is in 1973, and as a duration it is three years.
 
@@ -50,9 +51,8 @@ class UndoPager(HistoryPager):
         self._since = _to_datetime(to_wall_ms(since))
         self._until = None if until is None else _to_datetime(to_wall_ms(until, "until"))
         if self._until is not None and self._until < self._since:
-            raise BadPeriod(
-                f"the period ends at {format_time(self._until)}, before it begins at {format_time(self._since)}"
-            )
+            end, start = (format_time(to_wall_ms(each)) for each in (self._until, self._since))
+            raise BadPeriod(f"the period ends at {end}, before it begins at {start}")
         # For each group, the wall time of its first page, and the monotonic time at which that arrived.
         self._clocks: dict[Gid, tuple[int, float]] = {}
 
@@ -97,17 +97,12 @@ class UndoPager(HistoryPager):
         )
 
 
-def format_time(when: datetime) -> str:
-    """Format a time in UTC as `--since` and `--until` read it."""
-    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
 def _to_datetime(wall_ms: int) -> datetime:
     return datetime.fromtimestamp(wall_ms / 1000, UTC)
 
 
 def _in_future(verb: str, when: datetime, now: datetime) -> BadPeriod:
     return BadPeriod(
-        f"the period {verb} at {format_time(when)}, which is in the future: the cluster's clock shows "
-        f"{format_time(now)}. Both times are in UTC, so check the time zone"
+        f"the period {verb} at {format_time(to_wall_ms(when))}, which is in the future: the cluster's "
+        f"clock shows {format_time(to_wall_ms(now))}. Both times are in UTC, so check the time zone"
     )

@@ -18,12 +18,12 @@ from collections.abc import Collection
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import format_local_time
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus, reachable
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
+from shardkv.wire.util.text import format_time
 
 POLL_SECONDS = 0.1
 
@@ -150,7 +150,7 @@ def describe_change_logs(overview: Overview) -> list[str]:
         status = _newest(overview, gid)
         log = status.change_log
         if log is not None:
-            since = format_local_time(log.since_ms) if log.since_ms else "it joined"
+            since = format_time(log.since_ms) if log.since_ms else "it joined"
             lines.append(f"group {gid} retains {log.size_bytes / 1e6:,.1f} MB of changes, since {since}")
         elif status.config_num >= overview.config.num:
             lines.append(f"! group {gid} retains no changes: upgrade it, and run `shardkv admin raise-level`")

@@ -22,10 +22,11 @@ from shardkv.backup.archive import READ_AHEAD_OBJECTS, ArchivedGroup, ArchivedLo
 from shardkv.backup.consistent_cut import EntryEvents, events_in
 from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes
 from shardkv.backup.log_samples import LogSamples, Sample, samples_in
-from shardkv.backup.manifest import BackupError, Damaged, Manifest, format_time
+from shardkv.backup.manifest import BackupError, Damaged, Manifest
 from shardkv.backup.read_ahead import read_ahead
 from shardkv.backup.store import Store
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
+from shardkv.wire.util.text import format_time
 
 GAP_ADVICE = "Restore an earlier moment, or use a backup from after the gap"
 

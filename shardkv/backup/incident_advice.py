@@ -13,9 +13,9 @@ from itertools import groupby
 
 from shardkv.backup.archive import ArchivedGroup
 from shardkv.backup.incident_times import DatedIncident, Timeline
-from shardkv.backup.manifest import BackupError, format_time
+from shardkv.backup.manifest import BackupError
 from shardkv.backup.restore_point import LATEST, RestorePoint
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_time, plural
 
 NAMED_INCIDENTS = 5  # A message names this many incidents, and counts the others.
 IsDrained = Callable[[ArchivedGroup], bool]  # See `Restore.is_drained`.

@@ -17,13 +17,14 @@ from shardkv.backup import catalog
 from shardkv.backup.archive import SeriesEnd
 from shardkv.backup.incident_advice import describe
 from shardkv.backup.incident_times import DatedIncident
-from shardkv.backup.manifest import BackupError, Manifest, format_time
+from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.store import Store
 from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Gid, overlap
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
+from shardkv.wire.util.text import format_time
 
 # These limit one batch of pairs that is compared and written.
 BATCH_KEYS = 500

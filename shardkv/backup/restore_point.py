@@ -18,10 +18,10 @@ from typing import Final, Literal
 
 from shardkv.backup import catalog
 from shardkv.backup.clusters import BackedUpCluster, GroupIdentity, group_by_cluster
-from shardkv.backup.manifest import BackupError, Manifest, format_time
+from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.store import Store
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_time, plural
 
 # A slow group may lag in the archiver's rounds, so the groups' archives may normally end this far apart.
 MAX_ROUND_MS = 60_000

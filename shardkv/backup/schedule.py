@@ -48,13 +48,14 @@ from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.gc_lock import remove_abandoned_flags, schedule_lock
 from shardkv.backup.holds import Holds
 from shardkv.backup.incidents import count_recoveries, find_incidents
-from shardkv.backup.manifest import BackupError, Damaged, Manifest, format_time, manifest_name
+from shardkv.backup.manifest import BackupError, Damaged, Manifest, manifest_name
 from shardkv.backup.source import wall_clocks
 from shardkv.backup.store import Store, StoreFull, chunk_name
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.backup_times import report_backup
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
+from shardkv.wire.util.text import format_time
 
 # The store is read at least this often, because others may delete backups, and the clocks may be set.
 MAX_WAIT_SECONDS = 3600.0

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import shlex
 import tempfile
-from datetime import UTC, datetime
 from pathlib import Path
 
 import click
 from click.core import ParameterSource
 
-from shardkv.backup.manifest import Manifest, format_time
+from shardkv.backup.manifest import Manifest
 from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
+from shardkv.cli.times import parse_iso_time
+from shardkv.wire.util.text import format_time
 
 scratch_option = click.option(
     "--scratch",
@@ -42,10 +43,7 @@ def parse_target_time(context: click.Context, parameter: click.Parameter, value:
     if value == LATEST:
         return LATEST
     try:
-        when = datetime.fromisoformat(value)
-        if when.tzinfo is None:
-            when = when.replace(tzinfo=UTC)
-        at_ms = int(when.timestamp() * 1000)
+        at_ms = parse_iso_time(parameter, value)
         format_time(at_ms)  # This raises if the time zone shifts the time out of the years 1 to 9999.
         return at_ms
     except (ValueError, OverflowError):

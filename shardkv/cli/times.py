@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import click
 
 from shardkv.cli.common import parse_seconds
 from shardkv.cli.output import warn
 from shardkv.client.history import MAX_SKEW_SECONDS, describe_future, to_wall_ms
+from shardkv.wire.util.text import EPOCH
 
 TIME_HELP = "A duration before now, such as 15m, or a time such as 2026-11-25T12:34:56Z (UTC by default)."
 
@@ -43,15 +45,26 @@ def parse_time(context: click.Context, parameter: click.Parameter, text: str | N
             ago = parse_seconds(text)
             if ago >= 0:
                 return TimeOption(typed, to_wall_ms(time.time() - ago) / 1000)
-        when = datetime.fromisoformat(text)
-        with_zone = when if when.tzinfo else when.replace(tzinfo=UTC)
-        seconds = to_wall_ms(with_zone) / 1000
+        return TimeOption(typed, to_wall_ms(parse_iso_time(parameter, text) / 1000) / 1000)
     except (ValueError, OverflowError):
         raise click.BadParameter(
             f"{text!r} is neither a duration like 15m, nor a time like 2026-11-25T12:34:56Z"
         ) from None
+
+
+def parse_iso_time(parameter: click.Parameter, text: str) -> int:
+    """Read an option's ISO 8601 time as a Unix time in ms. This is the inverse of `format_time`.
+
+    A time without a zone is UTC, and gets a warning if local time differs. Raises ValueError, OverflowError.
+    """
+    when = datetime.fromisoformat(text)
+    with_zone = when if when.tzinfo else when.replace(tzinfo=UTC)
+    time_ms = (with_zone - EPOCH) // timedelta(milliseconds=1)
     # West of Greenwich, a local time is read as hours too early, and nothing else would show that.
-    if when.tzinfo is None and seconds and time.localtime(seconds).tm_gmtoff:
-        local = when.astimezone().isoformat()
-        warn(f"shardkv: {typed} has no time zone, so it was read as UTC. For local time, give {local}")
-    return TimeOption(typed, seconds)
+    if when.tzinfo is None and time_ms > 0 and time.localtime(time_ms // 1000).tm_gmtoff:
+        with suppress(ValueError, OverflowError):  # The last day of the year 9999 may have no local time.
+            warn(
+                f"shardkv: {parameter.opts[0]} {text!r} has no time zone, so it was read as UTC. For local "
+                f"time, give {when.astimezone().isoformat()}"
+            )
+    return time_ms

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TextIO
 
 from shardkv.wire.util.log_throttle import LogThrottle
+from shardkv.wire.util.text import format_time
 
 # The queue of the writer thread holds at most this many lines.
 MAX_QUEUED_LINES = 10_000
@@ -43,6 +44,9 @@ def printable(text: str) -> str:
 
 class TextFormatter(logging.Formatter):
     """Formats a record as text, with its message escaped and truncated."""
+
+    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:
+        return format_time(int(record.created * 1000))
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         record.message = printable(record.message)

@@ -10,7 +10,6 @@ off, so the advice to start it always has a condition.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from datetime import datetime
 from enum import StrEnum, auto
 from statistics import median
 from typing import Self
@@ -18,7 +17,7 @@ from typing import Self
 from shardkv.observe.pods import any_pod
 from shardkv.observe.tls_problems import tls_problems
 from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_time, plural
 
 NOTE_LIFETIME_MS = 24 * 60 * 60 * 1000  # A note about a past event is shown for a day.
 LATE_EXPIRY_SECONDS = 10  # Keys that expire at least this late get a note.
@@ -284,7 +283,7 @@ def corruption_problems(status: ReplicaStatus) -> list[Problem]:
 
 def _last_corruption(corruption: Damage) -> str:
     last = corruption.last
-    return f"{last.file} was found corrupt at {format_local_time(last.found_ms)} ({last.why})"
+    return f"{last.file} was found corrupt at {format_time(last.found_ms)} ({last.why})"
 
 
 def describe_repair(corruption: Damage) -> str:
@@ -501,12 +500,10 @@ def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
         last = corruption.last
         if _is_recent(corruption.now_ms, last.repaired_ms):
             source = f" from replica {last.repaired_from}" if last.repaired_from else " from its log"
-            lines.append(
-                f"{_last_corruption(corruption)}; repaired{source} at {format_local_time(last.repaired_ms)}"
-            )
+            lines.append(f"{_last_corruption(corruption)}; repaired{source} at {format_time(last.repaired_ms)}")
     if truncation and _is_recent(status.wall_ms, truncation.at_ms):
         lines.append(
-            f"its start at {format_local_time(truncation.at_ms)} cut {truncation.bytes:,} bytes of an "
+            f"its start at {format_time(truncation.at_ms)} cut {truncation.bytes:,} bytes of an "
             "unfinished write from the end of its log, as after a crash (corruption there looks the same, "
             "and the leader resends what is missing)"
         )
@@ -535,8 +532,3 @@ def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
 def _is_recent(now_ms: int, at_ms: int) -> bool:
     """Whether `at_ms` is within a day of now. A time further in the future comes from a wrong clock."""
     return abs(now_ms - at_ms) < NOTE_LIFETIME_MS
-
-
-def format_local_time(time_ms: int) -> str:
-    """Format a Unix time in the local time zone."""
-    return datetime.fromtimestamp(time_ms / 1000).astimezone().strftime("%Y-%m-%d %H:%M:%S")

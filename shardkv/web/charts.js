@@ -49,7 +49,7 @@ function drawChart(chart, data) {
     shape("line", {x1: left, x2: right, y1: y(level), y2: y(level), class: level ? "" : "axis"}),
     shape("text", {x: left - 7, y: y(level) + 4, "text-anchor": "end"}, tickLabel(level)),
   ]);
-  const endLabel = data.isStale ? clock(data.receivedAt, {second: "2-digit"}) : "now";
+  const endLabel = data.isStale ? clock(data.receivedAt) : "now";
   for (let ago = 0; ago <= span; ago += span > 60 ? 60 : 15) {
     const at = x(data.seconds - ago), label = !ago ? endLabel : span > 60 ? `−${ago / 60} min` : `−${ago} s`;
     shapes.push(shape("line", {x1: at, x2: at, y1: bottom, y2: bottom + 4, class: "axis"}),
@@ -67,7 +67,7 @@ function drawChart(chart, data) {
     const distance = point => Math.abs(x(point[0]) - chart.pointedX);
     shown = points.reduce((best, point) => distance(point) < distance(best) ? point : best);
     shapes.push(shape("line", {x1: x(shown[0]), x2: x(shown[0]), y1: MARGIN.top, y2: bottom, class: "axis"}));
-    legend.push(element("li", clock(data.receivedAt - (data.seconds - shown[0]) * 1000, {second: "2-digit"})));
+    legend.push(element("li", clock(data.receivedAt - (data.seconds - shown[0]) * 1000)));
   }
   legend.push(...series.map(([name, column]) => element("li", [`${name} `, element("b", chart.format(shown?.[column] ?? null))], name)));
   update(svg, shapes);

@@ -46,7 +46,8 @@ const measured = (format, number, {estimated, partial, unknown}) =>
 const count = number => number === undefined || number === null ? "–" : Math.round(number).toLocaleString("en");
 const ms = time => time === null ? "–" : `${time < 100 ? time.toFixed(1) : count(time)} ms`;
 const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
-const clock = (time, more) => new Date(time).toLocaleString([], {hour: "2-digit", minute: "2-digit", hourCycle: "h23", ...more});
+// A time in UTC and with its zone, so that it can be pasted into options such as `--at`.
+const clock = time => new Date(time).toISOString().replace(/\.\d+/, "");
 const describeRange = (start, end) => `from ${start || "the first key"} to ${end || "the last key"}`;
 
 function commonPrefix(keys) {

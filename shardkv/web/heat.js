@@ -1,15 +1,10 @@
 // The heat map page. It polls /api/heat, and draws one pixel for each key range and period.
 "use strict";
 const PERIOD_MS = 5000, HINT = "Point at the heat map to read the load of a key range.";
-const MINUTES_MS = 10 * 60 * 1000, DAY_MS = 20 * 3600 * 1000;
+const LABEL_PIXELS = 260;  // The window has at least this width for each label of a time.
 // A busy range is not an unhealthy one, so the scale avoids the colours of health. It runs from dark to light.
 const BLUES = ["#10142b", "#18235a", "#203388", "#2a47b3", "#3561d6", "#4682ea", "#62a5f5", "#8cc6fa", "#c0e3fd", "#f4fbff"];
 let data = {rows: [], columns: []}, pointed = null;
-
-function timeLabel(time) {
-  const span = data.columns.at(-1).at_ms - data.columns[0].at_ms;
-  return clock(time, span > DAY_MS ? {weekday: "short"} : span < MINUTES_MS ? {second: "2-digit"} : {});
-}
 
 function draw(reply) {
   data = reply;
@@ -43,9 +38,9 @@ function draw(reply) {
     return line;
   }));
   // Each label stands at the left edge of the column whose period begins then.
-  const columns = data.columns.length, stride = Math.ceil(columns / (innerWidth > 640 ? 7 : 3)), labels = [];
+  const columns = data.columns.length, stride = Math.ceil(columns / Math.max(1, Math.floor(innerWidth / LABEL_PIXELS))), labels = [];
   for (let at = 0; at < columns; at += stride) {
-    const width = Math.min(stride, columns - at), label = element("span", width < stride / 2 ? "" : timeLabel(data.columns[at].at_ms));
+    const width = Math.min(stride, columns - at), label = element("span", width < stride ? "" : clock(data.columns[at].at_ms));
     label.style.flexGrow = width;
     labels.push(label);
   }
@@ -57,7 +52,7 @@ function draw(reply) {
 function showPointed() {
   const column = pointed && data.columns[pointed.x], {y} = pointed || {};
   setText("caption", column && y in data.rows
-    ? `${timeLabel(column.at_ms)}, ${describeRange(data.rows[y], data.rows[y + 1])}: ${count(column.work[y])} units of work per second`
+    ? `${clock(column.at_ms)}, ${describeRange(data.rows[y], data.rows[y + 1])}: ${count(column.work[y])} units of work per second`
     : HINT);
 }
 

@@ -93,7 +93,7 @@ function drawHealth(data) {
 }
 
 function drawFailure(error) {
-  const note = last ? ` The figures below are from ${clock(last.receivedAt, {second: "2-digit"})}.` : "";
+  const note = last ? ` The figures below are from ${clock(last.receivedAt)}.` : "";
   drawVerdict("unknown", "", `Cannot get the cluster's status: ${error.message}. Retrying.${note}`, []);
   if (!last) return;
   forgetRates(last);

@@ -22,13 +22,13 @@ from shardkv.backup.manifest import (
     Damaged,
     GroupBackup,
     Manifest,
-    format_time,
     manifest_name,
     pairs_of,
 )
 from shardkv.backup.open import open_store
 from shardkv.backup.store import chunk_name, compress
 from shardkv.cli.commands.restore import restore
+from shardkv.wire.util.text import format_time
 from tests.cases import examples
 
 Pairs = list[tuple[bytes, bytes]]

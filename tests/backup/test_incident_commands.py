@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.backup.archiver import Archiver
 from shardkv.backup.create import Backup
-from shardkv.backup.manifest import format_time
+from shardkv.wire.util.text import format_time
 from tests.backup.in_memory import InMemory
 from tests.server.test_versions import inline
 from tests.sim.console import Console

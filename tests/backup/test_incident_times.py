@@ -13,9 +13,10 @@ from shardkv.backup.incident_advice import (
     past_incident_warnings,
 )
 from shardkv.backup.incident_times import Timeline
-from shardkv.backup.manifest import BackupError, format_time
+from shardkv.backup.manifest import BackupError
 from shardkv.backup.restore_point import LATEST, RestorePoint, choose_restore_point, cluster_of
 from shardkv.raft.recover import SKIPPED_TERMS
+from shardkv.wire.util.text import format_time
 from tests.backup.archived_logs import HOUR, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 

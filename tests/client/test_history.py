@@ -145,4 +145,4 @@ def test_a_datetime_in_the_future_is_logged_as_it_was_read(caplog):
     run(ScriptedLog(page(5, 5)).versions(since=datetime.now(UTC) + timedelta(seconds=59)))
     assert not caplog.text
     run(ScriptedLog(page(5, 5)).versions(since=datetime.fromisoformat("3000-01-01T14:00+02:00")))
-    assert "was read as 3000-01-01 12:00:00 UTC, which is in the future" in caplog.text
+    assert "was read as 3000-01-01T12:00:00.000Z, which is in the future" in caplog.text

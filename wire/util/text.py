@@ -1,6 +1,9 @@
 """Formatting of messages for people."""
 
 from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def plural(number: int, singular: str, plural_form: str = "") -> str:
@@ -17,6 +20,15 @@ def format_duration(seconds: float) -> str:
         if seconds >= 2 * length:
             return plural(round(seconds / length), unit)
     return plural(round(seconds), "second") if seconds >= 1 else f"{seconds:g} seconds"
+
+
+def format_time(time_ms: int) -> str:
+    """Return a Unix time as every option reads it, such as "2026-11-25T12:34:56.789Z".
+
+    The text names its zone and has no space, so it can be pasted into a command on any machine.
+    """
+    when = EPOCH + timedelta(milliseconds=time_ms)
+    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def format_ranges(numbers: Iterable[int]) -> str:

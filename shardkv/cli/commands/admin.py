@@ -6,7 +6,6 @@ import asyncio
 import heapq
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -63,7 +62,6 @@ from shardkv.observe.overview import (
     has_many_shards,
     wait_until_served,
 )
-from shardkv.observe.replica_problems import format_local_time
 from shardkv.observe.throttling import describe_throttling, throttled_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER, MODES
@@ -75,7 +73,7 @@ from shardkv.shardctrler.shard_map import Change, Config, Shard, summarize_chang
 from shardkv.wire.status import BalancerStatus, Statuses, reachable
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.key_text import escape_key
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_time, plural
 
 wait_option = click.option(
     "--wait",
@@ -902,7 +900,7 @@ def auto(mode: str | None, controllers: str | None, timeout: float, output: str)
             ("time", "configuration", "change", "reason"),
             [
                 (
-                    format_local_time(done.at_ms),
+                    format_time(done.at_ms),
                     done.num,
                     f"{done.kind} shard {done.shard}",
                     done.reason,
@@ -994,8 +992,8 @@ def history(last: int, controllers: str | None, timeout: float, output: str) -> 
         print_json({"changes": [asdict(entry) for entry in entries]})
         return
     print_table(
-        ("configuration", "when (UTC)", "user", "change", "reason"),
-        [(each.num or "-", _format_time(each.at_ms), each.by or "-", each.what, each.why) for each in entries],
+        ("configuration", "when", "user", "change", "reason"),
+        [(each.num or "-", each.when, each.by or "-", each.what, each.why) for each in entries],
     )
 
 
@@ -1009,11 +1007,11 @@ class _HistoryEntry:
     what: str
     why: str
 
+    @property
+    def when(self) -> str:
+        """The time for a table. Older versions recorded none."""
+        return format_time(self.at_ms) if self.at_ms else "-"
+
 
 def _author(change: pb.Change) -> str:
     return BALANCER_USER if change.reason else change.user
-
-
-def _format_time(at_ms: int | None) -> str:
-    """Format a change's time in UTC, so that all operators see the same. Older versions recorded no time."""
-    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S}" if at_ms else "-"

@@ -31,7 +31,7 @@ from shardkv.backup.incident_advice import (
     past_incident_warnings,
 )
 from shardkv.backup.incident_times import Timeline, running_terms
-from shardkv.backup.manifest import Damaged, Manifest, format_time
+from shardkv.backup.manifest import Damaged, Manifest
 from shardkv.backup.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.restore import Restore
@@ -69,7 +69,7 @@ from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.backup_times import forget_archiver, report_backup
 from shardkv.shardctrler.shard_map import overlap
-from shardkv.wire.util.text import format_duration, plural
+from shardkv.wire.util.text import format_duration, format_time, plural
 
 NICENESS = 10  # A backup lowers its CPU priority by this much, because its machine may also run servers.
 PUT_BACK_SECONDS = 60.0  # The timeout for putting back one page of keys.

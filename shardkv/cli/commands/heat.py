@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
 
 import click
 
@@ -11,6 +10,7 @@ from shardkv.cli.common import handle_errors, output_option_with, timeout_option
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, format_bytes, json_bytes, print_json, print_line
 from shardkv.cli.session import with_session
+from shardkv.wire.util.text import format_time
 
 # The ten intensities of a cell, from idle to busiest: characters for a pipe, and colours for a terminal.
 SHADES = " .:-=+*#%@"
@@ -56,7 +56,7 @@ def heat(controllers: str | None, timeout: float, output: str) -> None:
     peak = max(map(max, works))
     for index in reversed(range(len(reply.rows))):
         _draw_row(format_bytes(reply.rows[index]) or "-", [shade(work[index], peak) for work in works])
-    first, last = (_format_time(column.at_ms) for column in (reply.columns[0], reply.columns[-1]))
+    first, last = (format_time(column.at_ms) for column in (reply.columns[0], reply.columns[-1]))
     print_line(f"{'':{KEY_COLUMNS}} {first}{last:>{max(len(works) - len(first), len(last) + 1)}}")
     print_line(
         f"{SHADES[-1]} is {peak:,.0f} units of work a second. A write counts as 3, a read as 1, and each KiB "
@@ -87,7 +87,3 @@ def _draw_row(key: str, shades: Sequence[int]) -> None:
     for intensity in shades:
         line.append(" ", style=f"on {COLOURS[intensity]}")
     console().print(line, highlight=False, no_wrap=True)
-
-
-def _format_time(at_ms: int) -> str:
-    return datetime.fromtimestamp(at_ms / 1000).astimezone().strftime("%H:%M")

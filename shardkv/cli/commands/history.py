@@ -27,10 +27,11 @@ from shardkv.cli.output import format_bytes, json_bytes, print_json, print_line,
 from shardkv.cli.session import with_session
 from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
 from shardkv.client.errors import ChangesLost
-from shardkv.client.history import PastChange
+from shardkv.client.history import PastChange, to_wall_ms
 from shardkv.observe.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Retention
+from shardkv.wire.util.text import format_time
 
 DEFAULT_LIMITS = Retention(minutes=24 * 60, max_bytes=1024 * 10**6)
 MAX_SECONDS = 3650 * 24 * 3600
@@ -191,7 +192,7 @@ def history(prefix: str, since: TimeOption, controllers: str | None, timeout: fl
 
 
 def _print_change(change: PastChange, output: str) -> None:
-    when = change.time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    when = format_time(to_wall_ms(change.time))
     value, previous = change.value, change.previous
     if output == "json":
         print_json(

@@ -31,7 +31,7 @@ from shardkv.cli.session import with_session
 from shardkv.observe.logins import role_if_rejected
 from shardkv.observe.nodes import placement_problems
 from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import describe_repair, format_local_time
+from shardkv.observe.replica_problems import describe_repair
 from shardkv.process.local_cluster import sync_members
 from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_history
@@ -39,6 +39,7 @@ from shardkv.shardctrler.nodes.corrupt_logs import CorruptLogFinding, find_corru
 from shardkv.wire.calls import Rejection
 from shardkv.wire.status import Damage, DamageEvent
 from shardkv.wire.util.address import single_address
+from shardkv.wire.util.text import format_time
 
 GID = Number(0)
 
@@ -379,7 +380,7 @@ def damage(controllers: str | None, timeout: float, output: str) -> None:
             is_last = item is report.last
             state = describe_repair(report) if is_last and report.state_lost else _describe_repair(item)
             # A table would break these long cells in the middle of words.
-            print_line(f"  {format_local_time(item.found_ms)}  {item.file}: {item.why}")
+            print_line(f"  {format_time(item.found_ms)}  {item.file}: {item.why}")
             print_line(f"      {state}")
     for log in logs:
         _print_corrupt_log(log)
@@ -398,7 +399,7 @@ def _process_name(gid: int) -> str:
 
 def _print_corrupt_log(log: CorruptLogFinding) -> None:
     print_line(f"{_process_name(log.gid)}: {log.address}")
-    when = f"{format_local_time(log.planned_ms)}  " if log.planned_ms else ""
+    when = f"{format_time(log.planned_ms)}  " if log.planned_ms else ""
     print_line(f"  {when}{log.file}: {log.reason}")
     if log.is_replaced:
         print_line("      the replica has been replaced")
@@ -426,4 +427,4 @@ def _describe_repair(item: DamageEvent) -> str:
     if not item.repaired_ms:
         return "by a later repair"
     source = f" from replica {item.repaired_from}" if item.repaired_from else ""
-    return f"repaired{source} at {format_local_time(item.repaired_ms)}"
+    return f"repaired{source} at {format_time(item.repaired_ms)}"

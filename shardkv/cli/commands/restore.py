@@ -19,7 +19,6 @@ from shardkv.backup.incident_advice import (
     past_incident_warnings,
 )
 from shardkv.backup.incident_times import Timeline
-from shardkv.backup.manifest import format_time
 from shardkv.backup.release_0_1 import accounts_of
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import RestorePoint, TargetTime, choose_restore_point
@@ -52,7 +51,7 @@ from shardkv.cli.restore_options import (
     warn_and_keep,
 )
 from shardkv.cli.session import with_session
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_time, plural
 
 
 @dataclass

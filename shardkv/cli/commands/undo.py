@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 
 import click
 
@@ -13,11 +13,12 @@ from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import json_bytes, print_json, print_line, warn
 from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
+from shardkv.client.history import to_wall_ms
 from shardkv.client.undo.checks import CONFLICTS
-from shardkv.client.undo.pager import BadPeriod, format_time
+from shardkv.client.undo.pager import BadPeriod
 from shardkv.client.undo.plan import PlanFileError
 from shardkv.client.undo.results import UndoOutcome, UndoResult
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_time, plural
 
 LABELS = {
     UndoOutcome.RESTORED: "restored",
@@ -95,10 +96,10 @@ def undo(
       shardkv undo config/ --since 15m --until 10m --strict --yes
     """
     labels = LABELS if yes else PREVIEW_LABELS
-    since_text = format_time(datetime.fromtimestamp(since.seconds, UTC))
+    since_text = format_time(to_wall_ms(since.seconds))
 
     def period(end: datetime) -> str:
-        return f"--since {since_text} --until {format_time(end)}"
+        return f"--since {since_text} --until {format_time(to_wall_ms(end))}"
 
     def print_period(end: datetime) -> None:
         print_line(f"to repeat this run and spare later writes, give {period(end)}", err=output == "json")
@@ -157,7 +158,7 @@ def _print_totals(result: UndoResult[bytes], labels: dict[UndoOutcome, str]) -> 
 def _document(result: UndoResult[bytes]) -> dict[str, object]:
     keys = {outcome: [json_bytes(key) for key in listed] for outcome, listed in result.keys.items()}
     return {
-        "until": format_time(result.until),
+        "until": format_time(to_wall_ms(result.until)),
         "gap": result.gap,
         "counts": result.counts,
         "keys": keys,
