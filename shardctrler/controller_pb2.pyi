@@ -85,7 +85,7 @@ class Claim(_message.Message):
     def __init__(self, gid: _Optional[int] = ..., incarnation: _Optional[int] = ..., joined: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., lost: bool = ...) -> None: ...
 
 class AdminRequest(_message.Message):
-    __slots__ = ("session", "seq", "acked_below", "issued_ms", "join", "leave", "move", "split", "merge", "rebalance", "initialize", "set_user", "remove_user", "access_control", "set_quota", "remove_quota", "readdress", "set_auto", "pin", "set_move_rate", "retain", "act", "claim", "level", "rebuild", "loss", "recovered", "import_state", "nodes", "revoke", "wait_ms", "user", "placement")
+    __slots__ = ("session", "seq", "acked_below", "issued_ms", "join", "leave", "move", "split", "merge", "rebalance", "initialize", "set_user", "remove_user", "access_control", "set_quota", "remove_quota", "readdress", "set_auto", "pin", "set_move_rate", "retain", "act", "claim", "level", "rebuild", "loss", "recovered", "import_state", "nodes", "revoke", "wait_ms", "user", "placement", "dated_by_wall_clock")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     ACKED_BELOW_FIELD_NUMBER: _ClassVar[int]
@@ -119,6 +119,7 @@ class AdminRequest(_message.Message):
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
+    DATED_BY_WALL_CLOCK_FIELD_NUMBER: _ClassVar[int]
     session: bytes
     seq: int
     acked_below: int
@@ -152,7 +153,8 @@ class AdminRequest(_message.Message):
     wait_ms: int
     user: str
     placement: Placement
-    def __init__(self, session: _Optional[bytes] = ..., seq: _Optional[int] = ..., acked_below: _Optional[int] = ..., issued_ms: _Optional[int] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., move: _Optional[_Union[MoveShard, _Mapping]] = ..., split: _Optional[_Union[SplitShard, _Mapping]] = ..., merge: _Optional[_Union[MergeShard, _Mapping]] = ..., rebalance: _Optional[_Union[Rebalance, _Mapping]] = ..., initialize: _Optional[_Union[Initialize, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., remove_user: _Optional[_Union[RemoveUser, _Mapping]] = ..., access_control: _Optional[_Union[SetAccessControl, _Mapping]] = ..., set_quota: _Optional[_Union[Quota, _Mapping]] = ..., remove_quota: _Optional[_Union[Quota, _Mapping]] = ..., readdress: _Optional[_Union[Group, _Mapping]] = ..., set_auto: _Optional[_Union[SetAuto, _Mapping]] = ..., pin: _Optional[_Union[Pin, _Mapping]] = ..., set_move_rate: _Optional[_Union[SetMoveRate, _Mapping]] = ..., retain: _Optional[_Union[Retention, _Mapping]] = ..., act: _Optional[_Union[Act, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., level: _Optional[int] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ..., loss: _Optional[_Union[Loss, _Mapping]] = ..., recovered: bool = ..., import_state: _Optional[bytes] = ..., nodes: _Optional[bytes] = ..., revoke: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., user: _Optional[str] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ...) -> None: ...
+    dated_by_wall_clock: bool
+    def __init__(self, session: _Optional[bytes] = ..., seq: _Optional[int] = ..., acked_below: _Optional[int] = ..., issued_ms: _Optional[int] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., move: _Optional[_Union[MoveShard, _Mapping]] = ..., split: _Optional[_Union[SplitShard, _Mapping]] = ..., merge: _Optional[_Union[MergeShard, _Mapping]] = ..., rebalance: _Optional[_Union[Rebalance, _Mapping]] = ..., initialize: _Optional[_Union[Initialize, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., remove_user: _Optional[_Union[RemoveUser, _Mapping]] = ..., access_control: _Optional[_Union[SetAccessControl, _Mapping]] = ..., set_quota: _Optional[_Union[Quota, _Mapping]] = ..., remove_quota: _Optional[_Union[Quota, _Mapping]] = ..., readdress: _Optional[_Union[Group, _Mapping]] = ..., set_auto: _Optional[_Union[SetAuto, _Mapping]] = ..., pin: _Optional[_Union[Pin, _Mapping]] = ..., set_move_rate: _Optional[_Union[SetMoveRate, _Mapping]] = ..., retain: _Optional[_Union[Retention, _Mapping]] = ..., act: _Optional[_Union[Act, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., level: _Optional[int] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ..., loss: _Optional[_Union[Loss, _Mapping]] = ..., recovered: bool = ..., import_state: _Optional[bytes] = ..., nodes: _Optional[bytes] = ..., revoke: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., user: _Optional[str] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., dated_by_wall_clock: bool = ...) -> None: ...
 
 class Placement(_message.Message):
     __slots__ = ("shards", "gids")
@@ -215,7 +217,7 @@ class Merge(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., right: _Optional[int] = ..., holder: _Optional[int] = ...) -> None: ...
 
 class Change(_message.Message):
-    __slots__ = ("num", "joined", "left", "moves", "split", "merge", "initial", "readdressed", "reason", "at_ms", "user", "retention", "voided")
+    __slots__ = ("num", "joined", "left", "moves", "split", "merge", "initial", "readdressed", "reason", "at_ms", "user", "retention", "voided", "wall_ms")
     NUM_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
@@ -229,6 +231,7 @@ class Change(_message.Message):
     USER_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     VOIDED_FIELD_NUMBER: _ClassVar[int]
+    WALL_MS_FIELD_NUMBER: _ClassVar[int]
     num: int
     joined: _containers.RepeatedCompositeFieldContainer[Group]
     left: _containers.RepeatedScalarFieldContainer[int]
@@ -242,7 +245,8 @@ class Change(_message.Message):
     user: str
     retention: Retention
     voided: _containers.RepeatedCompositeFieldContainer[VoidedChain]
-    def __init__(self, num: _Optional[int] = ..., joined: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., moves: _Optional[_Iterable[_Union[Move, _Mapping]]] = ..., split: _Optional[_Union[Split, _Mapping]] = ..., merge: _Optional[_Union[Merge, _Mapping]] = ..., initial: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., readdressed: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., voided: _Optional[_Iterable[_Union[VoidedChain, _Mapping]]] = ...) -> None: ...
+    wall_ms: int
+    def __init__(self, num: _Optional[int] = ..., joined: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., moves: _Optional[_Iterable[_Union[Move, _Mapping]]] = ..., split: _Optional[_Union[Split, _Mapping]] = ..., merge: _Optional[_Union[Merge, _Mapping]] = ..., initial: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., readdressed: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., voided: _Optional[_Iterable[_Union[VoidedChain, _Mapping]]] = ..., wall_ms: _Optional[int] = ...) -> None: ...
 
 class VoidedChain(_message.Message):
     __slots__ = ("shard", "epoch")

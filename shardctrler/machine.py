@@ -34,6 +34,7 @@ from shardkv.shardctrler.codec import (
     group_to_pb,
     placement_in,
 )
+from shardkv.shardctrler.dates import present_date
 from shardkv.shardctrler.history import MapHistory
 from shardkv.shardctrler.nodes.state import NodeTable, founding_accounts
 from shardkv.shardctrler.prepared_change import PreparedChange, as_stored, prepare_change
@@ -65,6 +66,7 @@ MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited.
 NODES_LEVEL = 6  # The state can have nodes. It has them only if `shardkv init` has founded the cluster.
 POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule.
 PLACEMENT_LEVEL = 8  # The leader can choose the moves of a redistribution, and a loss can void migrations.
+WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.py`).
 # An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
 # LEVEL right after its first entry.
 AUTOMATIC_LEVEL = LOSS_LEVEL
@@ -77,6 +79,7 @@ class ControllerMachine(InMemoryMachine):
     def __init__(self, directory: Directory, session_ttl_ms: int = DEFAULT_TTL_MS) -> None:
         super().__init__(directory)
         self._ttl_ms = session_ttl_ms
+        self._wall_ms = 0  # The wall time of the entry that is being applied, or 0 if it is not to be recorded.
         self._reset()
 
     def _reset(self) -> None:
@@ -101,6 +104,11 @@ class ControllerMachine(InMemoryMachine):
     @property
     def clock_ms(self) -> int:
         return self.clock.now_ms
+
+    @property
+    def _date_ms(self) -> int:
+        """The date of the entry that is being applied, for people."""
+        return self._wall_ms or self.clock_ms
 
     @property
     def next_shard(self) -> int:
@@ -128,9 +136,9 @@ class ControllerMachine(InMemoryMachine):
     def changes_since(self, num: int, limit: int, for_people: bool = False) -> list[pb.Change]:
         """A decoded `MapHistory.page`. Times and users are included only with `for_people`."""
         page = [pb.Change.FromString(encoded) for encoded in self.history.page(num, limit)]
-        if not for_people:
-            for change in page:
-                change.ClearField("at_ms")
+        for change in page:
+            present_date(change, for_people)
+            if not for_people:
                 change.ClearField("user")
         return page
 
@@ -235,6 +243,8 @@ class ControllerMachine(InMemoryMachine):
         stamp, command = unstamp(entry)
         request = pb.AdminRequest.FromString(command)
         self._advance_clock(stamp.clock_ms)
+        has_wall_date = request.dated_by_wall_clock and self.level >= WALL_DATES_LEVEL
+        self._wall_ms = stamp.wall_ms if has_wall_date else 0
         try:
             match request.WhichOneof("op"):
                 case "initialize":  # Leaders propose this, and it is idempotent.
@@ -340,7 +350,7 @@ class ControllerMachine(InMemoryMachine):
         kind = plan.record.kind
         if kind == "shed" and self.level < DRAIN_LEVEL:
             kind = "move"  # An older controller records it so, and all replicas must have the same state.
-        self.auto.record(replace(plan.record, num=self.config.num, kind=kind))
+        self.auto.record(replace(plan.record, num=self.config.num, kind=kind, wall_ms=self._wall_ms))
 
     def _apply_node_change(self, request: pb.AdminRequest) -> bytes:
         """Apply a step of the nodes' planner, or an admin's request about nodes. Raises AdminRejection."""
@@ -354,7 +364,7 @@ class ControllerMachine(InMemoryMachine):
             joined = self._prepared.change if self._prepared else self._plan_node_joins(request)
             self._append_change(self._with_addresses(joined))
             self.auto.record_manual_change("join", joined, self.clock_ms)
-        self.nodes.apply(change, self.clock_ms)
+        self.nodes.apply(change, self._date_ms)
         return self._reply()
 
     def _plan_node_joins(self, request: pb.AdminRequest) -> Change:
@@ -413,7 +423,7 @@ class ControllerMachine(InMemoryMachine):
             self.accounts = Accounts.decode(rebuild.accounts)
         if rebuild.nodes:
             departed = self._last_addresses.keys() - self.config.groups.keys()
-            self.nodes.finish_recovery(nodes_pb2.NodeChange.FromString(rebuild.nodes), departed, self.clock_ms)
+            self.nodes.finish_recovery(nodes_pb2.NodeChange.FromString(rebuild.nodes), departed, self._date_ms)
         self.in_doubt = False
         self.config.check()
         return self._reply()
@@ -428,7 +438,7 @@ class ControllerMachine(InMemoryMachine):
                 self.history.append(pb.Change(num=self.config.num + 1).SerializeToString(deterministic=True))
                 self.config.num += 1
             if change.num == changes[-1].num:
-                change.at_ms = self.clock_ms
+                change.at_ms, change.wall_ms = self.clock_ms, self._wall_ms
                 change.user = user
                 change.reason = "the map was made again from the groups"
             self.history.append(change.SerializeToString(deterministic=True))
@@ -586,7 +596,7 @@ class ControllerMachine(InMemoryMachine):
         assert prepared is None or prepared.change == change, "the entry makes another change than was prepared"
         message = prepared.message if prepared else change_to_pb(as_stored(self.config, change))
         if self.level >= HISTORY_LEVEL:
-            message.at_ms, message.user = self.clock_ms, user
+            message.at_ms, message.wall_ms, message.user = self.clock_ms, self._wall_ms, user
         encoded = message.SerializeToString(deterministic=True)
         if len(encoded) > MAX_CHANGE_BYTES:
             raise AdminRejection(
@@ -956,13 +966,22 @@ def _encode_operations(operations: Sequence[OperationRecord]) -> bytes:
             source=done.source,
             reason=done.reason,
             size=done.size,
+            wall_ms=done.wall_ms,
         )
     return state.SerializeToString(deterministic=True)
 
 
 def _operation_from_pb(done: pb.Done) -> OperationRecord:
     return OperationRecord(
-        done.at_ms, done.num, done.kind, done.shard, done.other, done.source, done.reason, done.size
+        done.at_ms,
+        done.num,
+        done.kind,
+        done.shard,
+        done.other,
+        done.source,
+        done.reason,
+        done.size,
+        done.wall_ms,
     )
 
 

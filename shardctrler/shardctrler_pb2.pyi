@@ -55,7 +55,7 @@ class AutoState(_message.Message):
     def __init__(self, mode: _Optional[str] = ..., pinned: _Optional[_Iterable[int]] = ..., kept: _Optional[_Iterable[int]] = ..., done: _Optional[_Iterable[_Union[Done, _Mapping]]] = ..., levelled: _Optional[int] = ..., max_move_rate: _Optional[int] = ...) -> None: ...
 
 class Done(_message.Message):
-    __slots__ = ("at_ms", "num", "shard", "other", "source", "kind", "reason", "size")
+    __slots__ = ("at_ms", "num", "shard", "other", "source", "kind", "reason", "size", "wall_ms")
     AT_MS_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class Done(_message.Message):
     KIND_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
+    WALL_MS_FIELD_NUMBER: _ClassVar[int]
     at_ms: int
     num: int
     shard: int
@@ -72,7 +73,8 @@ class Done(_message.Message):
     kind: str
     reason: str
     size: int
-    def __init__(self, at_ms: _Optional[int] = ..., num: _Optional[int] = ..., shard: _Optional[int] = ..., other: _Optional[int] = ..., source: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., size: _Optional[int] = ...) -> None: ...
+    wall_ms: int
+    def __init__(self, at_ms: _Optional[int] = ..., num: _Optional[int] = ..., shard: _Optional[int] = ..., other: _Optional[int] = ..., source: _Optional[int] = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., size: _Optional[int] = ..., wall_ms: _Optional[int] = ...) -> None: ...
 
 class LoadReport(_message.Message):
     __slots__ = ("gid", "num", "window_ms", "settled", "low_on_space", "shards", "work", "size", "write_us", "late_us", "steady_ms", "term", "number", "partners", "waiting", "machine", "busy_percent", "processors", "disks", "restore_generation")
@@ -335,20 +337,22 @@ class ChangesRequest(_message.Message):
     def __init__(self, since: _Optional[int] = ..., wait_ms: _Optional[int] = ..., limit: _Optional[int] = ..., for_people: bool = ..., with_users: bool = ..., member: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., with_node_events: bool = ..., sight: _Optional[_Iterable[bytes]] = ..., known_voters: _Optional[_Iterable[str]] = ..., known_move_rate: _Optional[int] = ...) -> None: ...
 
 class ChangeOutline(_message.Message):
-    __slots__ = ("joined", "left", "reason", "at_ms", "user", "retention")
+    __slots__ = ("joined", "left", "reason", "at_ms", "user", "retention", "wall_ms")
     JOINED_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     AT_MS_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
+    WALL_MS_FIELD_NUMBER: _ClassVar[int]
     joined: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Group]
     left: _containers.RepeatedScalarFieldContainer[int]
     reason: str
     at_ms: int
     user: str
     retention: _controller_pb2.Retention
-    def __init__(self, joined: _Optional[_Iterable[_Union[_controller_pb2.Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ...) -> None: ...
+    wall_ms: int
+    def __init__(self, joined: _Optional[_Iterable[_Union[_controller_pb2.Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., wall_ms: _Optional[int] = ...) -> None: ...
 
 class ChangesReply(_message.Message):
     __slots__ = ("changes", "num", "clock_ms", "cluster", "controllers", "voters", "node_events", "may_be_outdated", "max_move_rate")

@@ -119,7 +119,8 @@ class Balancer:
 
     async def _record_heat(self, loads: LoadStatistics, now_ms: int) -> None:
         shards = self._machine.config.in_order
-        for _ in self._heat.record_column(now_ms, shards, loads.last_load, loads.total_work):
+        wall_ms = self._replica.wall_ms()
+        for _ in self._heat.record_column(now_ms, shards, loads.last_load, loads.total_work, wall_ms):
             await asyncio.sleep(0)
 
     def _decide_if_due(self, loads: LoadStatistics, now_ms: int) -> None:
@@ -273,7 +274,7 @@ class Balancer:
         rows, works = visibility.redact_heat(*self._heat.grid(HEAT_ROWS))
         reply = pb.HeatReply(rows=rows)
         for column, work in zip(self._heat.columns, works, strict=True):
-            reply.columns.add(at_ms=column.at_ms, work=work)
+            reply.columns.add(at_ms=column.date_ms, work=work)
         return reply
 
     async def stop(self) -> None:
@@ -295,7 +296,7 @@ class Balancer:
             pinned=sorted(auto.pinned),
             done=[
                 BalancerChange(
-                    at_ms=record.at_ms,
+                    at_ms=record.date_ms,
                     num=record.num,
                     kind={"tail": "split", "shed": "move"}.get(record.kind, record.kind),
                     shard=record.shard,

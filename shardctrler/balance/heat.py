@@ -30,7 +30,8 @@ Band = tuple[bytes, float]  # A start key and a load. A band ends where the next
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    at_ms: int  # When the column's period began.
+    at_ms: int  # When the column's period began, by the replicated clock.
+    date_ms: int  # The same by the wall clock, for people.
     bands: list[Band]  # The first band starts at the empty key.
 
 
@@ -45,12 +46,17 @@ class HeatMap:
         return not self.columns or now_ms >= self.columns[-1].at_ms + self.step_ms
 
     def record_column(
-        self, now_ms: int, shards: Iterable[Shard], load_of: Callable[[Shard], ShardLoad | None], total: float
+        self,
+        now_ms: int,
+        shards: Iterable[Shard],
+        load_of: Callable[[Shard], ShardLoad | None],
+        total: float,
+        wall_ms: int = 0,
     ) -> Iterator[None]:
         """Add a column with the shards' current loads, whose sum is `total`. It yields regularly, because the
         map may have 100,000 shards.
         """
-        column = Column(now_ms, [])
+        column = Column(now_ms, wall_ms or now_ms, [])
         # Append it first, so that `is_due` does not start another column meanwhile.
         self.columns.append(column)
         bands = column.bands
@@ -75,7 +81,8 @@ class HeatMap:
             pairs = zip(self.columns[::2], self.columns[1::2], strict=False)
             left = self.columns[-1:] if len(self.columns) % 2 else []
             self.columns = [
-                Column(first.at_ms, _add_columns(first.bands, second.bands, 0.5)) for first, second in pairs
+                Column(first.at_ms, first.date_ms, _add_columns(first.bands, second.bands, 0.5))
+                for first, second in pairs
             ] + left
             self.step_ms *= 2
 

@@ -36,6 +36,12 @@ class OperationRecord:
     source: Gid = 0  # The group that gave up a shard, or 0.
     reason: str = ""
     size: int = 0  # As in `decision.py::BalanceOperation`.
+    wall_ms: int = 0  # The leader's wall time, or 0 if it is unknown (`shardctrler/dates.py`).
+
+    @property
+    def date_ms(self) -> int:
+        """The time to show to people. Cooldowns use `at_ms`, which is by the replicated clock."""
+        return self.wall_ms or self.at_ms
 
     @property
     def moved_shard(self) -> ShardId:
