@@ -18,12 +18,11 @@ from shardkv.shardctrler.codec import placement_to_pb
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine, is_redistribution, joining_groups
 from shardkv.shardctrler.redistribution import Redistributor
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
-from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
+from shardkv.shardctrler.shard_map import NO_GROUP, RETURN_REASON, Gid, ShardId
 from shardkv.shardctrler.whereabouts import Location, locations_in, poll_groups
 from shardkv.wire.calls import Dialer
 from shardkv.wire.status import ReplicaStatus
 
-RETURN_REASON = "the unfinished move is cancelled, so that the next one can begin at its source"
 # The map may change during a round, and an entry without a placement may move other shards after it.
 MAX_ROUNDS = 10
 

@@ -386,6 +386,8 @@ class Config:
 
 MAX_LISTED = 8  # A line lists at most this many shards, or pairs of groups. A large rebalancing has more.
 NO_GROUP_NAME = "no group"
+# The reason of a change with which an admin's request cancels a move (`redirects.py`). The history stores it.
+RETURN_REASON = "the unfinished move is cancelled, so that the next one can begin at its source"
 
 
 def describe_change(change: Change) -> str:

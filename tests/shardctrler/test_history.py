@@ -27,7 +27,7 @@ from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import LEVEL, LOSS_LEVEL, REBUILD_LEVEL, ControllerMachine
 from shardkv.shardctrler.nodes_pb2 import NodeEvent
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Config
+from shardkv.shardctrler.shard_map import RETURN_REASON, Config
 from shardkv.wire.calls import Code, ok_reply, parse_reply
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
@@ -285,7 +285,10 @@ async def test_no_user_gets_the_name_of_a_process_or_of_the_cluster(world: World
 
 
 @pytest.mark.parametrize("has_nodes", [False, True])
-def test_admin_history_names_the_cluster_itself(monkeypatch: pytest.MonkeyPatch, has_nodes: bool) -> None:
+@pytest.mark.parametrize(
+    ("user", "reason", "author"), [("", "why", "auto"), ("ada", RETURN_REASON, "ada"), ("", RETURN_REASON, "")]
+)
+def test_admin_history_names_the_admin_or_the_cluster_itself(monkeypatch, has_nodes, user, reason, author):
     """Meanwhile the map changes again, and the controllers send more than was requested."""
 
     config = Config()
@@ -297,7 +300,9 @@ def test_admin_history_names_the_cluster_itself(monkeypatch: pytest.MonkeyPatch,
 
         async def history(self, since: int, timeout: float) -> list[pb.Change]:
             return [
-                pb.Change(num=num, at_ms=NOW_MS if num > 4 else 0, user="ada", reason="why" * (num == 5))
+                pb.Change(num=num, at_ms=NOW_MS, user=user, reason=reason)
+                if num > 4
+                else pb.Change(num=num, user="ada")
                 for num in range(since + 1, 8)
             ]
 
@@ -313,7 +318,7 @@ def test_admin_history_names_the_cluster_itself(monkeypatch: pytest.MonkeyPatch,
     ]
     assert shown == [
         (None, NOW_MS - 1, "bo", "") if has_nodes else (4, None, "ada", ""),
-        (5, NOW_MS, "auto", "why"),
+        (5, NOW_MS, author, reason),
     ]
 
 

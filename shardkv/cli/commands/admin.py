@@ -69,7 +69,7 @@ from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Change, Config, Shard, summarize_change
+from shardkv.shardctrler.shard_map import RETURN_REASON, Change, Config, Shard, summarize_change
 from shardkv.wire.status import BalancerStatus, Statuses, reachable
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.key_text import escape_key
@@ -1014,4 +1014,6 @@ class _HistoryEntry:
 
 
 def _author(change: pb.Change) -> str:
-    return BALANCER_USER if change.reason else change.user
+    """The admin whose command has caused a change, which is empty if unknown, or else the cluster itself."""
+    is_automatic = not change.user and change.reason not in ("", RETURN_REASON)
+    return BALANCER_USER if is_automatic else change.user
