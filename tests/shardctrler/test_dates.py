@@ -24,7 +24,7 @@ SHUTDOWN_MS = 30 * 60_000
 WALL_MS = CLOCK_MS + SHUTDOWN_MS
 
 
-@in_world(controllers=1, replicas=1)
+@in_world(controllers=1, replicas=1, auto=ON)
 async def test_changes_and_loads_after_a_shutdown_have_the_dates_of_the_wall_clock(world: World) -> None:
     await (await world.leader(CONTROLLER)).controller.machine.flush()  # A clean stop saves the clock.
     await world.crash_all()
@@ -33,7 +33,6 @@ async def test_changes_and_loads_after_a_shutdown_have_the_dates_of_the_wall_clo
     await world.start_all()
     server = (await world.leader(CONTROLLER)).controller
     restarted_ms = server.replica.wall_ms()
-    await world.set_auto(ON)
     num = await world.split(1, b"\1", force=True)
     await world.settle()
     await server.replica.propose(
