@@ -328,9 +328,9 @@ class SimNetwork:
         answer: asyncio.Future[bytes] = loop.create_future()
 
         def fail(reason: str, has_left: bool = True, kind: type[Unreachable] = Unreachable) -> None:
+            if self._is_silent(source, target):  # The stream's pings go on if the call was cancelled.
+                self._streams.discard((source, target))
             if not answer.done():
-                if self._is_silent(source, target):
-                    self._streams.discard((source, target))
                 answer.set_exception(kind(f"{target}: {reason}", has_left))
 
         def broke() -> None:
