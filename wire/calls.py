@@ -336,6 +336,9 @@ TABLE = (
     # Of the cluster's processes, only controllers may call the next two.
     Call("raft.members", ServerKind.BOTH, Permission.OPERATOR, nodes_too=True),
     Call("raft.report", ServerKind.GROUP, Permission.NODE, is_background=True),
+    # These two pass a call on around a broken link (`raft/relay/`). The first is only for the same group.
+    Call("node.relay", ServerKind.BOTH, Permission.NODE),
+    Call("node.forward", ServerKind.BOTH, Permission.NODE),
     Call("node.secret", ServerKind.BOTH, Permission.NODE),  # Only controllers may call it.
     Call("node.users", ServerKind.BOTH, Permission.NODE),  # Only controllers may call it. Supervisors serve it.
     # Supervisors serve it too. A probe gets its reply without a login (`wire/util/ready_probe.py`).

@@ -18,6 +18,7 @@ from typing import Any
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.audit import ADMIN_CALLS, describe, describe_admin, is_time_probe
 from shardkv.access.callers import authenticate_token, user_of
+from shardkv.access.forwarding import admit_forwarded, forwarding_denial
 from shardkv.access.login_advice import login_advice
 from shardkv.access.nodes import node_denial
 from shardkv.access.payloads import (
@@ -40,6 +41,7 @@ from shardkv.access.unary import (
     operations_of,
     permission_for,
 )
+from shardkv.raft.relay.request import FORWARD
 from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
@@ -217,6 +219,9 @@ class AccessControl:
         is_operator = self._is_operator(caller)
         if not is_operator and self._is_node(caller):
             assert caller.member is not None
+            if method == FORWARD and caller.member.group != self._member.group:
+                direct_denial = partial(self._denial, caller, listener=listener)
+                return forwarding_denial(payload, self.migration_target, direct_denial)
             return node_denial(caller.member, self._member, method, payload, self.migration_target)
         if permission is Permission.NODE:
             return "only processes of the cluster may make this call"
@@ -308,6 +313,8 @@ class AccessControl:
 
     def _admit_other_call(self, caller: Caller, method: str, payload: bytes) -> bytes:
         """Like `admit`, for a call whose payload is not a frame."""
+        if method == FORWARD:
+            return admit_forwarded(payload, partial(self._admit_other_call, caller))
         if method in ATTRIBUTED_CALLS:
             payload = self._with_caller_name(caller, ATTRIBUTED_CALLS[method], payload)
         if method == "ctl.changes" and not self._sees_users(caller):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.payloads import parse
+from shardkv.raft.relay.request import RELAY
 from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.options import SUPERVISORS
@@ -33,6 +34,8 @@ def node_denial(
         return f"{member} may send Raft messages to its own group only, not to {callee}"
     if method == "shard.waiters" and member.group != callee.group:
         return f"{member} may only report blocked reads to its own group"
+    if method == RELAY and member.group != callee.group:
+        return f"{member} may only relay calls through its own group"
     if method == "node.secret" and member.group != CONTROLLER_GID:
         return f"{member} is not a controller, and only controllers renew the secret"
     if method == USERS_POLL and member.group != CONTROLLER_GID:

@@ -71,7 +71,7 @@ class ControllerProcess(ServerProcess):
         self._view = ControllerView(
             self._client, resources.dialer, lambda: server.machine.config, partial(voters, replica)
         )
-        self._preflight = PreflightChecks(server, resources.dialer, self._view.overview)
+        self._preflight = PreflightChecks(server, server.outward_dialer, self._view.overview)
         self._export_metrics()
         self._tasks.append(asyncio.create_task(self._prefetch_hosts()))
 
@@ -112,7 +112,7 @@ class ControllerProcess(ServerProcess):
         return await self._preflight.check(request)
 
     async def wait_for_users(self, request: pb.AdminRequest, timeout: float) -> list[str]:
-        unconfirmed = await UsersWait(self.server, self._resources.dialer, timeout).unconfirmed()
+        unconfirmed = await UsersWait(self.server, self.server.outward_dialer, timeout).unconfirmed()
         if request.HasField("revoke"):
             await asyncio.sleep(min(GRACE_SECONDS, timeout))  # The controllers close the connections only now.
         return unconfirmed

@@ -136,7 +136,7 @@ class GroupUsers:
             on_change()
 
         copy.on_change = on_update
-        client = ControllerClient(server.controllers, interfaces.dialer, interfaces.rng)
+        client = ControllerClient(server.controllers, server.outward_dialer, interfaces.rng)
         client.member = server.claim
         if not self._has_tls:
             client.unseal = partial(unseal, secrets, ACCOUNTS)

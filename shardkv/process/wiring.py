@@ -26,6 +26,8 @@ from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.interfaces import Directory, Transport
 from shardkv.raft.machine import StateFile, StateMachine
 from shardkv.raft.protocol.messages import NodeId
+from shardkv.raft.relay.dialer import RelayingDialer
+from shardkv.raft.relay.request import GROUP_CALLS
 from shardkv.raft.repair import StateStore, open_or_repair
 from shardkv.raft.replica import Replica, ReplicaOptions, monitor_disk_space
 from shardkv.server.group import GroupServer
@@ -141,9 +143,10 @@ def build_group_server(
 ) -> GroupServer:
     dialer, rng = interfaces.dialer, interfaces.rng
     addresses = controller_addresses.load(interfaces.directory, settings.controllers)
-    address_follower = ControllerClient(addresses, dialer, rng)
+    outward_dialer = RelayingDialer(replica, dialer, GROUP_CALLS)
+    address_follower = ControllerClient(addresses, outward_dialer, rng)
     controller_addresses.follow_controllers(replica, address_follower, interfaces.directory)
-    controller = ControllerClient(addresses, dialer, rng)
+    controller = ControllerClient(addresses, outward_dialer, rng)
     server = GroupServer(replica, controller, dialer, rng, settings.limits, settings.migration, host=host)
     if settings.reports:
         server.reporter.start()

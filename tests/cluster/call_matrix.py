@@ -31,6 +31,8 @@ OWN_GROUP_ONLY = {
     "ctl.claim",
     "ctl.report",
     "ctl.admin",
+    "node.relay",
+    "node.forward",
     "node.secret",
     "node.users",
     "ctl.rebuild",

@@ -19,6 +19,7 @@ from shardkv.admin.tokens import new_token
 from shardkv.client import Login
 from shardkv.process.users import _confirm_membership
 from shardkv.raft.checked_file import pack_file
+from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User, prefix_end
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable, DataIsLost
@@ -158,6 +159,12 @@ def request_for(gid: int, kind: type[Any] = ctl.ChangesRequest) -> bytes:
     return kind(member=ctl.Claim(gid=gid, joined=1, incarnation=7)).SerializeToString()
 
 
+def relayed(method: str, payload: bytes = b"", address: str = "leader:1") -> bytes:
+    return RelayedCall(address, method, payload, 1.0).pack()
+
+
+PULL = pb.PullRequest(shard=7).SerializeToString()
+CLAIM = ctl.Claim(gid=2).SerializeToString()
 # One malformed operation must not let the others in its frame pass.
 SCAN_BROKEN = frame(frames.READ, (SCAN_OP, b"app/", b"?"), (GET, b"other", b""))
 
@@ -200,6 +207,20 @@ SCAN_BROKEN = frame(frames.READ, (SCAN_OP, b"app/", b"?"), (GET, b"other", b""))
         (node(2), "ctl.claim", b"\xff", False),
         (node(1), "shard.waiters", b"", True),
         (node(2), "shard.waiters", b"", False),
+        *((node(group), "node.relay", relayed("shard.serves"), group == 1) for group in (0, 1, 2)),
+        (caller("root"), "node.relay", relayed("shard.serves"), False),
+        (caller("root"), "node.forward", relayed("kv.status"), False),
+        # A forwarded call needs the same permission as a direct one.
+        *((node(group), "node.forward", relayed("shard.pull", PULL), group == 2) for group in (0, 2, 3)),
+        *((node(group), "node.forward", relayed("ctl.claim", CLAIM), group == 2) for group in (2, 3)),
+        *((node(group), "node.forward", relayed("raft.members"), group == 0) for group in (0, 2)),
+        *((node(2), "node.forward", relayed("ctl.changes", request_for(gid)), gid == 2) for gid in (2, 3)),
+        (node(2), "node.forward", relayed("shard.pull"), False),  # This replica does not know the migration.
+        (node(2), "node.forward", relayed("node.forward", relayed("shard.serves")), False),
+        (node(2), "node.forward", relayed("kv.write", WRITE_APP), False),
+        (node(2), "node.forward", b"\xff", False),
+        # Only the callee's own group may make the last hop.
+        *((node(group), "node.forward", relayed("shard.pull", PULL, ""), group == 1) for group in (1, 2)),
         (node(0), "kv.holdings", b"", True),
         (node(2), "kv.holdings", b"", False),
         (caller("root"), "kv.holdings", b"", False),
@@ -240,6 +261,20 @@ def test_each_permission_allows_its_calls(
     authorizer: AccessControl, who: Caller, method: str, payload: bytes, allowed: bool
 ) -> None:
     assert (authorizer.rejection(who, method, payload) is None) == allowed
+
+
+@pytest.mark.parametrize(
+    ("method", "request_"),
+    [
+        ("ctl.changes", ctl.ChangesRequest(for_people=True, with_users=True)),
+        ("ctl.admin", ctl.AdminRequest(readdress=ctl.Group(gid=2), user="root")),
+    ],
+)
+def test_a_forwarded_call_is_restricted_and_attributed_like_a_direct_one(authorizer, method, request_) -> None:
+    payload = request_.SerializeToString()
+    direct = authorizer.admit(node(2), method, payload)
+    assert direct != payload
+    assert authorizer.admit(node(2), "node.forward", relayed(method, payload)) == relayed(method, direct)
 
 
 def test_a_group_cannot_be_impersonated_even_while_access_control_is_off() -> None:

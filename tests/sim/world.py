@@ -263,7 +263,7 @@ class World(Inspection):
         replica.on_ready.append(lambda: self.invariants.on_ready(process.gid, replica) if host.alive else None)
         replica.node.on_fault = lambda error: self._faulted(process, host, directory, error)
         if self.settings.users and process.gid == CONTROLLER:
-            server.host.server, server.host.dialer = server, dialer
+            server.host.server, server.host.dialer = server, server.outward_dialer
         if self.settings.users and process.gid != CONTROLLER:
             options = ProcessOptions(process.replica, (), Path(), CLUSTER, process.gid, process.configured)
             users = GroupUsers(server, options, interfaces, Secrets(), Mock(), lambda: None, lambda ids: None)

@@ -250,6 +250,8 @@ async def test_servers_reply_to_any_bytes(world: World) -> None:
         "kv.stale",
         "shard.serves",
         "shard.waiters",
+        "node.relay",
+        "node.forward",
         "ctl.query",
         "ctl.changes",
         "ctl.accounts",
