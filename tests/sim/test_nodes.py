@@ -394,21 +394,23 @@ async def test_a_departed_group_joins_again_when_the_target_of_its_shards_is_los
         )
 
     values, before = await fill(world), await world.config()
-    for replica in (lost := world.running(2)):
+    # One group has two of the four shards. When it leaves, each other group gets one of them.
+    *_, target, source = sorted(before.groups, key=[shard.gid for shard in before.in_order].count)
+    for replica in (lost := world.running(target)):
         world.lose_directory(world.node_of(replica), replica.replica)
-    world.invariants.forget(2)
-    await world.leave(1, force=True)
+    world.invariants.forget(target)
+    await world.leave(source, force=True)
     await asyncio.sleep(3)
-    assert "let it join again" in (await world.controller.rebuild((), True, "", 10, [2]))["refused"]
-    with pytest.raises(AdminRefused, match="group 1 runs at"):
-        await join(1, ["a:1"])
-    await join(1, before.groups[1].addresses)
+    assert "let it join again" in (await world.controller.rebuild((), True, "", 10, [target]))["refused"]
+    with pytest.raises(AdminRefused, match=f"group {source} runs at"):
+        await join(source, ["a:1"])
+    await join(source, before.groups[source].addresses)
     assert world.table.settings.groups == 3
     await asyncio.sleep(2)
-    await give_up(world, 2)
+    await give_up(world, target)
     await world.rest()
     assert not world.rules.deletions and not any(each.replica in world.table.replicas for each in lost)
-    await all_there(world, {key: value for key, value in values.items() if before.lookup(key).gid != 2})
+    await all_there(world, {key: value for key, value in values.items() if before.lookup(key).gid != target})
 
 
 @with_nodes(slots=(2, 2, 2))
