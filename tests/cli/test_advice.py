@@ -600,7 +600,8 @@ async def a_process_accepts_a_guessable_secret(operator: Operator) -> None:
 @scenario_for(ProblemKind.OLD_USERS, users=True)
 async def a_replica_misses_a_change_of_the_users(operator: Operator) -> None:
     replica = operator.of(1, 1)
-    operator.partition([replica], operator.world.of(0))
+    # Otherwise its group would relay its calls.
+    operator.partition(operator.world.of(1), operator.world.of(0))
     assert (await operator.type("admin", "user", "add", "ada", "--role", "admin")).exit_code == 0
     line = await operator.wait_for_problem(ProblemKind.OLD_USERS)
     assert replica.address in line and ", ".join(operator.world.controllers) in line

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 
 from shardkv.raft.protocol.membership import majority
+from shardkv.raft.relay.request import FORWARD, PROBE
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.wire.calls import Code, ok_reply, reject
@@ -91,6 +92,8 @@ class ModelGroup:
             return ok_reply(self._report(number).SerializeToString())
         if method == "kv.status":
             return ok_reply(ReplicaStatus(gid=self.gid, replica=number, knows_level=LEVEL).encode())
+        if method in (FORWARD, PROBE):  # The controllers look for a route to a replica that was down.
+            return reject(Code.RETRY, "no link of a modelled group is broken")
         if number != self.leader:
             return reject(Code.NOT_LEADER, self.voters.get(self.leader, ""))
         if method == "kv.transfer":
