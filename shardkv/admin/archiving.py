@@ -49,7 +49,8 @@ class ArchiveRunner:
         self._interval = interval
         self._on_round = on_round
         self._on_note = on_note
-        self._unreported: dict[int, RoundResult] = {}  # Each group's newest result since the last report.
+        # Each group's newest result since the last report.
+        self._unreported: dict[tuple[int, str], RoundResult] = {}
         self._round_began_at = 0.0
         accounts = AccountRecorder(session.controller, session.dialer, store, encryption_login)
         self.archiver = Archiver(session.controller, session.dialer, store, accounts=accounts)
@@ -100,14 +101,21 @@ class ArchiveRunner:
         self._round_began_at = asyncio.get_running_loop().time()
         archived = await self.archiver.run_round(max_wait)
         # Slow groups finish in different rounds, so a report may need the results of several.
-        self._unreported |= {result.gid: result for result in archived}
+        self._unreported |= {(result.gid, result.incarnation): result for result in archived}
         results = list(self._unreported.values())
         if self.archiver.is_complete(results):
             self._unreported.clear()
-            until_ms = min(result.began_ms for result in results)
-            await report_backup(self._session.dialer, self._session.controller.addresses, "archive", until_ms)
+            await self._report()
         self._on_round(archived)
         return archived
+
+    async def _report(self) -> None:
+        """Report the time that the archive has reached, but only if a restore can reach it too."""
+        if await self.archiver.is_cut_off():
+            self._on_note("the archive has a gap after the newest backup: run `shardkv backup create`")
+            return
+        until_ms = self.archiver.covered_ms
+        await report_backup(self._session.dialer, self._session.controller.addresses, "archive", until_ms)
 
     async def _wait_for_next_round(self) -> None:
         """Wait for the rest of the interval, so that waiting for a slow group does not postpone the others."""

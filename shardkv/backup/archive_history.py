@@ -244,6 +244,12 @@ class History:
                 f"recover`: choose `--at {format_time(end_ms)}` for everything that was archived before the "
                 f"failure, or {later} for the state after the recovery",
             )
+        if not self._watermark.time_ms:
+            return Cutoff(
+                last,
+                f"{subject} is empty or incomplete, because no archiver has read that group's log to its end: "
+                "let `shardkv backup archive` run while the group does, or choose another moment",
+            )
         if until_ms > self._watermark.time_ms:
             return Cutoff(
                 last,

@@ -2,7 +2,7 @@
 
 One process archives the whole cluster, and resumes where the archive ends. While it runs, the replicas keep the
 entries that it lacks (`leases.py`). If a group has dropped some nevertheless, the archive has a gap. The
-archiver reports the gap, and only a newer backup can close it.
+archiver reports the gap, and only a newer backup can close it. `roster.py` decides which groups are read.
 
 Each *round* starts one task per group, which copies that group's new entries. A task may outlast its round, and
 later rounds then skip its group. So a group that is unreachable, or has much to copy, delays no other.
@@ -26,18 +26,20 @@ from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.account_records import AccountRecorder
+from shardkv.backup.admission import Admission
 from shardkv.backup.archive import (
     READ_AHEAD_OBJECTS,
     ArchivedGroup,
     Segment,
     SeriesEnd,
     Watermark,
+    list_series,
     read_all_ends,
-    read_watermark,
+    read_ends,
     segments_of,
-    watermark_name,
 )
 from shardkv.backup.clock_readings import reading_of
+from shardkv.backup.consistent_cut import is_freeze
 from shardkv.backup.encryption import check_store_key
 from shardkv.backup.leases import ArchiverLeases
 from shardkv.backup.manifest import (
@@ -46,20 +48,19 @@ from shardkv.backup.manifest import (
     Missing,
 )
 from shardkv.backup.read_ahead import read_ahead
+from shardkv.backup.roster import QUERY_TIMEOUT_SECONDS as QUERY_TIMEOUT_SECONDS
+from shardkv.backup.roster import Member, Roster, Stage
 from shardkv.backup.source import MAX_INDEX, Compacted, SourceLost, read_clocks, read_log
 from shardkv.backup.store import Store
+from shardkv.backup.watermarks import Watermarks
 from shardkv.raft.protocol.messages import Index, Term
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config
-from shardkv.wire.calls import WITHOUT_SIZES, Dialer
-from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.calls import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # Log lines keep their released name, which operators' searches and filters use.
 log = logging.getLogger("shardkv.backup.archive")
 
-# The timeout of calls to the controller.
-QUERY_TIMEOUT_SECONDS = 10.0
 # This many groups may copy a segment or write a watermark at a time, which bounds the memory and the requests
 # to the store. At 100 ms per request, a round of 150 groups then takes 2 s.
 MAX_TRANSFERS = 16
@@ -76,7 +77,7 @@ class RoundResult:
     last: int
     entries: int
     gap_after: int = 0  # The last entry before a gap in the archive (at least 1), or 0 without a gap.
-    began_ms: int = 0  # When the copying began, by this machine's clock.
+    incarnation: str = ""  # A draining group may share its number with a new one.
 
 
 class Break(NamedTuple):
@@ -97,6 +98,7 @@ class _Extent(NamedTuple):
     """What the archiver needs to know of an existing series to resume it. Each number is 0 if there is none."""
 
     group: ArchivedGroup
+    watermark: Watermark | None
     last: Index
     last_term: Term
     last_missing: Index  # The end of the last gap.
@@ -130,17 +132,17 @@ class Archiver:
         self._last_term: dict[ArchivedGroup, int] = {}
         # These readings of each group's clocks go into its next segment.
         self._readings: dict[ArchivedGroup, list[pb.ClockReading]] = {}
-        # The addresses of each group, including groups that have left but still hold shards.
-        self._addresses: dict[int, tuple[str, ...]] = {}
-        # The watermarks of these groups are already flagged as departed.
-        self._departed: set[ArchivedGroup] = set()
         # This has each group with a gap or a fork, by its first series.
         self.breaks: dict[ArchivedGroup, Break] = {}
-        self._config = Config()  # The groups as of the last round that reached the controllers.
-        self._incarnations: Set[tuple[int, int]] = set()  # All groups that are known to have joined.
-        self._leases = ArchiverLeases(controller, dialer, self._addresses)
+        self._roster = Roster(controller, dialer)
+        self._watermarks = Watermarks(store)
+        self._admission = Admission(self._roster, self._watermarks, store)
+        # These groups have handed a shard over since their last watermark, perhaps to an unknown group.
+        self._handing_over: set[ArchivedGroup] = set()
+        self._continued: Manifest | None = None  # The archive had no gap after this backup, when last checked.
+        self._leases = ArchiverLeases(controller, dialer, self._roster)
         # Each group has at most one task, until a round has collected its outcome.
-        self._tasks: dict[int, asyncio.Task[RoundResult]] = {}
+        self._tasks: dict[ArchivedGroup, asyncio.Task[RoundResult | None]] = {}
         self._transfers = asyncio.Semaphore(MAX_TRANSFERS)
         self._slow_transfers = asyncio.Semaphore(MAX_TRANSFERS)
 
@@ -153,8 +155,8 @@ class Archiver:
         await check_store_key(self._store, writing=True)
         # This call fetches the cluster's id.
         await self._controller.changes(0, 0.0, QUERY_TIMEOUT_SECONDS, limit=1)
-        self._cluster = self._controller.cluster
-        incarnations = self._incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
+        self._cluster = self._watermarks.cluster = self._controller.cluster
+        incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
         archived = await read_all_ends(self._store, self._cluster)
         if archived:
             self._check_same_cluster(archived.keys(), incarnations)
@@ -162,7 +164,6 @@ class Archiver:
             read_extent = partial(self._read_extent, asyncio.Lock())
             async for extent in read_ahead(read_extent, ends, READ_AHEAD_OBJECTS):
                 self._resume_series(extent)
-            await self._add_departed_groups()
 
     def _check_same_cluster(
         self, archived: Collection[ArchivedGroup], incarnations: Set[tuple[int, int]]
@@ -188,18 +189,34 @@ class Archiver:
             self.breaks[group.first_series] = Break(min_term=self._last_term.get(previous, 0) + 1)
         self._last_index.pop(previous, None)
         self._newest[group.first_series] = group
+        if extent.watermark is not None:
+            self._watermarks.remember(group, extent.watermark)
         if extent.last_missing:
             self._record_gap(group, extent.last_missing)
         self._last_index[group] = extent.last
         if extent.last_term:
             self._last_term[group] = extent.last_term
 
+    async def _resume_group(self, name: ArchivedGroup) -> None:
+        """Find the end of one group's archive again. Raises BackupError."""
+        all_series = (await list_series(self._store, self._cluster)).get(name, [])
+        ends = await read_ends(self._store, self._cluster, all_series)
+        extents = [await self._read_extent(asyncio.Lock(), end) for end in ends]
+        series = self._newest.pop(name, name)
+        self._last_index.pop(series, None)
+        self._last_term.pop(series, None)
+        self._leases.positions.pop(name, None)
+        self.breaks.pop(name, None)
+        for extent in extents:
+            self._resume_series(extent)
+
     async def _find_newest_segment(self, group: ArchivedGroup) -> tuple[Segment | None, Index]:
         """List a series. Returns the segment with its last entry, and the end of its last gap or 0."""
         newest = None
         last = last_missing = 0
         for segment in await segments_of(self._store, self._cluster, group):
-            if segment.first > last + 1:
+            is_fork = group.series > 0 and not last  # The previous series has the entries before it.
+            if segment.first > last + 1 and not is_fork:
                 last_missing = segment.first - 1
             if segment.last > last:
                 newest, last = segment, segment.last
@@ -225,7 +242,7 @@ class Archiver:
                 last + 1,
                 watermark.last_index,
             )
-        return _Extent(group, last, term, last_missing)
+        return _Extent(group, watermark, last, term, last_missing)
 
     @property
     def last_terms(self) -> dict[ArchivedGroup, Term]:
@@ -234,8 +251,16 @@ class Archiver:
 
     @property
     def departed(self) -> frozenset[ArchivedGroup]:
-        """The archived groups that have left the cluster, or are lost."""
-        return frozenset(self._departed)
+        """The groups that are drained or lost."""
+        ended = (Stage.CLOSED, Stage.DONE)
+        return frozenset(
+            name for name, each in self._roster.members.items() if each.is_lost or each.stage in ended
+        )
+
+    @property
+    def covered_ms(self) -> int:
+        """The earliest watermark of the groups that belong to the archive."""
+        return self._watermarks.covered_ms(self._roster.at(Stage.NEW, Stage.OPEN))
 
     @property
     def is_copying(self) -> bool:
@@ -248,40 +273,35 @@ class Archiver:
 
     def continues(self, manifest: Manifest) -> bool:
         """Whether the archive has no gap and no fork after this backup."""
-        for group, (min_index, min_term) in self.breaks.items():
-            part = manifest.find_group(group.gid, group.incarnation)
-            if part is not None:
-                if part.last < min_index or part.term < min_term:
-                    return False
-            elif self._config.num > manifest.config_num and group.gid in self._config.groups:
-                if self._config.claims.get(group.gid) == int(group.incarnation, 16):
-                    return False  # The group has joined after the backup, so its whole log is needed.
-        return True
+        return not any(self._is_broken_after(manifest, group, found) for group, found in self.breaks.items())
 
-    async def _add_departed_groups(self) -> None:
-        """Also read the groups that have left the map before an earlier run had archived all of their logs."""
+    def _is_broken_after(self, manifest: Manifest, group: ArchivedGroup, found: Break) -> bool:
+        part = manifest.find_group(group.gid, group.incarnation)
+        if part is not None:
+            return part.last < found.min_index or part.term < found.min_term
+        member = self._roster.members.get(group)
+        if member is None or member.stage is not Stage.OPEN:
+            return False
+        # If the group has joined after the backup, its whole log is needed.
+        if member.left_by:
+            return member.joined > manifest.config_num
+        config = self._roster.config
+        return config.num > manifest.config_num and config.claims.get(group.gid) == int(group.incarnation, 16)
 
-        async def add(gid: int, addresses: list[str], address: str) -> None:
-            status = await fetch_status(self._dialer, address, "kv.status", payload=WITHOUT_SIZES)
-            if status and status.gid == gid and (status.archive or status.shards):
-                self._addresses[gid] = tuple(addresses)
+    async def is_cut_off(self) -> bool:
+        """Whether a gap follows every backup, so that new entries cannot be restored. Raises BackupError."""
+        breaks = [(each.name, self.breaks.get(each.name, Break())) for each in self._roster.at(Stage.OPEN)]
+        # A restore can pass a fork, so only the gaps count.
+        gaps = {group: Break(found.min_index) for group, found in breaks if found.min_index}
 
-        status = await fetch_status(self._dialer, self._controller.last_address, "ctl.status")
-        if status:
-            recent = {gid: status.departed.get(gid, []) for gid in status.recently_departed}
-            calls = [add(gid, addresses, address) for gid, addresses in recent.items() for address in addresses]
-            await asyncio.gather(*calls)
+        def is_continued(manifest: Manifest) -> bool:
+            return not any(self._is_broken_after(manifest, group, gap) for group, gap in gaps.items())
 
-    async def _add_missed_groups(self) -> None:
-        """Also read the groups that have joined and left between two rounds. Raises ControllerUnavailable."""
-        incarnations = await self._controller.incarnations(QUERY_TIMEOUT_SECONDS)
-        missed = {gid for gid, _ in incarnations - self._incarnations if gid not in self._addresses}
-        if missed:
-            status = await fetch_status(self._dialer, self._controller.last_address, "ctl.status")
-            if not status or not missed <= status.departed.keys():
-                return  # A later round tries again.
-            self._addresses |= {gid: tuple(status.departed[gid]) for gid in missed}
-        self._incarnations = incarnations
+        if not gaps or (self._continued is not None and is_continued(self._continued)):
+            return False
+        backups = await self._admission.read_backups()
+        self._continued = next(filter(is_continued, reversed(backups)), None)
+        return bool(backups) and self._continued is None
 
     @asynccontextmanager
     async def retaining_logs(self) -> AsyncIterator[None]:
@@ -306,37 +326,37 @@ class Archiver:
 
         Raises BackupError if the store fails.
         """
-        joined = set(self._addresses)  # Without the controllers, no known group counts as departed.
-        config = None
+        has_controllers = True
         try:
-            previous_num = self._config.num
-            config = self._config = await self._controller.query_groups(QUERY_TIMEOUT_SECONDS)
-            joined = set(config.groups)
-            self._addresses |= {gid: group.addresses for gid, group in config.groups.items()}
-            if previous_num and config.num > previous_num + 1:
-                await self._add_missed_groups()
+            await self._admission.admit_new()
         except ControllerUnavailable as error:
+            has_controllers = False
             log.warning("%s; continuing with the known groups", error)
         # The accounts come first, so that their record is older than the watermarks, and `--at latest` has it.
         accounts_error = None
-        if config is not None and self._accounts is not None:
+        if has_controllers and self._accounts is not None:
             try:
                 await self._accounts.poll(self._cluster, QUERY_TIMEOUT_SECONDS)
             except BackupError as error:
                 accounts_error = error  # The logs are still archived, or else they could get a gap.
-        results = self._collect_finished(joined)
-        await self._run_tasks(max_wait)
-        results += self._collect_finished(joined)
-        if config is not None and config.groups:
-            await self._flag_departed(config)
+        results = self._collect_finished()
+        members = self._roster.at(Stage.OPEN, Stage.CLOSED)
+        if max_wait is None:
+            # With the departed groups first, one round suffices to close a watermark.
+            await self._run_tasks([member for member in members if member.left_by], max_wait)
+        await self._run_tasks(members, max_wait)
+        results += self._collect_finished()
+        await self._admission.close_drained()
         if accounts_error is not None:
             raise accounts_error
         return results
 
-    async def _run_tasks(self, max_wait: float | None) -> None:
-        """Start a task for each group that has none, and wait for all of them."""
-        for gid in sorted(self._addresses.keys() - self._tasks.keys()):
-            self._tasks[gid] = asyncio.create_task(self._archive(gid, self._addresses[gid]))
+    async def _run_tasks(self, members: Sequence[Member], max_wait: float | None) -> None:
+        """Start a task for each of these groups that has none, and wait for all tasks."""
+        for member in members:
+            if member.name not in self._tasks:
+                work = self._archive_departed if member.left_by else self._archive
+                self._tasks[member.name] = asyncio.create_task(work(member))
         if not self._tasks:
             return
         try:
@@ -349,57 +369,64 @@ class Archiver:
         tasks, self._tasks = self._tasks, {}
         await cancel_and_wait(*tasks.values())
 
-    def _collect_finished(self, joined: Set[int]) -> list[RoundResult]:
+    def _collect_finished(self) -> list[RoundResult]:
         """Remove all finished tasks, and return their results. Raises the first error other than SourceLost."""
         results, errors = [], []
-        for gid in sorted(gid for gid, task in self._tasks.items() if task.done()):
-            task = self._tasks.pop(gid)
+        for name in sorted(name for name, task in self._tasks.items() if task.done()):
+            task = self._tasks.pop(name)
             error = task.exception()
-            if error is None:
-                results.append(task.result())
-            elif not isinstance(error, SourceLost):
+            if isinstance(error, SourceLost):
+                log.warning("cannot archive group %d now: %s", name.gid, error)
+            elif error is not None:
                 errors.append(error)
-            elif gid in joined:
-                log.warning("cannot archive group %d now: %s", gid, error)
-            else:
-                # The group has left, and its shards are elsewhere, so there will be no more entries.
-                log.info("group %d has left the cluster and does not answer: %s", gid, error)
-                del self._addresses[gid]
+            elif result := task.result():
+                results.append(result)
         if errors:
             raise errors[0]
         return results
 
-    async def _flag_departed(self, config: Config) -> None:
-        """Flag the watermarks of groups that have left, so that they do not limit the recovery window."""
-        for group in sorted(self._last_index.keys() - self._departed):
-            claimed = config.claims.get(group.gid)
-            is_replaced = bool(claimed) and claimed != int(group.incarnation, 16)  # Its number was reused.
-            if group.gid in self._addresses and not is_replaced:
-                continue
-            if group.gid in self._tasks:
-                continue  # The task may be writing this watermark.
-            watermark = await read_watermark(self._store, self._cluster, group)
-            if watermark is not None and not watermark.has_left:
-                flagged = replace(watermark, has_left=True)
-                await self._store.put(watermark_name(self._cluster, group), flagged.encode(group))
-            self._departed.add(group)
-
     def is_complete(self, archived: Sequence[RoundResult]) -> bool:
         """Whether these results have brought the archives of all groups up to date, without a gap."""
-        without_gap = {result.gid for result in archived if not result.gap_after}
-        return bool(archived) and without_gap >= self._addresses.keys()
+        without_gap = {ArchivedGroup(each.gid, each.incarnation) for each in archived if not each.gap_after}
+        members = self._roster.at(Stage.NEW, Stage.OPEN)
+        return bool(archived) and all(member.name in without_gap for member in members)
 
-    async def _archive(self, gid: int, addresses: tuple[str, ...]) -> RoundResult:
+    async def _archive_departed(self, member: Member) -> RoundResult | None:
+        """Like `_archive`, for a group that has left the map. Returns None if there is nothing to read."""
+        statuses = await self._roster.probe(member)
+        # The cluster keeps a drained group running until a lease has told it that its log is archived.
+        is_waiting = any(
+            each.archive and each.archive.archived_index < each.archive.last_index for each in statuses
+        )
+        is_abandoned = not statuses and not member.may_await_archiver
+        if member.stage is Stage.CLOSED and (is_abandoned or (member.is_read_to_end and not is_waiting)):
+            member.stage = Stage.DONE
+            return None
+        if not statuses:
+            if member.stage is Stage.OPEN and member.drained_at is None:
+                raise SourceLost("it has left the map and does not reply, but may still have shards")
+            return None
+        is_drained = any(map(member.is_drained_in, statuses))
+        if member.stage is Stage.CLOSED and member.drained_at is None and not is_drained:
+            member.stage = Stage.OPEN  # Releases up to 0.10 closed a watermark after one failed call.
+        result = await self._archive(member)
+        member.is_read_to_end = is_drained
+        return result
+
+    async def _archive(self, member: Member) -> RoundResult:
         """Archive the new entries of one group, then advance its watermark. Raises SourceLost, BackupError."""
         loop = asyncio.get_running_loop()
-        began_at, began_ms = loop.time(), self._wall_ms()
-        # This call only fetches the group's incarnation. It is no transfer, so unreachable groups block none.
+        began_at = loop.time()
+        gid, addresses = member.name.gid, member.addresses
+        if member.has_returned:
+            await self._resume_group(member.name)
+            member.has_returned = False
+        # This call only checks the group's incarnation. It is no transfer, so unreachable groups block none.
         reply = await read_log(self._dialer, addresses, MAX_INDEX, 0.0, barrier=True)
-        if not reply.incarnation or not reply.claimed:
-            raise SourceLost("the group has not joined, so it has no data")
+        _check_incarnation(member.name, reply)
         is_slow = loop.time() - began_at > SLOW_REPLY_SECONDS
         transfers = self._slow_transfers if is_slow else self._transfers
-        group = self._newest_series(ArchivedGroup(gid, f"{reply.incarnation:016x}"))
+        group = self._newest_series(member.name)
         last = self._last_index.get(group, 0)
         count = gap_after = 0
         # The next call has a read barrier, so this round gets everything that is acknowledged by now.
@@ -416,6 +443,7 @@ class Archiver:
                 gap_after = max(1, last)  # 0 would mean that there is no gap.
                 last = error.base_index
                 self._record_gap(group, last)
+                self._handing_over.add(member.name)  # The gap may hide a handover.
                 log.error(
                     "group %d: its log now begins after entry %d, but the archive ends at entry %d: make a "
                     "new backup",
@@ -430,17 +458,20 @@ class Archiver:
                 continue
             count += copied.entries
             last += copied.entries
-            self._leases.positions[gid] = reply.incarnation, last
+            self._leases.positions[member.name] = last
             until = min(until, copied.applied_index)
             if last >= until:
                 break
         # The watermark must name an archived entry. After a gap with no entry behind it, `last` is not one.
         if self._last_index.get(group, 0) == last and group in self._last_term:
+            if member.name in self._handing_over:
+                await self._admission.admit_targets_of(member)
+                self._handing_over.discard(member.name)
             watermark = Watermark(last, self._last_term[group], time_ms, clock_ms)
             async with transfers:
-                await self._store.put(watermark_name(self._cluster, group), watermark.encode(group))
-            self._departed.discard(group)
-        return RoundResult(gid, last, count, gap_after, began_ms)
+                await self._watermarks.advance(member, group, watermark)
+            member.archived_at = began_at
+        return RoundResult(gid, last, count, gap_after, member.name.incarnation)
 
     async def _copy_segment(
         self, group: ArchivedGroup, addresses: tuple[str, ...], after: Index
@@ -450,12 +481,13 @@ class Archiver:
         Raises Compacted, SourceLost, BackupError.
         """
         reply = await read_log(self._dialer, addresses, after, 0.0, barrier=True)
-        if f"{reply.incarnation:016x}" != group.incarnation:
-            raise SourceLost("another group has this number now")
+        _check_incarnation(group, reply)
         if await self._has_forked(group, reply, addresses):
             await self._start_series(group, addresses)
             return None
         if reply.entries:
+            if any(map(is_freeze, reply.entries)):
+                self._handing_over.add(group.first_series)
             await self._put_segment(group, reply.entries)
             self._last_index[group] = reply.entries[-1].index
             self._last_term[group] = reply.entries[-1].term
@@ -532,3 +564,9 @@ class Archiver:
         digest, stored = await asyncio.to_thread(self._store.pack, content)
         segment = Segment(self._cluster, group, entries[0].index, entries[-1].index, digest)
         await self._store.put(segment.name, stored)
+
+
+def _check_incarnation(group: ArchivedGroup, reply: pb.LogReply) -> None:
+    """Raise SourceLost unless the reply is of this group."""
+    if f"{reply.incarnation:016x}" != group.incarnation:
+        raise SourceLost("its addresses now belong to a group with other data")

@@ -198,10 +198,14 @@ async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) 
         archive = await list_series(store, cluster)
         with_name = [manifest for manifest in remaining if manifest.cluster == cluster]
         # The backups of another cluster with the same name must not keep this archive from being pruned.
-        of_cluster = await _backups_of_archived_cluster(store, with_name, archive) or with_name
+        own_backups = await _backups_of_archived_cluster(store, with_name, archive)
+        of_cluster = own_backups or with_name
         of_cluster.sort(key=lambda manifest: manifest.config_num)  # A wrong clock may have dated a backup.
-        for group in chain.from_iterable(archive.values()):
-            count += await _prune_series(store, cluster, group, of_cluster, lock)
+        for all_series in archive.values():
+            for series in all_series:
+                # A fork has replaced the series, or its cluster has no backups left.
+                is_abandoned = series != all_series[-1] or not own_backups
+                count += await _prune_series(store, cluster, series, of_cluster, lock, is_abandoned)
     return count
 
 
@@ -211,8 +215,12 @@ async def _prune_series(
     group: ArchivedGroup,
     backups: list[Manifest],
     lock: GcLock,
+    is_abandoned: bool,
 ) -> int:
-    """Delete the segments of one series that none of `backups`, oldest first, needs. Returns their number."""
+    """Delete the segments of one series that none of `backups`, oldest first, needs. Returns their number.
+
+    `is_abandoned` means that no archiver may ever flag its watermark, so that only its age counts.
+    """
     with_group = [manifest for manifest in backups if _has_any_group(manifest, [group])]
     is_gone = False  # Whether the group's archive had ended before any of the backups was made.
     segments: list[Segment] = []
@@ -221,7 +229,9 @@ async def _prune_series(
         segments = await segments_of(store, cluster, group)
         watermark = await read_watermark(store, cluster, group)
         earliest_ms = min(manifest.time_ms for manifest in backups)
-        is_gone = watermark is not None and watermark.time_ms < earliest_ms
+        if watermark is not None:
+            is_outdated = is_abandoned and watermark.covered_ms < earliest_ms
+            is_gone = is_outdated or watermark.ends_before(earliest_ms)
 
     if is_gone:
         unneeded = segments

@@ -107,6 +107,13 @@ def handover_in(data: bytes) -> Handover | None:
     return None
 
 
+def is_freeze(entry: pb.LoggedEntry) -> bool:
+    """Whether this entry may begin a handover, after which another group serves the shard."""
+    return entry.kind == EntryKind.COMMAND and entry.data[STAMP.size : STAMP.size + 1] == bytes(
+        [commands.FREEZE]
+    )
+
+
 def _add_events(section: frames.Section, events: EntryEvents) -> None:
     events.acked_below.append((section.session, section.acked_below))
     for number, kind, value in zip(section.seqs, section.kinds, section.values, strict=True):

@@ -18,6 +18,7 @@ from shardkv.state.ownership import Ownership, ShardDescriptor, State
 
 # A group has the complete shard in these states. Within one epoch, the highest rank wins.
 HOLDER_RANKS = {State.SERVING: 2, State.LENDING: 1, State.FROZEN: 0}
+MAX_NAMED_GROUPS = 3  # An error names at most this many groups with an incomplete log.
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +55,13 @@ def held_ranges(
     ranges = []
     for start, end, copy in _newest_copies(groups):
         if copy is None:
+            # A source keeps its copy until the target serves the shard. So the holder's log is incomplete.
+            failures = [group.failure for group in groups if group.failure]
+            reason = "; ".join(failures[:MAX_NAMED_GROUPS]) or (
+                "they were moving between groups, or no archiver has read their group. Choose another moment"
+            )
             raise BackupError(
-                f"{when} the keys from {start!r} to {end!r} were moving between groups: "
-                "choose a moment a little later or earlier"
+                f"{when} no group of the backup or the archive has the keys from {start!r} to {end!r}: {reason}"
             )
         descriptor, group = copy
         if descriptor.restore_lock is not None:

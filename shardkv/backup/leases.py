@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Mapping
 from contextlib import suppress
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.backup.archive import ArchivedGroup
+from shardkv.backup.roster import Roster, Stage
 from shardkv.backup.source import MAX_INDEX, SourceLost, call_replica
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Dialer
@@ -28,14 +29,11 @@ RENEW_SECONDS = 2.0
 class ArchiverLeases:
     """Reports one archiver's position in each group's log to that group's replicas."""
 
-    def __init__(
-        self, controller: ControllerClient, dialer: Dialer, known_groups: Mapping[int, tuple[str, ...]]
-    ) -> None:
-        """`known_groups` has the addresses of the groups that the archiver reads, including departed ones."""
-        self._controller, self._dialer, self._known_groups = controller, dialer, known_groups
+    def __init__(self, controller: ControllerClient, dialer: Dialer, roster: Roster) -> None:
+        self._controller, self._dialer, self._roster = controller, dialer, roster
         self._id = secrets.randbits(64)
-        # The incarnation of each group, and its last archived entry. Any other group keeps its whole log.
-        self.positions: dict[int, tuple[int, int]] = {}
+        # The last archived entry of each group, by its first series. Any other group keeps its whole log.
+        self.positions: dict[ArchivedGroup, int] = {}
 
     async def renew_forever(self) -> None:
         """Renew the leases until this task is cancelled. Failures are left for the rounds to report."""
@@ -44,15 +42,23 @@ class ArchiverLeases:
             await asyncio.sleep(RENEW_SECONDS)
 
     async def renew(self) -> None:
-        groups = dict(self._known_groups)
+        # If two groups have had the same address, it belongs to the one that has joined last.
+        members = [member for member in self._roster.at(Stage.OPEN, Stage.CLOSED) if not member.is_lost]
+        groups: dict[str, ArchivedGroup | None] = {
+            address: member.name for member in members for address in member.addresses
+        }
         with suppress(ControllerUnavailable, AccessDenied):
             config = await self._controller.query_groups(RENEW_SECONDS)
-            groups |= {gid: group.addresses for gid, group in config.groups.items()}
-        await asyncio.gather(*(self._renew(gid, address) for gid in groups for address in groups[gid]))
+            for gid, group in config.groups.items():
+                claim = config.claims.get(gid)
+                for address in group.addresses:
+                    groups[address] = ArchivedGroup(gid, f"{claim:016x}") if claim else groups.get(address)
+        await asyncio.gather(*(self._renew(group, address) for address, group in groups.items()))
 
-    async def _renew(self, gid: int, address: str) -> None:
-        incarnation, index = self.positions.get(gid, (0, 0))
-        lease = pb.ArchiverLease(archiver=self._id, incarnation=incarnation, archived_index=index)
+    async def _renew(self, group: ArchivedGroup | None, address: str) -> None:
+        lease = pb.ArchiverLease(archiver=self._id)
+        if group is not None and group in self.positions:
+            lease.incarnation, lease.archived_index = int(group.incarnation, 16), self.positions[group]
         # The request reads beyond the end of the log, so that its reply has no entries.
         request = pb.LogRequest(after=MAX_INDEX, lease=lease).SerializeToString()
         with suppress(SourceLost, AccessDenied):

@@ -1,5 +1,8 @@
 """Computes the recovery window of a backup: the latest time that `restore --at` accepts with the archive.
 
+The window ends at the latest time at which each group either has its log archived without a gap, or had no
+shard. The watermarks say when that was (`watermarks.py`).
+
 This reads the watermarks and the names of the segments, and single segments only at a gap or after `shardkv
 recover`. So it is cheap enough for `backup list`, but only a restore proves that every segment is intact.
 """
@@ -15,6 +18,7 @@ from shardkv.backup.archive import (
     Segment,
     Series,
     SeriesEnd,
+    Watermark,
     list_group,
     log_at,
     read_all_ends,
@@ -98,7 +102,7 @@ class RecoveryWindows:
     async def _max_end_ms(self, manifest: Manifest) -> int:
         """An upper bound of the window's end, from the watermarks alone. Raises BackupError."""
         remaining = [ends[-1] for ends in (await self._groups_after(manifest)).values() if not has_left(ends)]
-        return min((end.watermark.time_ms for end in remaining if end.watermark), default=MAX_TIME_MS)
+        return min((end.watermark.covered_ms for end in remaining if end.watermark), default=MAX_TIME_MS)
 
     async def end_ms(self, manifest: Manifest) -> int | None:
         """The window's end in ms, or None if the archive does not go past the backup. Raises BackupError."""
@@ -106,28 +110,31 @@ class RecoveryWindows:
         unarchived = _groups_in(manifest) - archived.keys()
         if not archived or (unarchived and not await self._had_left(unarchived, manifest)):
             return None
-        ends: list[int] = []
-        ends_of_departed: list[int] = []
-        for group, all_series in (await self._groups_after(manifest)).items():
-            end_ms = await self._checked_end_ms(group, manifest)
-            if has_left(all_series):
-                ends_of_departed.append(end_ms)
+        groups = await self._groups_after(manifest)
+        ends = {group: await self._checked_end_ms(group, manifest) for group in groups}
+        # The archive of a departed group never advances, so the window ends there only if no group remains.
+        until_ms = min(ends.values(), default=0) if all(map(has_left, groups.values())) else MAX_TIME_MS
+        # A time that suits one group may lie in a gap of another, or between its failure and its recovery.
+        while manifest.time_ms < until_ms:
+            covered_ms = min(
+                _last_covered_ms(until_ms, ends[group], all_series[-1].watermark)
+                for group, all_series in groups.items()
+            )
+            if covered_ms < until_ms:
+                until_ms = covered_ms
+            elif rejecting := await self._rejecting(manifest.cluster, until_ms):
+                until_ms = min(rejecting.values())
             else:
-                ends.append(end_ms)
-        # The archive of a departed group never advances, so it limits the window only if no group remains.
-        until_ms = min(ends or ends_of_departed, default=0)
-        # One group's archive may end between the failure and the recovery of another.
-        while manifest.time_ms < until_ms and (rejecting := await self._rejecting(manifest.cluster, until_ms)):
-            until_ms = min(rejecting.values())
-        return until_ms if manifest.time_ms < until_ms <= MAX_TIME_MS else None
+                return until_ms if until_ms < MAX_TIME_MS else None
+        return None
 
     async def _groups_after(self, manifest: Manifest) -> dict[ArchivedGroup, list[SeriesEnd]]:
-        """The archived groups that are in the backup, or have joined since."""
+        """The groups that are in the backup, or have belonged to the archive at any time since."""
         backed_up = _groups_in(manifest)
         groups = {}
         for group, all_series in (await self.series_by_group(manifest.cluster)).items():
             watermark = all_series[-1].watermark
-            if group not in backed_up and watermark is not None and watermark.time_ms < manifest.time_ms:
+            if group not in backed_up and watermark is not None and watermark.ends_before(manifest.time_ms):
                 continue  # The group had left before the backup, or is of another cluster with this name.
             groups[group] = all_series
         return groups
@@ -140,9 +147,13 @@ class RecoveryWindows:
         return is_known and members.isdisjoint(groups)
 
     async def _rejecting(self, cluster: str, at_ms: int) -> dict[ArchivedGroup, int]:
-        """The remaining groups that are between two series at this time, each with the end of the first."""
+        """The groups with shards that are between two series at this time, each with the end of the first."""
         archived = await self.series_by_group(cluster)
-        forked = [group for group, series in archived.items() if len(series) > 1 and not has_left(series)]
+        forked = [
+            group
+            for group, series in archived.items()
+            if len(series) > 1 and not _is_absent(series[-1].watermark, at_ms)
+        ]
         if not forked:
             return {}
         if (cluster, at_ms) not in self._rejected:
@@ -251,8 +262,21 @@ def _groups_in(manifest: Manifest) -> set[ArchivedGroup]:
     return {ArchivedGroup(gid, group_backup.incarnation) for gid, group_backup in manifest.all_groups()}
 
 
+def _is_absent(watermark: Watermark | None, at_ms: int) -> bool:
+    return watermark is not None and watermark.is_absent_at(at_ms)
+
+
+def _last_covered_ms(until_ms: int, log_end_ms: int, watermark: Watermark | None) -> int:
+    """The last time up to `until_ms` at which a group had no shard, or that its usable log reaches."""
+    if until_ms <= log_end_ms or _is_absent(watermark, until_ms):
+        return until_ms
+    if watermark is not None and watermark.absent_until_ms < until_ms:
+        return max(log_end_ms, watermark.absent_until_ms)
+    return log_end_ms
+
+
 def has_left(all_series: Sequence[SeriesEnd]) -> bool:
-    """Whether the archiver has found that the group with these series is no longer in the cluster."""
+    """Whether the archiver has found that the group with these series is drained or lost."""
     watermark = all_series[-1].watermark
     return watermark is not None and watermark.has_left
 

@@ -8,6 +8,8 @@ times (`archive.py`). `recovery_window.py` computes how far.
     None       the newest                         that of the backup
     a number   the newest that is not after `at`  `at`; this module does not check that the archive reaches it
     "latest"   the one that reaches furthest      the end of its recovery window
+
+If a drained group has returned since that backup, a number may select an older one (`_choose_base`).
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from shardkv.backup import catalog
-from shardkv.backup.clusters import BackedUpCluster, GroupIdentity, group_by_cluster
+from shardkv.backup.clusters import BackedUpCluster, GroupIdentity, group_by_cluster, groups_of
 from shardkv.backup.manifest import BackupError, Manifest, format_time
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.store import Store
@@ -74,7 +76,30 @@ async def choose_restore_point(
             f"{store.url}: the oldest backup is later than {format_time(at)}: choose a later moment. The "
             f"backups of cluster {cluster.label} begin at {format_time(backups[0].time_ms)}"
         )
-    return RestorePoint(cluster, earlier[-1], at)
+    return RestorePoint(cluster, await _choose_base(store, earlier, at), at)
+
+
+async def _choose_base(store: Store, earlier: Sequence[Manifest], at_ms: int) -> Manifest:
+    """The newest of these backups, unless a group has returned that only an older one can restore.
+
+    A backup lacks a drained group, and so needs its whole log if it returns. Pruning may have shortened that.
+    """
+    newest = earlier[-1]
+    departed = {group for manifest in earlier for group in groups_of(manifest)} - groups_of(newest)
+    if not departed:
+        return newest
+    windows = RecoveryWindows(store)
+    archived = await windows.series_by_group(newest.cluster)
+    watermarks = [
+        ends[-1].watermark
+        for group, ends in archived.items()
+        if (group.gid, int(group.incarnation, 16)) in departed
+    ]
+    if any(watermark and watermark.joined > newest.config_num for watermark in watermarks):
+        for manifest in reversed(earlier):
+            if at_ms <= (await windows.end_ms(manifest) or manifest.time_ms):
+                return manifest
+    return newest
 
 
 async def cluster_of(store: Store, manifest: Manifest) -> BackedUpCluster:

@@ -18,6 +18,7 @@ from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
+from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.state import commands
 from shardkv.state.digests import Digester, shard_ranges_of
 from shardkv.state.machine import ShardMachine
@@ -153,6 +154,9 @@ class Cluster:
     async def incarnations(self, timeout: float) -> set[tuple[int, int]]:
         return {(1, 1)}
 
+    async def joins(self, timeout: float) -> list[Claim]:
+        return [Claim(gid=1, joined=1, incarnation=1)]
+
     async def query(self, num: None, timeout: float) -> Config:
         return Config(1, {1: Group(1, ONE.addresses, 1)})
 
@@ -160,7 +164,7 @@ class Cluster:
         return await self.query(None, timeout)
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-        if method == "ctl.status":
+        if method in ("ctl.status", "kv.status"):
             return ok_reply(b"{}")
         after = pb.LogRequest.FromString(payload).after
         reply = pb.LogReply(base_index=self.base, applied_index=len(self.log.entries), now_ms=self.log.now_ms)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from dataclasses import replace
 
 import pytest
@@ -12,12 +11,9 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.backup import catalog
 from shardkv.backup.archiver import Archiver
 from shardkv.backup.manifest import manifest_name
-from shardkv.wire.calls import Code, ok_reply, reject
 from tests.backup.archived_logs import HOUR, Cluster, Log, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.sim.virtual_time import in_virtual_time
-
-DEPARTED = "departed:1"
 
 
 @pytest.fixture(autouse=True)
@@ -29,27 +25,19 @@ def without_threads(monkeypatch):
 
 
 class ChangingCluster(Cluster):
-    """Its map is configuration 2, with the changes in `fields`. Group 2 has left, and reports `status`."""
+    """Its map is configuration 2, with the changes in `fields`."""
 
-    def __init__(self, status=None):
+    def __init__(self):
         super().__init__(single_group_log())
-        self.store, self.fields, self.status = InMemory(), {}, status
-        self.is_departed_log_read, self.leased_indexes = False, []
+        self.store, self.fields, self.leased_indexes = InMemory(), {}, []
 
     async def query(self, num, timeout):
         return replace(await super().query(num, timeout), **{"num": 2, "claims": {1: 1}, **self.fields})
 
     async def call(self, address, method, payload, timeout):
-        if method == "ctl.status":
-            return ok_reply(json.dumps({"departed": {2: [DEPARTED]}, "recently_departed": [2]}).encode())
         if method == "kv.log" and (request := pb.LogRequest.FromString(payload)).lease.archiver:
             self.leased_indexes.append(request.lease.archived_index)
-        if address != DEPARTED:
-            return await super().call(address, method, payload, timeout)
-        if method == "kv.status" and self.status is not None:
-            return ok_reply(json.dumps(self.status).encode())
-        self.is_departed_log_read |= method == "kv.log"
-        return reject(Code.STOPPED, "it is shutting down")
+        return await super().call(address, method, payload, timeout)
 
     async def start_archiver(self):
         archiver = Archiver(self, self, self.store, lambda: self.log.now_ms)
@@ -94,26 +82,6 @@ async def test_the_gap_of_a_group_outside_a_backup_matters_only_if_it_has_joined
     cluster.fields = fields
     await archiver.run_round()
     assert archiver.continues(manifest) == is_continued
-
-
-@pytest.mark.parametrize(
-    ("status", "is_read"),
-    [
-        ({"gid": 2, "shards": {"1": {}}}, True),
-        ({"gid": 2, "archive": {"last_index": 9}}, True),
-        ({"gid": 2}, False),
-        ({"gid": 3, "shards": {"1": {}}}, False),
-        (None, False),
-    ],
-    ids=["has shards", "awaits an archiver", "is unneeded", "is another group", "does not reply"],
-)
-@in_virtual_time
-async def test_a_restarted_archiver_reads_a_departed_group_only_if_that_has_something_left(status, is_read):
-    cluster = ChangingCluster(status)
-    await cluster.archive(cluster.store)
-    assert not cluster.is_departed_log_read, "the first run has no earlier archive to complete"
-    await cluster.archive(cluster.store)
-    assert cluster.is_departed_log_read == is_read
 
 
 @in_virtual_time
