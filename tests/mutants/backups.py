@@ -5,8 +5,11 @@ from __future__ import annotations
 import pytest
 
 from shardkv.backup import archiver, entry_times, restore
+from shardkv.backup.admission import Admission
 from shardkv.backup.archiver import Archiver
 from shardkv.backup.entry_times import EntryTimes
+from shardkv.backup.roster import Member, Roster, Stage
+from shardkv.backup.watermarks import Watermarks
 
 
 def entries_are_dated_by_wall_clocks(patch: pytest.MonkeyPatch) -> None:
@@ -28,6 +31,37 @@ def the_watermark_claims_a_later_time(patch: pytest.MonkeyPatch) -> None:
         return await read_clocks(*arguments) + entry_times.TOLERANCE_MS
 
     patch.setattr(Archiver, "_read_clocks", read_later_time)
+
+
+def one_failed_call_ends_the_archive_of_a_leaving_group(patch: pytest.MonkeyPatch) -> None:
+    async def give_up(roster: Roster, unreachable: Member) -> None:
+        roster._record_drained(unreachable)
+
+    patch.setattr(Roster, "_survey", give_up)
+    patch.setattr(Member, "may_await_archiver", False)
+
+
+def a_drained_group_is_archived_for_as_long_as_it_runs(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Member, "is_drained_in", lambda *arguments: False)
+
+
+def only_groups_in_the_map_are_admitted(patch: pytest.MonkeyPatch) -> None:
+    admit = Admission._admit
+
+    async def admit_unless_departed(self, backups, absent_until_ms, member) -> None:
+        if member.left_by and self._watermarks.get(member.name) is None:
+            member.stage = Stage.DONE
+        else:
+            await admit(self, backups, absent_until_ms, member)
+
+    patch.setattr(Admission, "_admit", admit_unless_departed)
+
+
+def a_new_group_has_no_watermark_until_it_is_read(patch: pytest.MonkeyPatch) -> None:
+    async def open_nothing(*arguments) -> None:
+        pass
+
+    patch.setattr(Watermarks, "open", open_nothing)
 
 
 def a_restore_cuts_each_log_by_its_own_clock(patch: pytest.MonkeyPatch) -> None:

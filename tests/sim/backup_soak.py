@@ -2,8 +2,10 @@
 
 Each machine runs one replica of every group. Shards move, split and merge, and groups join and leave,
 also during backups. Each seed adds one of the sets of faults in `PROFILES`. Afterwards every backup is
-restored, as are random times, and the latest time of the store as it was at some points of the run.
-`backup_model.py` has the checks.
+restored, as are random times. `backup_model.py` compares them with the writes.
+
+At some points of the run, the store and the status are recorded. Every time that `backup list` or `status`
+offers there must be restored exactly, and `status` must report an archive that has stopped advancing.
 """
 
 from __future__ import annotations
@@ -14,14 +16,16 @@ import gc
 import tempfile
 import time
 from collections import Counter
-from contextlib import closing, suppress
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from random import Random
 
-from shardkv.backup.archiver import Archiver
+from shardkv.backup import catalog
 from shardkv.backup.create import Backup
 from shardkv.backup.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Manifest
+from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import LATEST, TargetTime, choose_restore_point
 from shardkv.raft.errors import RaftError
@@ -30,8 +34,15 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim import loop
+from tests.sim.backup_archiver import (
+    MAX_UNREPORTED_SECONDS,
+    ROUND_SECONDS,
+    Observation,
+    SimArchiver,
+    SlowMigrations,
+)
 from tests.sim.backup_model import Model, Write, seconds, true_ms
-from tests.sim.processes import Process, Settings
+from tests.sim.processes import CONTROLLER, Process, Settings
 from tests.sim.world import World
 
 PROFILES = (
@@ -39,11 +50,13 @@ PROFILES = (
     ("reboot", "reboot", "transfer", "group outage", "cluster outage", "backup"),
     ("quiet period", "quiet period", "reboot", "transfer", "backup"),
     ("clock step", "clock step", "clock step", "reboot", "transfer", "quiet period", "backup"),
+    ("long drain", "long drain", "failed calls", "archiver outage", "brief group", "pruning"),
+    ("long drain", "idle group", "idle group", "failed calls", "brief group", "pruning", "group outage"),
 )
 STEPS = 5
+DRAIN_STEPS = 3  # Each of these steps combines several faults.
 GIDS = (1, 2, 3)
 CLOCK_ERRORS_SECONDS = (0, 0, -5, 5, -30, 30, -3600, 3600)
-ROUND_SECONDS = 4.0
 
 
 class SlowStore(InMemory):
@@ -57,9 +70,10 @@ class SlowStore(InMemory):
 class Machines(World):
     """A world in which the replicas with the same number share a machine, and thus a wall clock."""
 
-    def __init__(self, seed: int, skews_ms: dict[int, int]) -> None:
+    def __init__(self, seed: int, skews_ms: dict[int, int], compact_bytes: int) -> None:
         self.skews_ms = skews_ms
-        super().__init__(seed, Settings(controllers=1, replicas=len(skews_ms), shards=3))
+        settings = Settings(controllers=1, replicas=len(skews_ms), shards=3, compact_bytes=compact_bytes)
+        super().__init__(seed, settings)
 
     def _add(self, gid: int, replica: int, peers: dict[int, str]) -> Process:
         process = super()._add(gid, replica, peers)
@@ -93,16 +107,23 @@ class Scenario:
         rng = self.rng = Random(seed)
         self.faults = PROFILES[seed % len(PROFILES)]
         # One machine costs a third of the CPU, but cannot outvote a wrong clock.
-        self.machines = [1, 2, 3] if "clock step" in self.faults or rng.random() < 0.35 else [1]
+        self.has_drains = "long drain" in self.faults
+        is_replicated = "clock step" in self.faults or rng.random() < (0.1 if self.has_drains else 0.35)
+        self.machines = [1, 2, 3] if is_replicated else [1]
         self.max_skew_ms = rng.choice([5, 50, 400])  # A correct clock is wrong by at most this much.
         # A restore may be off by this much. A stepped clock counts as correct if it is near one that is.
         self.slack_ms = self.max_skew_ms + (TOLERANCE_MS if "clock step" in self.faults else self.max_skew_ms)
         skews_ms = {machine: rng.randint(-self.max_skew_ms, self.max_skew_ms) for machine in self.machines}
-        self.world = Machines(seed, skews_ms)
+        has_short_logs = self.has_short_logs = self.has_drains and rng.random() < 0.3
+        self.world = Machines(seed, skews_ms, compact_bytes=2000 if has_short_logs else Settings.compact_bytes)
+        self.may_have_gaps = has_short_logs  # If so, a restore may reject a time that was not offered.
         self.unreliable_machine = rng.choice(self.machines)  # Only the clock of this machine is stepped.
         self.model = Model(self.world, rng)
         self.store = SlowStore()
-        self.earlier_stores: list[InMemory] = []
+        self.archiver = SimArchiver(self.world, self.store, rng, self.note)
+        self.migrations = SlowMigrations(self.world)
+        self.observations: list[Observation] = []
+        self.are_groups_fixed = False  # If so, only the current fault lets groups join or leave.
         self.backups: list[Manifest] = []
         self.is_active = asyncio.Event()  # In a quiet period, nobody writes or changes the map.
         self.map_changes_ms: list[int] = []
@@ -120,8 +141,9 @@ class Scenario:
             await self.check_restores(end_ms)
         except Exception as error:
             self.world.check_failures()  # A failure inside a replica is the better explanation.
-            error.add_note("\n".join(self.story))
-            raise
+            cause = error.exceptions[0] if isinstance(error, ExceptionGroup) else error
+            cause.add_note("\n".join(self.story))
+            raise cause from cause.__cause__
         return self.counts
 
     # ---- The cluster's life
@@ -136,25 +158,45 @@ class Scenario:
         self.is_active.set()
         clerk = world.clerk()
         mean_pause = rng.choice([2.0, 4.0, 8.0])
+        mean_map_pause = rng.choice([3.0, 6.0]) * (3 if self.has_drains else 1)
         async with asyncio.TaskGroup() as tasks:
             endless = [tasks.create_task(self.model.keep_writing(mean_pause, self.is_active)) for _ in range(2)]
-            endless.append(tasks.create_task(self.keep_archiving()))
-            endless.append(tasks.create_task(self.keep_changing_map(rng.choice([3.0, 6.0]))))
+            endless.append(tasks.create_task(self.archiver.keep_running()))
+            endless.append(tasks.create_task(self.keep_changing_map(mean_map_pause)))
             await self.back_up()
-            for _ in range(STEPS):
+            for _ in range(DRAIN_STEPS if self.has_drains else STEPS):
                 await asyncio.sleep(rng.uniform(1, 6))
                 await self.inject(rng.choice(self.faults))
                 self.first_writes.append(await self.model.write(clerk))
                 if rng.random() < 0.3:
-                    self.copy_store()
+                    self.observe()
                 world.check_failures()
             await asyncio.sleep(ROUND_SECONDS)
             end_ms = true_ms()
             self.is_active.clear()
-            await asyncio.sleep(2 * ROUND_SECONDS)
+            await self.wait_for_archive(end_ms)
             await cancel_and_wait(*endless)
         await world.close()
         return end_ms
+
+    async def wait_for_archive(self, end_ms: int) -> None:
+        """Without faults, the archive passes this time. After a gap, that takes a report and a new backup."""
+        await asyncio.sleep(2 * ROUND_SECONDS)
+        if not await self.archive_passes(end_ms):
+            self.observe()
+            assert self.may_have_gaps, "the archive has stopped advancing without a cause"
+            self.note("backup after a gap")
+            await self.back_up()
+            assert await self.archive_passes(true_ms()), "the archive has stopped advancing, despite a backup"
+        self.observe()
+
+    async def archive_passes(self, time_ms: int) -> bool:
+        while true_ms() < time_ms + 1000 * (MAX_UNREPORTED_SECONDS + ROUND_SECONDS):
+            _, end_ms = await RecoveryWindows(self.store).furthest(self.backups)
+            if end_ms > time_ms + self.slack_ms:
+                return True
+            await asyncio.sleep(ROUND_SECONDS)
+        return False
 
     async def inject(self, fault: str) -> None:
         world, rng = self.world, self.rng
@@ -184,6 +226,113 @@ class Scenario:
                 self.story.append(f"    the clocks are now wrong by {world.skews_ms} ms")
                 if rng.random() < 0.5:
                     world.transfer_leaders(self.unreliable_machine)
+            case "failed calls":
+                await self.fail_calls(rng.choice([CONTROLLER, *GIDS]))
+            case "archiver outage":
+                async with self.archiver.stopped():
+                    await self.pass_time()
+            case "pruning":
+                await self.prune()
+            case "long drain":
+                await self.drain_slowly()
+            case "idle group":
+                await self.prune_idle_group()
+            case "brief group":
+                await self.add_brief_group()
+
+    async def pass_time(self) -> None:
+        """Let a fault last, sometimes until `status` must report it, and observe its end."""
+        await asyncio.sleep(self.rng.choice([3, 10, 10, 15, MAX_UNREPORTED_SECONDS + 10]))
+        self.observe()
+
+    async def fail_calls(self, gid: int) -> None:
+        self.story.append(f"    the archiver's calls to group {gid} fail")
+        with self.archiver.cut_off_from(gid):
+            await self.pass_time()
+
+    async def prune(self) -> None:
+        """Make a backup, and keep one or two."""
+        await self.back_up()
+        keep = self.rng.choice([1, 1, 2])
+        while len(self.backups) > keep:
+            await catalog.delete(self.store, self.backups.pop(0).id)
+            self.note("deletion of a backup")
+            self.may_have_gaps = True  # A backup lacks a drained group, and needs its whole log if it returns.
+
+    @asynccontextmanager
+    async def departing(self, is_slow: bool = False) -> AsyncIterator[int]:
+        """Yield a group that has shards, and has just left. It stays out of the map until the block ends."""
+        self.are_groups_fixed = True
+        await self.world.settle()
+        config = await self.world.config()
+        gid = self.rng.choice(list(config.shards())).gid
+        if len(config.groups) == 1:
+            await self.world.join(self.rng.choice([other for other in GIDS if other != gid]))
+        self.migrations.are_stalled = is_slow
+        await self.world.leave(gid)
+        self.note("leave", f"(group {gid})")
+        yield gid
+        self.are_groups_fixed = False
+
+    async def drain_slowly(self) -> None:
+        """A group serves its shards long after it has left, while something else goes wrong."""
+        world, rng = self.world, self.rng
+        async with self.departing(is_slow=True) as gid:
+            await asyncio.sleep(rng.uniform(0, 2 * ROUND_SECONDS))
+            fault = rng.choice(["own calls", "own calls", "archiver outage", "pruning", "group outage"])
+            await (self.fail_calls(gid) if fault == "own calls" else self.inject(fault))
+            await asyncio.sleep(ROUND_SECONDS)
+            self.observe()
+            self.counts["fault during a drain"] += not world.owes_nothing(gid)
+            self.migrations.are_stalled = False
+            await self.remove_sometimes(gid)
+
+    async def prune_idle_group(self) -> None:
+        """A drained group keeps running while the backups that have it are deleted."""
+        await self.prune()
+        async with self.departing():
+            await self.world.settle()
+            await self.prune()
+            await asyncio.sleep(2 * ROUND_SECONDS)
+            _, end_ms = await RecoveryWindows(self.store).furthest(self.backups)
+            is_advancing = end_ms > self.backups[-1].time_ms or await self.archive_passes(true_ms())
+            assert is_advancing or self.has_short_logs, "the archive has stopped advancing at a drained group"
+            self.observe()
+
+    async def add_brief_group(self) -> None:
+        """A group joins and leaves while the archiver is down, or cannot reach it or the controllers."""
+        world, rng = self.world, self.rng
+        gid = 10 + self.counts["brief group"]
+        await world.start_group(gid)
+        async with AsyncExitStack() as fault:
+            if rng.random() < 0.5:
+                await fault.enter_async_context(self.archiver.stopped())
+            else:
+                fault.enter_context(self.archiver.cut_off_from(rng.choice([gid, CONTROLLER])))
+            await world.join(gid)
+            with suppress(AdminRefused):
+                await world.move(rng.choice(sorted((await world.config()).by_id)), gid)
+            await asyncio.sleep(ROUND_SECONDS)
+            self.first_writes.append(await self.model.write(world.clerk()))
+            await self.pass_time()
+            with suppress(AdminRefused):
+                await world.leave(gid)
+            await self.remove_sometimes(gid)
+        await asyncio.sleep(rng.uniform(0, 2 * ROUND_SECONDS))
+        self.observe()
+
+    async def remove_sometimes(self, gid: int) -> None:
+        """Delete a drained group without waiting for the archiver. A new group may then get its number."""
+        world = self.world
+        if self.rng.random() < 0.5:
+            return
+        await world.settle()
+        if world.owes_nothing(gid):
+            self.note("removal of a group", gid)
+            self.may_have_gaps = True
+            world.wipe_group(gid)
+            if gid in GIDS:
+                await world.start_all()
 
     async def keep_changing_map(self, mean_pause: float) -> None:
         while True:
@@ -198,6 +347,8 @@ class Scenario:
             key = bytes([rng.randrange(1, 255)])
             shard, gid = config.lookup(key), rng.choice(GIDS)
             change = rng.choice(["move", "move", "move", "split", "merge", "leave"])
+            if self.are_groups_fixed and (gid not in config.groups or change == "leave"):
+                return
             if gid not in config.groups:
                 change = "join"
                 await world.join(gid)
@@ -212,19 +363,6 @@ class Scenario:
                 await world.split(shard.id, key)
             self.note(change, f"(shard {shard.id}, group {gid})")
             self.map_changes_ms.append(true_ms())
-
-    async def keep_archiving(self) -> None:
-        """Run the archiver, and restart it now and then."""
-        world = self.world
-        while True:
-            archiver = Archiver(world.controller, world._dialer, self.store, true_ms)
-            with suppress(ControllerUnavailable):
-                await archiver.start()
-                self.note("start of the archiver")
-                async with archiver.retaining_logs():
-                    for _ in range(self.rng.randint(3, 30)):
-                        await archiver.run_round()
-                        await asyncio.sleep(ROUND_SECONDS)
 
     async def back_up(self) -> None:
         """Make a backup, during a burst of writes and map changes. It must succeed."""
@@ -253,21 +391,35 @@ class Scenario:
 
         await asyncio.gather(write(), change_map(), create())
 
-    def copy_store(self) -> None:
-        copy = InMemory()
-        copy.objects = dict(self.store.objects)
-        self.earlier_stores.append(copy)
+    def observe(self) -> None:
+        self.observations.append(self.archiver.observe())
 
     # ---- Restores
 
     async def check_restores(self, end_ms: int) -> None:
         for manifest in self.backups:
             await self.check_restore("restore of a backup", self.store, manifest.id, None)
-        for store in [*self.earlier_stores, self.store]:
-            await self.check_restore("restore of the latest time", store, "", LATEST)
+        for observation in self.observations:
+            await self.check_offers(observation)
         for at_ms in self.times_to_restore(end_ms):
             base = self.rng.choice(["", self.backups[0].id])
-            await self.check_restore("restore of a given time", self.store, base, at_ms)
+            await self.check_restore("restore of a given time", self.store, base, at_ms, self.may_have_gaps)
+
+    async def check_offers(self, seen: Observation) -> None:
+        """Restore the times that `backup list` and `status` have offered, and check the report of a stall."""
+        backups, windows = await catalog.list_backups(seen.store), RecoveryWindows(seen.store)
+        ends = {manifest.id: await windows.end_ms(manifest) or manifest.time_ms for manifest in backups}
+        latest, latest_ms = await windows.furthest(backups)
+        await self.check_restore("restore of the latest time", seen.store, "", LATEST)
+        for manifest in backups:
+            if manifest.time_ms < ends[manifest.id] and manifest is not latest:
+                await self.check_restore("restore of a listed time", seen.store, manifest.id, ends[manifest.id])
+        if backups[0].time_ms < seen.reported_ms != latest_ms:
+            await self.check_restore("restore of the time in `status`", seen.store, "", seen.reported_ms)
+        if seen.time_ms - latest_ms > 1000 * MAX_UNREPORTED_SECONDS + self.slack_ms:
+            stall = f"the archive has stopped advancing at {seconds(latest_ms)}"
+            assert seen.has_problem, f"{stall}, but `status` reports nothing at {seconds(seen.time_ms)}"
+            self.counts["report of a stalled archive"] += 1
 
     def times_to_restore(self, end_ms: int) -> list[int]:
         """Choose times within migrations and transactions, and next to the writes that are hard to date."""
@@ -285,13 +437,18 @@ class Scenario:
             chosen += rng.sample(archived, min(count, len(archived)))
         return chosen
 
-    async def check_restore(self, kind: str, store: InMemory, backup_id: str, at: TargetTime) -> None:
+    async def check_restore(
+        self, kind: str, store: InMemory, backup_id: str, at: TargetTime, may_fail: bool = False
+    ) -> None:
         point = await choose_restore_point(store, backup_id, at)
         with tempfile.TemporaryDirectory() as directory, closing(Restore(store, Path(directory))) as restore:
             try:
                 ranges = await restore.rebuild(point.manifest, point.time_ms)
                 self.model.check(list(restore.pairs(ranges)), point.time_ms, self.slack_ms)
             except (AssertionError, BackupError) as error:
+                if may_fail and isinstance(error, BackupError):
+                    self.counts["rejection of a time in a gap"] += 1
+                    return
                 subject = f"{kind} ({seconds(point.time_ms)}, backup of {seconds(point.manifest.time_ms)})"
                 raise AssertionError(f"{subject}: {error}") from error
         self.counts[kind] += 1
