@@ -112,7 +112,7 @@ class ArchiveRunner:
     async def _report(self) -> None:
         """Report the time that the archive has reached, but only if a restore can reach it too."""
         if await self.archiver.is_cut_off():
-            self._on_note("the archive has a gap after the newest backup: run `shardkv backup create`")
+            self._on_note("the archive has a gap after every backup: run `shardkv backup create`")
             return
         until_ms = self.archiver.covered_ms
         await report_backup(self._session.dialer, self._session.controller.addresses, "archive", until_ms)

@@ -1,0 +1,399 @@
+"""A group belongs to the archive from its first shard until it is drained or declared lost."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+from contextlib import closing
+from dataclasses import astuple
+from functools import wraps
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.admin.archiving import ArchiveRunner
+from shardkv.backup import catalog
+from shardkv.backup.archive import Watermark, read_all_ends, watermark_name
+from shardkv.backup.archiver import Archiver
+from shardkv.backup.create import Backup
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.restore import Restore
+from shardkv.backup.restore_point import LATEST, choose_restore_point
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import ControllerClient
+from tests.backup.busy_cluster import simulated_backups
+from tests.backup.in_memory import InMemory
+from tests.sim.backup_archiver import ArchiverDialer, SlowMigrations
+from tests.sim.backup_model import true_ms
+from tests.sim.lost_groups import give_up
+from tests.sim.processes import CONTROLLER
+from tests.sim.world import CLUSTER, in_world
+
+pytestmark = pytest.mark.costly
+
+
+class Site:
+    """A cluster of two groups with one shard each, its archiver and its store."""
+
+    def __init__(self, world):
+        self.world, self.store, self.clerk = world, InMemory(), world.clerk()
+        self.dialer, self.migrations = ArchiverDialer(world), SlowMigrations(world)
+        self.keys, self.notes = set(), []
+
+    async def start_archiver(self):
+        controller = ControllerClient(self.world.controllers, self.dialer, Random(1))
+        session = SimpleNamespace(controller=controller, dialer=self.dialer)
+        self.runner = ArchiveRunner(session, self.store, 1, lambda: None, lambda _: None, self.notes.append)
+        self.archiver = self.runner.archiver = Archiver(controller, self.dialer, self.store, true_ms)
+        await self.archiver.start()
+
+    async def round(self):
+        """Run a round. Returns whether it has reported progress to `status`."""
+        await asyncio.sleep(3)
+        before = self.dialer.reports.until_ms["archive"]
+        async with self.archiver.retaining_logs():
+            await self.runner._run_round()
+        return self.dialer.reports.until_ms["archive"] > before
+
+    async def back_up(self):
+        await asyncio.sleep(3)
+        work = Backup(self.world.controller, self.world._dialer, self.store, Random(true_ms()))
+        return (await work.create()).id
+
+    async def write(self):
+        """Write to both ends of the key space. Returns all keys so far."""
+        await asyncio.sleep(3)
+        for prefix in (b"\x01", b"\xfe"):
+            key = b"%s%d" % (prefix, len(self.keys))
+            await self.clerk.put(key, b"x")
+            self.keys.add(key)
+        return set(self.keys)
+
+    async def leave(self, gid, is_slow=False):
+        self.migrations.are_stalled = is_slow
+        await self.world.leave(gid)
+        if not is_slow:
+            await self.world.settle()
+
+    async def finish_migrations(self):
+        self.migrations.are_stalled = False
+        await self.world.settle()
+
+    async def join_with_a_shard(self, gid):
+        await self.world.join(gid)
+        if all(shard.gid != gid for shard in (await self.world.config()).shards()):
+            await self.world.move(1, gid)
+        await self.world.settle()
+
+    async def restored(self, at=LATEST):
+        point = await choose_restore_point(self.store, "", at)
+        with TemporaryDirectory() as directory, closing(Restore(self.store, Path(directory))) as restore:
+            return {key for key, _ in restore.pairs(await restore.rebuild(point.manifest, point.time_ms))}
+
+    async def ends(self, gid):
+        archived = await read_all_ends(self.store, CLUSTER)
+        return [ends[-1] for group, ends in archived.items() if group.gid == gid]
+
+    async def assert_archives_new_writes(self):
+        await self.write()
+        assert await self.round()
+        assert await self.restored() == self.keys
+
+
+def at_site(test):
+    """Run a test after a first backup, some writes and a round."""
+
+    @wraps(test)
+    def run(**parameters):
+        @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
+        async def scenario(world):
+            for process in world.processes.values():
+                process.skew_ms = 0
+            add = world._add
+            world._add = lambda *arguments: without_skew(add(*arguments))
+            site = Site(world)
+            site.first_backup = await site.back_up()
+            await site.start_archiver()
+            await site.assert_archives_new_writes()
+            await test(site, **parameters)
+
+        with simulated_backups():
+            scenario()
+
+    signature = inspect.signature(test)
+    run.__signature__ = signature.replace(parameters=list(signature.parameters.values())[1:])
+    return run
+
+
+def without_skew(process):
+    process.skew_ms = 0
+    return process
+
+
+# ---- Leaving
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@at_site
+async def test_a_draining_group_holds_the_archive_back_only_while_it_is_unreachable(site, is_restarted):
+    await site.leave(2, is_slow=True)
+    archived = set(site.keys)
+    site.dialer.failing_gids.append(2)
+    if is_restarted:
+        await site.start_archiver()
+    for _ in range(2):
+        await site.write()
+        assert not await site.round()
+        assert await site.restored() == archived
+    site.dialer.failing_gids.clear()
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_the_first_archiver_of_a_store_reads_a_draining_group(site):
+    await site.leave(2, is_slow=True)
+    site.store = InMemory()
+    await site.back_up()
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_the_last_group_is_archived_until_another_has_its_shards(site):
+    await site.leave(2)
+    await site.write()
+    await site.world.leave(1, force=True)
+    assert await site.round() and await site.restored() == site.keys
+    await site.join_with_a_shard(3)
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_a_drained_group_that_keeps_running_is_pruned_and_no_longer_called(site):
+    await site.leave(2)
+    await site.round()
+    await site.back_up()
+    await catalog.delete(site.store, site.first_backup)
+    await site.round()
+    await site.round()
+    for _ in range(2):
+        site.dialer.called_gids.clear()
+        await site.assert_archives_new_writes()
+        assert 2 not in site.dialer.called_gids and not await site.ends(2)
+        await site.start_archiver()
+
+
+@at_site
+async def test_pruning_spares_the_watermark_of_a_group_that_has_not_been_read_yet(site):
+    site.dialer.failing_gids.append(3)
+    archived = set(site.keys)
+    await site.join_with_a_shard(3)
+    await site.write()
+    assert not await site.round()
+    await catalog.collect_garbage(site.store)
+    assert await site.restored() == archived
+
+
+@at_site
+async def test_a_group_that_drains_while_it_is_unreachable_is_read_once_it_replies(site):
+    site.dialer.failing_gids.append(2)
+    written = await site.write()
+    at_ms = true_ms() + 1
+    await site.write()
+    await site.leave(2)
+    await site.assert_archives_new_writes()
+    with pytest.raises(BackupError, match="the archive of group 2"):
+        await site.restored(at_ms)
+    site.dialer.failing_gids.clear()
+    await site.round()
+    assert await site.restored(at_ms) == written
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+@at_site
+async def test_a_dead_group_holds_the_archive_back_until_it_is_declared_lost(site, has_left):
+    archived = set(site.keys)
+    site.world.wipe_group(2)
+    if has_left:
+        await site.world.leave(2)
+    assert not await site.round() and not await site.round()
+    assert await site.restored() == archived
+    await give_up(site.world, 2)
+    await site.world.settle()
+    site.keys = {key for key in site.keys if await site.clerk.get(key) is not None}
+    assert site.keys < archived
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_the_archiver_follows_the_replicas_of_a_draining_group(site):
+    world = site.world
+    await site.leave(2, is_slow=True)
+    (old,), new = world.of(2), world.add_member(2)
+    await world.start(new)
+    # A leader that is asked to remove itself only hands over its leadership.
+    for leader, voters in ((old, [old, new]), (old, [new]), (new, [new])):
+        payload = json.dumps({"voters": {each.replica: each.address for each in voters}}).encode()
+        await world._dialer.call(leader.address, "raft.members", payload, 30)
+        await site.round()
+    world.kill(old)
+    began_ms = true_ms()
+    assert await site.round()
+    assert (await site.ends(2))[0].watermark.time_ms > began_ms
+
+
+@at_site
+async def test_one_round_ends_the_archives_of_several_groups_that_are_gone(site):
+    await site.join_with_a_shard(3)
+    await site.round()
+    for gid in (1, 2):
+        await site.leave(gid)
+    site.world.wipe_group(1)
+    site.dialer.failing_gids.append(2)
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+
+
+# ---- Joining
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+@at_site
+async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is_gone):
+    await site.join_with_a_shard(3)
+    written = await site.write()
+    at_ms = true_ms() + 1
+    await site.write()
+    await site.leave(3)
+    if is_gone:
+        site.world.wipe_group(3)
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+    if is_gone:
+        with pytest.raises(BackupError, match=r"the archive of group 3 .* no archiver has read"):
+            await site.restored(at_ms)
+    else:
+        assert await site.restored(at_ms) == written
+
+
+@at_site
+async def test_no_watermark_passes_a_handover_to_a_group_that_the_controllers_could_not_name(site):
+    archived = set(site.keys)
+    site.dialer.failing_gids.append(CONTROLLER)
+    await site.join_with_a_shard(3)
+    await site.write()
+    await site.round()
+    assert await site.restored() == archived
+    site.dialer.failing_gids.clear()
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_a_handover_between_known_groups_is_archived_without_the_controllers(site):
+    await site.leave(2, is_slow=True)
+    await site.round()
+    site.world.kill(site.world.of(CONTROLLER)[0])
+    site.migrations.are_stalled = False
+    await site.write()
+    await site.round()
+    assert await site.restored() == site.keys
+    assert (await site.ends(2))[0].watermark.has_left
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@at_site
+async def test_a_group_that_returns_belongs_to_the_archive_again(site, is_restarted):
+    await site.leave(2)
+    await site.assert_archives_new_writes()
+    archived = set(site.keys)
+    await site.join_with_a_shard(2)
+    await site.write()
+    await site.leave(2, is_slow=True)
+    if is_restarted:
+        await site.start_archiver()
+    site.dialer.failing_gids.append(2)
+    assert not await site.round()
+    assert await site.restored() == archived
+    site.dialer.failing_gids.clear()
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_a_group_that_returns_with_a_pruned_log_needs_a_backup_that_has_it(site):
+    with_group = await site.back_up()
+    await site.write()
+    await site.round()
+    second_with_group = await site.back_up()
+    for id in (site.first_backup, with_group):
+        await catalog.delete(site.store, id)
+    await site.leave(2)
+    await site.round()
+    await site.back_up()
+    archived = await site.write()
+    await site.round()
+    await site.join_with_a_shard(2)
+    await site.assert_archives_new_writes()
+    assert await site.restored(site.dialer.reports.until_ms["archive"]) == site.keys
+
+    await catalog.delete(site.store, second_with_group)
+    await site.start_archiver()
+    assert not await site.round() and "run `shardkv backup create`" in site.notes[-1]
+    assert await site.restored() == archived
+    await site.back_up()
+    await site.assert_archives_new_writes()
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+@at_site
+async def test_a_draining_group_is_archived_beside_a_new_one_with_its_number(site, is_restarted):
+    world = site.world
+    await site.leave(2, is_slow=True)
+    world.invariants.forget(2)
+    world.invariants.on_ready = world.invariants.watch = lambda *arguments: None  # They know one group 2 only.
+    (old,) = world.of(2)
+    world.kill(old)  # Otherwise it would claim the new join.
+    await world.start(world._add(2, 1, {1: "other:1"}))
+    join = pb.Join(groups=[pb.Group(gid=2, addresses=["other:1"])])
+    await world.controller.admin(pb.AdminRequest(join=join), 10)
+    await asyncio.sleep(3)
+    await world.start(old)
+    if is_restarted:
+        await site.start_archiver()
+    await site.assert_archives_new_writes()
+    site.migrations.are_stalled = False
+    await site.assert_archives_new_writes()
+    assert sorted(end.watermark.has_left for end in await site.ends(2)) == [False, True]
+
+
+# ---- Archives of earlier releases
+
+
+async def store_as_0_10(site, gid, has_left):
+    for end in [*await site.ends(1), *await site.ends(2)]:
+        old = Watermark(*astuple(end.watermark)[:4], has_left=has_left and end.group.gid == gid)
+        await site.store.put(watermark_name(CLUSTER, end.group), old.encode(end.group))
+
+
+@at_site
+async def test_a_draining_group_that_an_earlier_archiver_has_given_up_is_archived_again(site):
+    await site.leave(2, is_slow=True)
+    await store_as_0_10(site, 2, has_left=True)
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+    assert not (await site.ends(2))[0].watermark.has_left
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+@at_site
+async def test_an_earlier_archive_continues_past_a_group_that_is_gone(site, has_left):
+    await site.leave(2)
+    await site.assert_archives_new_writes()
+    site.world.wipe_group(2)
+    await store_as_0_10(site, 2, has_left)
+    assert await site.restored() == site.keys
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
