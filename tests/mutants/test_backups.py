@@ -11,13 +11,17 @@ pytestmark = pytest.mark.soak
 
 # Each mutant has the first seed to try. The next ones have the same set of faults.
 MUTANTS = [
-    (backups.entries_are_dated_by_wall_clocks, 7),
-    (backups.entries_are_dated_by_the_groups_time, 9),
-    (backups.the_archiver_takes_no_readings, 75),
+    (backups.entries_are_dated_by_wall_clocks, 9),
+    (backups.entries_are_dated_by_the_groups_time, 19),
+    (backups.the_archiver_takes_no_readings, 9),
     (backups.the_watermark_claims_a_later_time, 0),
-    (backups.a_restore_cuts_each_log_by_its_own_clock, 23),
-    (backups.a_restore_aborts_prepared_transactions, 4),
-    (backups.a_restore_ignores_the_log_in_the_backup, 0),
+    (backups.a_restore_cuts_each_log_by_its_own_clock, 9),
+    (backups.a_restore_aborts_prepared_transactions, 30),
+    (backups.a_restore_ignores_the_log_in_the_backup, 6),
+    (backups.one_failed_call_ends_the_archive_of_a_leaving_group, 4),
+    (backups.a_drained_group_is_archived_for_as_long_as_it_runs, 23),
+    (backups.only_groups_in_the_map_are_admitted, 52),
+    (backups.a_new_group_has_no_watermark_until_it_is_read, 47),
 ]
 MAX_SEEDS = 40
 
@@ -27,5 +31,5 @@ MAX_SEEDS = 40
 def test_the_bug_is_found(mutant, first, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     seeds = [first + number * len(backup_soak.PROFILES) for number in range(MAX_SEEDS)]
-    with pytest.raises(AssertionError, match=r"^restore of"):
+    with pytest.raises(AssertionError, match=r"^(restore of|the archive has stopped advancing)"):
         list(map(backup_soak.run_seed, seeds))

@@ -8,7 +8,7 @@ from tests.sim import backup_soak
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("seed", [0, 5, 2, 15])
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 4, 5])
 def test_restores_match_the_model(seed: int) -> None:
     counts = backup_soak.run_seed(seed)
     assert counts["restore of a backup"] and counts["restore of a given time"]
