@@ -5,10 +5,12 @@ target. Clients would request an id that no group serves yet. So the controllers
 shard's group. The reply is about the latest configuration, so it is valid only if no other change has been
 applied since, or is being proposed.
 
-Requests with `force` do not wait. The keys are then unavailable until the group has finished first the
-migration and then the split or merge, even if the shard is moved back. The balancer's operations need not wait
-either: the load reports show that their shards have arrived (`balance/view.py`), and they are rejected if the
-map has changed since. But splits and merges wait for them, as for any change.
+Requests with `force` do not wait. The migration can then no longer be cancelled. Until it has ended, a clerk
+needs seconds to find the keys (`client/transport/reported_shards.py`), and one before 0.11 does not find them.
+
+The balancer's operations need not wait either: the load reports show that their shards have arrived
+(`balance/view.py`), and they are rejected if the map has changed since. But splits and merges wait for them, as
+for any change.
 """
 
 from __future__ import annotations

@@ -41,6 +41,8 @@ def _check_time_seconds(seconds: float) -> None:
 # code that displays a parsed status can convert these fields without handling errors.
 Number = Annotated[str, int]  # The number of a replica or a group, as text.
 Hex = Annotated[str, _check_hex]
+HexBytes = Annotated[str, bytes.fromhex]
+Span = tuple[bytes, bytes]  # The keys in [start, end). An empty end is unbounded.
 TimeMs = Annotated[int, _check_time_ms]
 TimeSeconds = Annotated[float, _check_time_seconds]
 
@@ -54,6 +56,9 @@ class ShardStatus(Document):
     state: str = ""  # The name of an `ownership.State`, or RESTORING.
     restoring: str = ""  # The name of the restore lock.
     epoch: int = 0
+    # The boundaries with which the group serves the shard, in hex. Servers before 0.11 send none.
+    start: HexBytes = ""
+    end: HexBytes = ""
     waiting: int = 0  # The number of map changes and session copies that are pending for the shard.
     reads: int = 0
     writes: int = 0
@@ -74,6 +79,15 @@ class ShardStatus(Document):
     stuck_seconds: float = 0.0
     why: str = ""
     reason: str = ""
+
+    @property
+    def is_served(self) -> bool:
+        return self.state in ("SERVING", "LENDING")
+
+    @property
+    def span(self) -> Span | None:
+        """The boundaries, or None if the replica has not reported them."""
+        return (bytes.fromhex(self.start), bytes.fromhex(self.end)) if "start" in vars(self) else None
 
     @property
     def has_size(self) -> bool:
@@ -473,6 +487,8 @@ class ReplicaStatus(Document):
 
     # ---- Groups only
     controllers: list[str] = []
+    # A leader sends this once its request for changes of the map is overdue: how long it has had no reply.
+    map_overdue_seconds: float = 0.0
     incarnation: Hex | None = ""  # A replica sends null until it has applied its log, which reads as "".
     joined: int = 0  # The configuration of the group's last join.
     level: int = 0

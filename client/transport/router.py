@@ -6,7 +6,8 @@ until that group is unreachable.
 
 A group without a leader gives no redirect. If it stays unavailable, the clerk searches for other groups that
 serve its shards (`shard_search.py`). The redirects that a search finds outlast brief failures and unrelated
-changes of the map, because each return to the unavailable group would cost the callers seconds.
+changes of the map, because each return to the unavailable group would cost the callers seconds. A search may
+also find that a group has other shard boundaries than the map (`reported_shards.py`).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
+from shardkv.client.transport.reported_shards import ReportedShards, differing_shards
 from shardkv.client.transport.shard_search import ShardSearch
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
@@ -62,6 +64,8 @@ class Router:
         self._found: dict[ShardId, Shard] = {}  # The shards whose redirects a search has found, as of then.
         # Each shard's rejections without a redirect, since they last caused a search.
         self._rejections: dict[ShardId, int] = {}
+        self._rejected_in: dict[Gid, int] = {}  # The configuration of the last search that they have caused.
+        self._reported = ReportedShards()
         self._outages: dict[Gid, _Outage] = {}  # The last outage of each group.
         self._search = ShardSearch(controller)
         self._searches: dict[Gid, asyncio.Task[None]] = {}  # The last search for the shards of each group.
@@ -95,6 +99,8 @@ class Router:
     def lookup(self, key: bytes) -> tuple[Shard, Gid]:  # Hot path: runs per operation.
         """Return the shard that contains `key`, and the group to send to (0 if no group serves it now)."""
         assert self.config is not None
+        if self._reported.shards and (reported := self._reported.lookup(key)):
+            return reported, reported.gid
         shard = self.config.lookup(key)
         if self._redirects:
             return shard, self._redirects.get(shard.id, shard.gid)
@@ -102,6 +108,8 @@ class Router:
 
     def peek(self, key: bytes) -> tuple[ShardId, Gid] | None:  # Hot path: runs per operation.
         """Like `lookup`, for any thread. The result is None while the map is being loaded or changed."""
+        if self._reported.shards and (reported := self._reported.lookup(key)):
+            return reported.id, reported.gid
         shard = None if self.config is None else self.config.peek(key)
         return None if shard is None else (shard.id, self._redirects.get(shard.id, shard.gid))
 
@@ -128,6 +136,8 @@ class Router:
     def lookup_below(self, end: bytes) -> tuple[Shard, Gid]:
         """Return the shard just below `end`, and the group to send to. An empty `end` is unbounded."""
         assert self.config is not None
+        if reported := self._reported.lookup_below(end):
+            return reported, reported.gid
         shard = self.config.lookup_below(end)
         return shard, self._redirects.get(shard.id, shard.gid)
 
@@ -186,6 +196,7 @@ class Router:
     def on_wrong_group(self, shard: ShardId, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve `shard`, and redirects to group `hint` (0 for none)."""
         self._found.pop(shard, None)
+        self._reported.drop(lambda reported: (reported.id, reported.gid) == (shard, gid))
         if hint and addresses:
             self._addresses.setdefault(hint, addresses)
             self._redirects[shard] = hint
@@ -206,13 +217,19 @@ class Router:
 
         An owner that follows another shard map may never learn of its shard. The previous owner then still
         serves it. And while the controllers are down, the cached map may name a former owner.
+
+        Each split and merge causes a few rejections. So the owner is asked for its boundaries only if they go
+        on without a change of the map.
         """
         self._rejections[shard] = self._rejections.get(shard, 0) + 1
         if self._rejections[shard] < MAX_REJECTIONS:
             return
         if self.config is not None and shard in self.config.by_id:
             owner = self.config.by_id[shard].gid
-            self.search(owner, set(self._rejections))
+            if not self._is_searching(owner):
+                is_repeated = self._rejected_in.get(owner) == self.config.num
+                self._rejected_in[owner] = self.config.num
+                self.search(owner, set(self._rejections), asks_group=is_repeated)
             self._rejections.clear()
 
     def drop_redirects_to(self, gid: Gid) -> None:
@@ -237,10 +254,13 @@ class Router:
         outage.last_at = now
         outage.shards.update(shards)
         if now - outage.first_at >= OUTAGE_SECONDS and not self._is_searching(gid):
+            self._reported.drop(lambda reported: reported.gid == gid)  # They may have moved on since.
             self.search(gid, outage.shards, failed=outage.shards)
             outage.shards = set()
 
-    def search(self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId] = ()) -> None:
+    def search(
+        self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId] = (), asks_group: bool = False
+    ) -> None:
         """Start to search for the shards that are routed to `gid`, unless that search is already running.
 
         The `wanted` shards come first. A previous owner that has left the shard map is not found if all its
@@ -248,9 +268,12 @@ class Router:
 
         The search includes the shards that have `failed` at `gid`, even if their redirects have been dropped.
         An owner that has missed changes of the map may give the same outdated redirect for ever.
+
+        With `asks_group`, group `gid` is a candidate itself.
         """
         if self.config is not None and not self._is_searching(gid):
-            self._searches[gid] = asyncio.get_running_loop().create_task(self._run_search(gid, wanted, failed))
+            search = self._run_search(gid, wanted, failed, asks_group)
+            self._searches[gid] = asyncio.get_running_loop().create_task(search)
 
     def _is_searching(self, gid: Gid) -> bool:
         return gid in self._searches and not self._searches[gid].done()
@@ -258,14 +281,16 @@ class Router:
     def _route_of(self, shard: Shard) -> Gid:
         return self._redirects.get(shard.id, shard.gid)
 
-    async def _run_search(self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId]) -> None:
+    async def _run_search(
+        self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId], asks_group: bool
+    ) -> None:
         assert self.config is not None
         shards = [shard for shard in self.config.in_order if self._route_of(shard) == gid or shard.id in failed]
         # The latest migrations are the most likely to be still in progress.
         shards.sort(key=lambda shard: (shard.id not in wanted, -shard.epoch))
         if shards:
             candidates = await self._candidates(shards)
-            addresses = {each: self.addresses(each) for each in candidates if each != gid}
+            addresses = {each: self.addresses(each) for each in candidates if each != gid or asks_group}
             await self._search.ask(addresses, partial(self._on_status, gid, shards))
         await asyncio.sleep(SEARCH_SECONDS)  # No other search for them starts until this task has ended.
 
@@ -290,16 +315,19 @@ class Router:
     ) -> None:
         """Redirect those of the shards of `gid` that the candidate has, according to one of its replicas."""
         assert self.config is not None
+        if status.is_leader and (differing := list(differing_shards(candidate, status, self.config))):
+            self._reported.add(differing)
+            self.leader(candidate, self._controller.rng).on_reply(address)
         held = [shard for shard in shards if shard.id in status.shards]
         self._search.forget_finished(candidate, status, self.config)
         for shard in held:
-            state = status.shards[shard.id].state
+            row = status.shards[shard.id]
             # A previous owner that is still copying the shard redirects to its own source.
-            is_passing_through = state == "PULLING" and candidate != shard.gid
+            is_passing_through = row.state == "PULLING" and candidate != shard.gid
             # A refresh or a redirect may have moved the shard while the replica was replying.
             route = self._route_of(shard)
             is_current = self.config.by_id.get(shard.id) == shard and route in (gid, shard.gid)
-            if is_current and route != candidate and (state in ("SERVING", "LENDING") or is_passing_through):
+            if is_current and route != candidate and (row.is_served or is_passing_through):
                 self._redirect_to_found(shard, candidate)
                 # Another guess might be a frozen replica.
                 self.leader(candidate, self._controller.rng).on_reply(address)
@@ -340,6 +368,7 @@ class Router:
         """After a change of the map, keep only the redirects that a search has found for unchanged shards."""
         self._found = {id: shard for id, shard in self._found.items() if config.by_id.get(id) == shard}
         self._redirects = {id: self._redirects[id] for id in self._found}
+        self._reported.drop(lambda shard: config.by_id.get(shard.id) == shard)  # The map has caught up.
 
     def _remember_addresses(self, config: Config) -> None:
         for group in config.groups.values():

@@ -73,6 +73,7 @@ class LeaderTasks:
         self._replica, self._machine, self._options = replica, machine, options
         self._controller, self._rng, self._levels = controller, rng, levels
         self._tasks: dict[TaskKey, asyncio.Task[None]] = {}
+        self._asking_since: float | None = None  # The controllers have not replied to `_learn_forever` since.
         self._peers = PeerClient(dialer, rng)
         self._log = MigrationLog(asyncio.get_running_loop().time)
         self._tracker = StallTracker(controller, self._peers, options, self._has_learned_map)
@@ -85,6 +86,7 @@ class LeaderTasks:
         """Start the tasks that the shard descriptors call for, or cancel all if this replica does not lead."""
         if not self._replica.is_leader:
             self._cancel_all()
+            self._asking_since = None
             return
         self._start(("learn", 0, 0), self._learn_forever)
         if self._unregistered_addresses():
@@ -111,6 +113,13 @@ class LeaderTasks:
             return stall
         return copy.status() | stall
 
+    def map_overdue_seconds(self) -> float:
+        """How long this leader has waited for the controllers, if a long poll cannot explain it. Else 0."""
+        if self._asking_since is None:
+            return 0.0
+        waited = asyncio.get_running_loop().time() - self._asking_since
+        return waited if waited > self._options.config_poll_seconds + CALL_SECONDS else 0.0
+
     async def stop(self) -> None:
         tasks = list(self._tasks.values())
         self._cancel_all()
@@ -128,12 +137,15 @@ class LeaderTasks:
             elif not ownership.joins[0]:
                 await self._claim(0)
             else:
+                if self._asking_since is None:
+                    self._asking_since = asyncio.get_running_loop().time()
                 changes = await self._controller.changes(
                     ownership.config_num,
                     options.config_poll_seconds,
                     CALL_SECONDS,
                     limit=options.max_configs_per_poll,
                 )
+                self._asking_since = None
                 learnable = list(takewhile(self._machine.ownership.may_learn, changes))
                 has_rule = any(change.retention and change.retention.prefixes for change in learnable)
                 if has_rule and not self._machine.has_versions and self._levels.will_upgrade_soon():

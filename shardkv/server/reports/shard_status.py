@@ -30,6 +30,8 @@ class ShardStatusService(Service):
         may_measure = self._replica.is_leader and request.with_sizes
         sizes = self._sizes.all() if may_measure else self._sizes.outgoing()
         status = ReplicaStatus(shards=shard_statuses(self._machine, self._tasks, sizes, request.visibility))
+        if overdue_seconds := self._tasks.map_overdue_seconds():
+            status.map_overdue_seconds = overdue_seconds
         if request.is_brief:
             status = abbreviate(status, self._replica.is_leader)
             reads, writes = self._totals.update(self._machine.loads.values())
@@ -96,6 +98,8 @@ def _shard_status(
         writes=load.writes if load else 0,
         reads=load.reads if load else 0,
     )
+    if descriptor.serves:
+        status.start, status.end = descriptor.start.hex(), descriptor.end.hex()
     if descriptor.restore_lock is not None:
         status.restoring = descriptor.restore_lock.name
     if descriptor.peer is not None:
