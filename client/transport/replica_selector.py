@@ -26,7 +26,8 @@ from shardkv.wire.util.address import LeaderTracker
 UNREACHABLE_RETRY_SECONDS = 10.0
 # The follower-read fallback lasts this long. The next read then shows whether the leader has changed.
 FALLBACK_SECONDS = 1.0
-
+# Frames for the leader may still be in flight to the follower. So it is given up only if it rejects for longer.
+REJECTING_SECONDS = FALLBACK_SECONDS / 2
 
 NEGLIGIBLE_RTT_SECONDS = 0.002  # An RTT below this is no reason to prefer another replica.
 NEAR_RTT_FACTOR = 1.5  # A replica is near if its RTT is at most this multiple of the lowest one.
@@ -124,18 +125,32 @@ class FollowerReadFallback:
         self._leader = ""
         self.follower = ""  # The replica that serves the reads in the place of `_leader`.
         self._until = 0.0
+        # The last hint, as the leader and the replica that has named it, until that leader replies.
+        self._hint = "", ""
+        self._rejects_since = inf  # When the follower has first rejected a read since it last served one.
 
     def on_failure(self, addresses: Sequence[str], address: str, is_unreachable: bool, now: float) -> None:
         if is_unreachable:
             self._unreachable[address] = now + UNREACHABLE_RETRY_SECONDS
-        if address == self.follower and address in addresses:
-            at = addresses.index(address)
+        hinted_leader, by = self._hint
+        if address == self.follower:
+            self._try_next_follower(addresses)
+        elif is_unreachable and address == hinted_leader and not self.is_active(now):
+            self.on_leader_hint(address, by, now)  # That replica has replied, and the others may not.
+
+    def _try_next_follower(self, addresses: Sequence[str]) -> None:
+        if self.follower in addresses:
+            at = addresses.index(self.follower)
             others = (*addresses[at + 1 :], *addresses[:at])
             self.follower = next((other for other in others if other != self._leader), "")
+        self._hint, self._rejects_since = ("", ""), inf
 
     def on_leader_hint(self, leader: str, by: str, now: float) -> None:
         """Start the fallback if a follower has named an unreachable leader. End it if that names another."""
+        self._hint = leader, by
         if leader in self._unreachable:
+            is_repeated = by == self.follower and self.is_active(now)
+            self._rejects_since = min(self._rejects_since, now) if is_repeated else now
             self._leader, self.follower, self._until = leader, by, now + FALLBACK_SECONDS
         elif by == self.follower:
             self.follower = ""
@@ -149,6 +164,10 @@ class FollowerReadFallback:
             return None
         if not self.is_active(now):  # The follower's reply shows whether the leader has changed.
             return (self.follower, method) if leader == self._leader else None
+        if now - self._rejects_since >= REJECTING_SECONDS:  # The follower cannot reach the leader either.
+            self._try_next_follower(addresses)
+            if not self.follower:
+                return None
         if self._leader in addresses and now >= self._unreachable.get(self._leader, now):
             # One frame tries the leader, and the other frames do not wait for that attempt.
             self._unreachable[self._leader] = now + UNREACHABLE_RETRY_SECONDS
@@ -157,6 +176,10 @@ class FollowerReadFallback:
 
     def on_reply(self, address: str) -> None:
         """Record that the replica at `address` has replied. If it is the leader, the fallback ends."""
+        if address == self._hint[0]:
+            self._hint = "", ""
+        if address == self.follower:
+            self._rejects_since = inf
         if self._unreachable and self._unreachable.pop(address, None) is not None and address == self._leader:
             self.follower = ""
 

@@ -21,7 +21,7 @@ from random import Random
 from typing import NamedTuple
 
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
-from shardkv.gateway.forwarding import Forwarder
+from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
 from shardkv.raft.errors import RaftError
@@ -35,7 +35,6 @@ from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
 
 WRITE = "kv.write"
-READ = "kv.read"
 STALE_READ = "kv.stale"
 # The errors for the codes with which a replica rejects a whole frame for good.
 FINAL_CODES = {Code.BAD_REQUEST: ErrorCode.INVALID, Code.DENIED: ErrorCode.DENIED}
@@ -348,8 +347,7 @@ class _Execution:
         if target.is_local:
             if self._method != STALE_READ and not self._dispatcher.admits_clients():
                 raise Unreachable(NOT_CONFIRMED, was_sent=False)
-            # Unlike "kv.read", "kv.any" is also served by followers.
-            method = "kv.any" if self._method == READ else self._method
+            method = FOLLOWER_READ if self._method == READ else self._method
             packed = self._pack(frame, principal.logged_session(session))
             try:
                 async with asyncio.timeout(remaining):

@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from functools import cached_property
 from random import Random
 
+from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.router import Router
 from shardkv.gateway.logins import MIN_LOGINS, LoginPool
 from shardkv.gateway.principal import Principal
@@ -28,6 +29,9 @@ from shardkv.wire.util.tasks import cancel_and_wait
 
 LOAD_SECONDS = 8.0  # The timeout of one attempt to load the shard map.
 STATUS_SECONDS = 0.5  # The timeout for a replica's status, and the time for which the reply is reused.
+
+# The methods of a linearizable read at the leader, and at any replica.
+READ, FOLLOWER_READ = "kv.read", "kv.any"
 
 Statuses = list[ReplicaStatus]
 
@@ -55,6 +59,7 @@ class Forwarder:
         self._logins = LoginPool(dialer_of, max_logins)
         self._loading: asyncio.Task[None] | None = None
         self._statuses: dict[int, tuple[float, asyncio.Task[Statuses]]] = {}  # With the time of the request.
+        self._readers: dict[int, ReplicaSelector] = {}  # These choose the replica for each group's reads.
         self._common_level = 0  # A feature level that every replica has reported supporting.
 
     @cached_property
@@ -106,7 +111,11 @@ class Forwarder:
         """Send a frame to `address`, or to the group's presumed leader if that is empty. Raises Unreachable,
         CallFailed.
         """
-        address = address or self._presumed_leader(gid)
+        reader = None
+        if not address and method == READ:  # As for a clerk, a follower serves it if the leader is unreachable.
+            reader = self._reader_of(gid)
+            address, method = reader.select(self._addresses_of(gid))
+        address = address or self._router.leader(gid, self._rng).choose_among(self._addresses_of(gid))
         login = principal.login
         try:
             with nullcontext(self._own_dialer) if login is None else self._logins.use(login) as dialer:
@@ -114,21 +123,41 @@ class Forwarder:
                 if _rejects_first_section(reply):
                     confirm_group(dialer, [address], gid)
         except Unreachable:
+            if reader is not None:
+                reader.on_failure(self._router.addresses(gid), address, is_unreachable=True)
             self._on_failure(gid, address, "", frame)
             raise
         # The dispatcher parses the reply. Here only its first byte, the code, is needed to track the leader.
-        if reply[:1] == bytes([Code.NOT_LEADER]):
-            self._on_failure(gid, address, reply[1:].decode(errors="replace"), frame)
-        elif reply[:1] == bytes([Code.STOPPED]):
-            self._on_failure(gid, address, "", frame)
+        if reply[:1] in (bytes([Code.NOT_LEADER]), bytes([Code.STOPPED])):
+            hint = reply[1:].decode(errors="replace") if reply[0] == Code.NOT_LEADER else ""
+            if reader is not None:
+                self._on_read_rejected(reader, gid, address, hint)
+            self._on_failure(gid, address, hint, frame)
+        elif reader is not None:
+            reader.on_success(address)
         return reply
 
-    def _presumed_leader(self, gid: int) -> str:
+    def _addresses_of(self, gid: int) -> tuple[str, ...]:
         addresses = self._router.addresses(gid)
         if not addresses:
             self._start_loading()
             raise Unreachable("it has no known leader", was_sent=False)
-        return self._router.leader(gid, self._rng).choose_among(addresses)
+        return addresses
+
+    def _reader_of(self, gid: int) -> ReplicaSelector:
+        """The selector for a group's reads, ready for the next selection."""
+        if gid not in self._readers:
+            leader = self._router.leader(gid, self._rng)
+            self._readers[gid] = ReplicaSelector(self._rng, READ, fallback_method=FOLLOWER_READ, leader=leader)
+        self._readers[gid].plan(1, asyncio.get_running_loop().time())
+        return self._readers[gid]
+
+    def _on_read_rejected(self, reader: ReplicaSelector, gid: int, address: str, hint: str) -> None:
+        addresses = self._router.addresses(gid)
+        if hint in addresses and hint != address:
+            reader.on_leader_hint(hint, by=address)
+        else:
+            reader.on_failure(addresses, address, is_unreachable=False)
 
     def _on_failure(self, gid: int, address: str, hint: str, frame: bytes) -> None:
         """Follow a replica's leader hint, or else move on to the group's next replica."""

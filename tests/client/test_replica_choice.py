@@ -114,10 +114,13 @@ def test_an_occasional_frame_probes_an_unreachable_leader() -> None:
     choice = ReplicaSelector(Random(1), "kv.read", fallback_method="kv.any")
     choice.on_leader_hint("a:1", by="b:1")
     choice.on_failure(REPLICAS, "a:1", is_unreachable=True)
+    assert choice.select(REPLICAS) == ("b:1", "kv.any"), "the replica that has named the leader is reachable"
+    choice.on_success("b:1")
+    choice.plan(3, FALLBACK_SECONDS)
     assert choice.select(REPLICAS) == ("c:1", "kv.read"), "the frame probes for a new leader"
     choice.on_leader_hint("a:1", by="b:1")
-    assert choice.select(REPLICAS) == ("b:1", "kv.any")
-    choice.plan(3, FALLBACK_SECONDS)
+    choice.on_success("b:1")
+    choice.plan(3, 2 * FALLBACK_SECONDS)
     assert choice.select(REPLICAS) == ("b:1", "kv.read"), "the frame probes for a new leader again"
     choice.plan(3, UNREACHABLE_RETRY_SECONDS)
     choice.on_leader_hint("a:1", by="b:1")
