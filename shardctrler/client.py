@@ -45,7 +45,7 @@ from shardkv.wire.rpc.retries import Retries
 from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
 from shardkv.wire.security.auth import Login, Operator
 from shardkv.wire.security.sealing import STATE_PURPOSE, Sealing, no_sealing, sealed_verifier, unseal_strictly
-from shardkv.wire.util.address import LeaderTracker, split_address
+from shardkv.wire.util.address import LeaderTracker, host_of, split_address
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.steps import run_in_steps
@@ -136,6 +136,13 @@ def no_result_text(has_replied: bool) -> str:
 def _as_wait_ms(timeout: float) -> int:
     """The field has 32 bits, and a timeout may be infinite."""
     return int(min(timeout * 1000, (1 << 32) - 1))
+
+
+def _checked_hints(addresses: Sequence[str]) -> Sequence[str]:
+    """The first of the addresses in a status. Raises ValueError if one is invalid."""
+    for address in (hints := addresses[:MAX_HINTS]):
+        split_address(address)
+    return hints
 
 
 class _Failures:
@@ -510,9 +517,23 @@ class ControllerClient:
 
         with suppress(Unreachable, ValueError):
             status = await request_status(self._dialer, replica, "kv.status", CALL_SECONDS, WITHOUT_SIZES)
-            for address in (hints := status.controllers[:MAX_HINTS]):
-                split_address(address)
-            self._try_next(hints)
+            self._try_next(_checked_hints(status.controllers))
+
+    async def _controllers_known_to(self, node: str, timeout: float) -> list[str]:
+        """Ask a node for all controllers, because its redirects name only one. That on its machine is last."""
+        from shardkv.wire.rpc.status import fetch_status  # Few clients need it, so they load it late.
+
+        now = asyncio.get_running_loop().time()
+        if now < self._discover_at or timeout <= 0:
+            return []
+        self._discover_at = now + DISCOVERY_INTERVAL_SECONDS
+        status = await fetch_status(self._dialer, node, "node.status", min(CALL_SECONDS, timeout))
+        try:
+            hints = _checked_hints(status.node.controllers if status and status.node else ())
+        except ValueError:
+            return []
+        self.address_list.add_hints(hints)
+        return sorted(hints, key=lambda address: host_of(address) == host_of(node))
 
     def _try_next(self, hints: Sequence[str]) -> None:
         """Remember addresses that may be out of date, and start the next call at a new one among them."""
@@ -687,6 +708,7 @@ class ControllerClient:
         failures = _Failures(self._dialer, timeout, is_change)
         tried = failures.by_address
         denied: set[Candidate] = set()
+        untried: list[str] = []  # The alternatives to an unreachable controller that a node has named.
         while True:
             if self._addresses is not self.addresses:
                 self._addresses = self.addresses
@@ -728,11 +750,17 @@ class ControllerClient:
                         self._leader.on_failure(address, self._candidates(tried), hint=text)
                         if text not in tried:
                             continue  # Follow a new redirect without backoff.
+                        if text not in failures.replied and address not in self.address_list.voters:
+                            known = await self._controllers_known_to(address, deadline - loop.time())
+                            untried += [each for each in known if each not in tried]
                     case _:
                         failures.record_rejection(address, code, rejection)
                         if rejection.reason is not Reason.NEW_LEADER:  # No other controller could answer.
                             self._leader.on_failure(address, self._candidates(tried))
             self.current_failure = failures.as_error()
+            if untried:
+                self._leader.on_reply(untried.pop())
+                continue
             delay = max(failures.retry_after, with_jitter(backoff, self._rng))
             await asyncio.sleep(max(0.0, min(delay, deadline - loop.time())))
             backoff = next_delay(backoff, BACKOFF_SECONDS)
