@@ -16,7 +16,7 @@ from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config, Gid, ShardId
+from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.state import commands
 from shardkv.wire.calls import Dialer
@@ -33,6 +33,8 @@ from shardkv.wire.util.backoff import next_delay, with_jitter
 # After this many rejected or failed calls, a query is given up, so that other participants get their turn.
 MAX_ATTEMPTS = 5
 BACKOFF_SECONDS = (0.01, 0.5)  # The first and the maximum delay between the attempts.
+SOURCE_ATTEMPTS = 2  # The first attempt at the source of a migration may reach a follower.
+MAX_CACHED_SOURCES = 1024
 
 
 class Request(NamedTuple):
@@ -68,6 +70,8 @@ class ParticipantClient:
         self._controller, self._rng = controller, rng
         self._peers = PeerClient(dialer, rng)
         self._map = SharedMap()
+        # The group from which each shard has come or is coming. It is None once that has rejected the shard.
+        self._sources: dict[Shard, Route | None] = {}
 
     async def propose(self, requests: Iterable[Routed]) -> None:
         """Apply requests to shards of this group. A shard that it no longer serves ignores them."""
@@ -100,6 +104,43 @@ class ParticipantClient:
             if not pending:
                 break
         return replies
+
+    async def query_source(self, request: Request) -> ParticipantStatus | None:
+        """Send a query that has failed at the key's owner to the group that had the key before.
+
+        That group still serves the key if the owner has failed during the move, and so gives no redirect.
+        """
+        if self._map.config is None:
+            return None
+        shard = self._map.config.lookup(request.key)
+        route = await self._source_of(shard)
+        if route is None:
+            return None
+        for _ in range(SOURCE_ATTEMPTS):
+            body = await self._call(route, [(shard.id, request)])
+            if body is None:
+                continue
+            _, sections = frames.unpack_reply(body)
+            if any(section.status is SectionStatus.WRONG_GROUP for section in sections):
+                self._sources[shard] = None
+            found = _status_in(sections[0]) if sections else None
+            return found[0] if found else None
+        return None
+
+    async def _source_of(self, shard: Shard) -> Route | None:
+        if not shard.epoch or shard in self._sources:
+            return self._sources.get(shard)
+        try:
+            changes = await self._controller.changes(shard.epoch - 1, 0.0, CALL_SECONDS, limit=1)
+        except (ControllerUnavailable, AccessDenied, BadQuery):
+            return None
+        if len(self._sources) >= MAX_CACHED_SOURCES:
+            self._sources.clear()
+        for change in changes:  # A controller that lags returns none, and the next query asks again.
+            moves = (move for move in change.moves if move.contains(shard.start))
+            source = next((move.source for move in moves), None)
+            self._sources[shard] = (source.gid, source.addresses) if source else None
+        return self._sources.get(shard)
 
     async def _query_group(
         self, route: Route, requests: Sequence[Routed], replies: Replies

@@ -306,6 +306,8 @@ class TransactionResolver(Service):
             replies = await self._client.query([query])
             if query in replies.statuses:
                 statuses[number], _ = replies.statuses[query]
+            elif (status := await self._client.query_source(query)) is not None:
+                statuses[number] = status
             else:
                 self._findings.setdefault(key, Findings()).reason = replies.reason
                 unreachable = _GroupUnreachable(replies.reason)
