@@ -6,8 +6,12 @@ shards of a group that has yet to learn the latest configuration.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from shardkv.observe.overview import Overview
-from shardkv.shardctrler.shard_map import ShardId
+from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.status import ReplicaStatus, leader_among
 from shardkv.wire.util.steps import Steps, run_at_once
 
 
@@ -16,21 +20,17 @@ def unavailable_shards(overview: Overview) -> Steps[list[ShardId]]:
 
     A shard that its owner does not report yet is not an outage: the owner is about to apply a split or a move.
     """
-    leaders = overview.leaders()
-    # A replica rejects every client until it has the users.
-    working = {gid for gid, leader in leaders.items() if leader.knows_users}
-    served: set[ShardId] = set()
+    leaders = _leaders(overview)
+    served = yield from _served_shards(overview, leaders)
+    asked = overview.groups.keys() | overview.departed.keys()
     blocked: set[ShardId] = set()  # A group has these shards, but will not serve them within moments.
-    for gid, leader in leaders.items():
+    for leader in leaders.values():
         for shard, row in leader.shards.items():
-            should_serve = row.state in ("SERVING", "LENDING")
-            if should_serve and gid in working:
-                served.add(shard)
-                continue
-            lacks_source = row.state == "PULLING" and row.peer in overview.groups and row.peer not in leaders
-            if should_serve or row.state == "RESTORING" or row.stuck_seconds or lacks_source:
+            lacks_source = row.state == "PULLING" and row.peer in asked and row.peer not in leaders
+            if row.is_served or row.state == "RESTORING" or row.stuck_seconds or lacks_source:
                 blocked.add(shard)
         yield
+    working = {gid for gid, leader in leaders.items() if leader.knows_users}
     return [
         shard.id
         for shard in overview.config.in_order
@@ -40,11 +40,39 @@ def unavailable_shards(overview: Overview) -> Steps[list[ShardId]]:
 
 def count_available(overview: Overview) -> int:
     """Count the shards that some leader reports, and that are not unavailable."""
-    shards = overview.config.by_id
-    omitting = {gid for gid, leader in overview.leaders().items() if leader.brief.omitted}
+    shards, leaders = overview.config.by_id, _leaders(overview)
+    omitting = {gid for gid, leader in leaders.items() if leader.brief.omitted}
     reported = {shard for _, shard, _ in overview.all_shards() if shard in shards}
     reported |= {shard.id for shard in shards.values() if shard.gid in omitting}
+    reported |= run_at_once(_served_shards(overview, leaders))
     return len(reported.difference(run_at_once(unavailable_shards(overview))))
+
+
+def _leaders(overview: Overview) -> dict[Gid, ReplicaStatus]:
+    departed = {gid: leader_among(replicas.values()) for gid, replicas in overview.departed.items()}
+    return {gid: leader for gid, leader in departed.items() if leader} | overview.leaders()
+
+
+def _served_shards(overview: Overview, leaders: Mapping[Gid, ReplicaStatus]) -> Steps[set[ShardId]]:
+    """The shards whose keys are all served. A group that has missed a split or merge uses other boundaries."""
+    shards = overview.config.by_id
+    served: set[ShardId] = set()
+    other_spans = []
+    for leader in leaders.values():
+        # A replica rejects every client until it has the users.
+        rows = leader.shards.items() if leader.knows_users else ()
+        for id, row in rows:
+            if not row.is_served:
+                continue
+            if row.span is None or (id in shards and row.span == (shards[id].start, shards[id].end)):
+                served.add(id)
+            else:
+                other_spans.append(row.span)
+        yield
+    if other_spans:
+        keys = KeyRanges.of(other_spans)
+        served.update(shard.id for shard in shards.values() if keys.covers(shard.start, shard.end))
+    return served & shards.keys()
 
 
 def count_moving(overview: Overview) -> int:

@@ -92,7 +92,7 @@ async def find_departed(
     timeout: float,
     wanted: Collection[Gid] = (),
 ) -> list[DepartedGroup]:
-    """Find the departed groups that are running or needed. Adds to `overview.rejections`.
+    """Find the departed groups that are running or needed. Adds their statuses to the overview.
 
     The groups in `wanted` count as recently departed. Raises ControllerUnavailable.
     """
@@ -131,6 +131,7 @@ async def find_departed(
         peers = {status.peer for _, _, status in overview.all_shards()}
         gids = [gid for gid in gids if gid in recent or gid in peers]
     groups = dict(zip(gids, await asyncio.gather(*map(fetch_group, gids)), strict=True))
+    overview.departed = groups
     everyone = Overview(overview.config, groups=overview.groups | groups)
     # A departed group that does not reply may have been stopped, so the others do not wait for it.
     running = [*overview.groups, *(gid for gid in gids if reachable(groups[gid]))]

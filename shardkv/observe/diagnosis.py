@@ -13,7 +13,7 @@ from shardkv.observe.backup_problems import backup_problems
 from shardkv.observe.group_statuses import silent_addresses
 from shardkv.observe.logins import has_expired_certificate, has_invalid_certificate
 from shardkv.observe.lookup_problems import is_hidden, lookup_problems
-from shardkv.observe.migrations import blocked_migrations, stuck_migrations
+from shardkv.observe.migrations import blocked_migrations, outdated_groups, stuck_migrations
 from shardkv.observe.node_advice import (
     has_revocations,
     leaderless_problem,
@@ -146,7 +146,7 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
     if overview.failure is None:
         found += restore_problems(overview)
         yield
-        found += stuck_migrations(overview)
+        found += stuck_migrations(overview) + outdated_groups(overview)
         found += backup_problems(overview.controllers)
     yield
     if overview.has_nodes:
@@ -174,7 +174,7 @@ def unserved_reasons(overview: Overview) -> list[str]:
         for address, status in reachable(replicas).items()
         if status.is_leader and not status.knows_users
     ]
-    return [*lines, *stuck_migrations(overview)]
+    return [*lines, *stuck_migrations(overview), *outdated_groups(overview)]
 
 
 def unwritable_groups(overview: Overview) -> dict[Gid, str]:

@@ -206,6 +206,7 @@ class BlockedMigration:
     source_has_left: bool = False  # The source is no longer in the shard map.
     rejects_login: bool = False  # The target is running, but its secret or certificate is wrong.
     is_electing: bool = False  # A majority of the target's replicas is running.
+    can_undo: bool = True  # A move back to the source would end the problem.
 
     def __str__(self) -> str:
         server = f"group {self.source}" if self.is_served else "no group"
@@ -220,6 +221,8 @@ class BlockedMigration:
             )
         text = f"shard {self.shard} cannot move to group {self.target}, which has no leader that replies: "
         undo = f"undo the move: `shardkv admin move {self.shard} {self.source}`"
+        if self.is_served and not self.can_undo:
+            return f"{text}group {self.source} serves it meanwhile. Start group {self.target}"
         if self.is_served and self.source_has_left:
             return (
                 f"{text}group {self.source} has left, and serves it meanwhile. Start group {self.target}, or "
@@ -243,6 +246,7 @@ def blocked_migrations(overview: Overview) -> dict[ShardId, BlockedMigration]:
             is_served=status.state == "LENDING",
             source_has_left=gid not in overview.config.groups,
             rejects_login=bool(overview.login_problems(status.peer)),
+            can_undo=_can_undo(overview, shard, gid),
             is_electing=no_leader_problem("", status.peer, overview.groups[status.peer]).kind
             is ProblemKind.NO_LEADER,
         )
@@ -264,6 +268,34 @@ def stuck_migrations(overview: Overview) -> list[Problem]:
         for gid, shard, status in overview.all_shards()
         if status.stuck_seconds
     ]
+
+
+def outdated_groups(overview: Overview) -> list[Problem]:
+    """Report each group that cannot learn the latest configuration, which holds up its shards' changes."""
+    return [
+        Problem(
+            ProblemKind.STUCK,
+            f"group {gid} has not learned configuration {overview.config.num}, so its moves, splits and merges "
+            f"wait: it has had no reply from the controllers for {leader.map_overdue_seconds:.0f} s. Check the "
+            "network between them",
+        )
+        for gid, leader in sorted(overview.leaders().items())
+        if leader.map_overdue_seconds and leader.config_num < overview.config.num
+    ]
+
+
+def _can_undo(overview: Overview, shard: ShardId, source: Gid) -> bool:
+    """Whether a move back would cancel the migration, as far as the statuses show.
+
+    The source must be serving the shard. If it has frozen it, or the map has split or merged it since, the
+    source cannot take it back without the target.
+    """
+    if source in overview.groups and not overview.leader(source):
+        return False
+    at_source, in_map = overview.shards(source).get(shard), overview.config.by_id.get(shard)
+    if at_source is None:
+        return True
+    return at_source.is_served and in_map is not None and at_source.span in (None, (in_map.start, in_map.end))
 
 
 def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -> str:
@@ -295,4 +327,6 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
         fix = f"Start group {status.peer} if it has stopped, or give it space"
     if has_left:  # The source is running, so the advice must not suggest that its data is lost.
         return f"{fix}. Group {source} has left, but keeps the shard until then: do not stop it"
+    if not _can_undo(overview, shard, source):
+        return fix
     return f"{fix}. Or undo the move: `shardkv admin move {shard} {source}`"

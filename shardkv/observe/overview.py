@@ -51,6 +51,8 @@ class Overview:
     lookup_failures: dict[str, LookupFailure] = field(default_factory=dict)
     # The statuses of replicas that are catching up and are not in the map yet, by address.
     newcomers: Statuses = field(default_factory=dict)
+    # The groups that have left the map, but may still serve shards. Only `find_departed` fills this in.
+    departed: dict[Gid, Statuses] = field(default_factory=dict)
     # The list is empty in a cluster that was started by hand.
     nodes: NodeList = field(default_factory=NodeList)
     # What the nodes themselves report. They are asked only if a replica or the map is missing.
@@ -169,8 +171,9 @@ class Overview:
         return leader is not None and self.is_other_incarnation(gid, leader)
 
     def held_up_shards(self) -> set[ShardId]:
-        """The shards whose owner or source is down, or whose migration is stuck."""
+        """The shards whose owner or source is down or cut from the controllers, or whose migration is stuck."""
         down = {gid for gid in self.groups if self.leader(gid) is None or self.has_lost_disks(gid)}
+        down |= {gid for gid, leader in self.leaders().items() if leader.map_overdue_seconds}
         held_up = {shard.id for shard in self.config.by_id.values() if shard.gid in down}
         for _, shard, status in self.all_shards():
             if status.stuck_seconds or (status.state == "PULLING" and status.peer in down):
