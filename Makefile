@@ -115,6 +115,7 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.raft_walk $(FIRST_SEED) $(SEEDS)
 	$(BIN)/python -m tests.sim.soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.node_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.majority.liveness.soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.version_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.queue_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.backup_soak --first $(FIRST_SEED) --seeds $(SEEDS)

@@ -4,8 +4,12 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
+from shardkv.observe.controller_view import ControllerView
+from shardkv.process.preflight import PreflightChecks
 from shardkv.process.users_wait import UsersWait
+from shardkv.raft.replica import voters
 from shardkv.server.group import GroupServer
+from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.security.secret_rotation import reject_rotation
 from shardkv.wire.status import ReplicaStatus
 
@@ -41,12 +45,20 @@ class SimGroupHost(SimHost):
 
 
 class SimControllerHost(SimHost):
-    """Implements `ControllerHost`. It allows every admin request."""
+    """Implements `ControllerHost`."""
 
     server = dialer = None  # These are set in a world whose groups fetch the users.
 
+    _checks = None
+
+    def use_preflight(self, server, dialer, rng):
+        """Check admin requests as `ControllerProcess` does. Until then, all are allowed."""
+        client = ControllerClient(server.controllers, dialer, rng)
+        view = ControllerView(client, dialer, lambda: server.machine.config, partial(voters, server.replica))
+        self._checks = PreflightChecks(server, server.outward_dialer, view.overview)
+
     async def preflight(self, request):
-        return ""
+        return await self._checks.check(request) if self._checks else ""
 
     async def wait_for_users(self, request, timeout):
         return await UsersWait(self.server, self.dialer, timeout).unconfirmed() if self.server else []

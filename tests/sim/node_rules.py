@@ -321,7 +321,7 @@ class NodeRules:
 
     def observe(self, process):
         """Record whether a replica could follow its leader now."""
-        if process.server is None or process.space is Space.FULL:
+        if process.server is None or process.host.paused or process.space is Space.FULL:
             return
         world, node = self._world, self._world.node_of(process)
         leaders = [each.address for each in world.of(process.gid) if each.server and each.raft.is_leader]

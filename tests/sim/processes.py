@@ -79,5 +79,6 @@ class Settings:
     slow_parts: bool = False  # The faults include those of `slow_parts.py`, at one replica or a whole group.
     certificates: bool = False  # Processes have certificates, which can expire (`certificates.py`).
     auto: str = ""  # The balancer's mode. If it is empty, groups do not report their load at all.
+    preflight: bool = False  # The controllers run the preflight checks. Otherwise they allow every request.
     users: bool = False  # The replicas of groups keep copies of the users.
     corruption: bool = False  # The faults include corruption of files at rest: bit flips and bad sectors.

@@ -257,6 +257,8 @@ class World(Inspection):
         replica, _ = await open_replica(identity, identity.disks(first), interfaces, settings)
         if process.gid == CONTROLLER:
             server = build_controller_server(replica, CLUSTER, interfaces, settings, SimControllerHost())
+            if self.settings.preflight:
+                server.host.use_preflight(server, dialer, rng)
         else:
             server = build_group_server(replica, interfaces, settings, SimGroupHost())
         # Ignore a dead process that is still shutting down. Its group ID may belong to another group by then.
