@@ -6,6 +6,7 @@ the group cannot learn or commit the change. The clerk then uses the boundaries 
 reported in a search (`shard_search.py`).
 
 This is as safe as any outdated map, because the group checks the id and the key when it applies an operation.
+A group may accept an id whose boundaries have changed again, so a refresh of the map also renews the reports.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
+from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.status import ReplicaStatus
 
 _start_of = attrgetter("start")
@@ -35,10 +37,11 @@ class ReportedShards:
         # They are in key order, and do not overlap. The tuple is replaced, and never modified.
         self.shards: tuple[Shard, ...] = ()
 
-    def add(self, reported: Sequence[Shard]) -> None:
-        """Add the shards of one report, in place of earlier ones with any of their keys."""
-        self.drop(lambda shard: any(map(shard.overlaps, reported)))
-        self.shards = tuple(sorted([*self.shards, *reported], key=_start_of))
+    def replace(self, gid: Gid, reported: Sequence[Shard]) -> None:
+        """Use a group's report in place of its earlier one, and of other shards with any of its keys."""
+        keys = KeyRanges.of((shard.start, shard.end) for shard in reported)
+        others = [each for each in self.shards if each.gid != gid and not keys.overlaps(each.start, each.end)]
+        self.shards = tuple(sorted([*others, *reported], key=_start_of))
 
     def drop(self, is_outdated: Callable[[Shard], bool]) -> None:
         self.shards = tuple(shard for shard in self.shards if not is_outdated(shard))

@@ -66,6 +66,7 @@ class Router:
         self._rejections: dict[ShardId, int] = {}
         self._rejected_in: dict[Gid, int] = {}  # The configuration of the last search that they have caused.
         self._reported = ReportedShards()
+        self._renewing: asyncio.Task[None] | None = None  # It asks their groups for new reports.
         self._outages: dict[Gid, _Outage] = {}  # The last outage of each group.
         self._search = ShardSearch(controller)
         self._searches: dict[Gid, asyncio.Task[None]] = {}  # The last search for the shards of each group.
@@ -315,9 +316,7 @@ class Router:
     ) -> None:
         """Redirect those of the shards of `gid` that the candidate has, according to one of its replicas."""
         assert self.config is not None
-        if status.is_leader and (differing := list(differing_shards(candidate, status, self.config))):
-            self._reported.add(differing)
-            self.leader(candidate, self._controller.rng).on_reply(address)
+        self._record_boundaries(candidate, address, status)
         held = [shard for shard in shards if shard.id in status.shards]
         self._search.forget_finished(candidate, status, self.config)
         for shard in held:
@@ -332,6 +331,19 @@ class Router:
                 # Another guess might be a frozen replica.
                 self.leader(candidate, self._controller.rng).on_reply(address)
 
+    def _record_boundaries(self, gid: Gid, address: str, status: ReplicaStatus) -> None:
+        assert self.config is not None
+        if status.is_leader:
+            differing = list(differing_shards(gid, status, self.config))
+            self._reported.replace(gid, differing)
+            if differing:
+                self.leader(gid, self._controller.rng).on_reply(address)
+
+    async def _renew_reports(self) -> None:
+        groups = {shard.gid: self.addresses(shard.gid) for shard in self._reported.shards}
+        await self._search.ask(groups, self._record_boundaries)
+        await asyncio.sleep(SEARCH_SECONDS)  # No other renewal starts until this task has ended.
+
     def _redirect_to_found(self, shard: Shard, gid: Gid) -> None:
         if gid == shard.gid:
             del self._redirects[shard.id]
@@ -343,9 +355,11 @@ class Router:
     # ---- Refreshing the map
 
     def refresh(self) -> None:
-        """Start to fetch the changes of the shard map, unless a refresh is already running."""
+        """Start to fetch the changes of the shard map and of reported shards, unless that is under way."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.get_running_loop().create_task(self._refresh())
+        if self._reported.shards and (self._renewing is None or self._renewing.done()):
+            self._renewing = asyncio.get_running_loop().create_task(self._renew_reports())
 
     async def _refresh(self) -> None:
         assert self.config is not None
@@ -377,4 +391,4 @@ class Router:
 
     async def close(self) -> None:
         cancel(self._timer)
-        await cancel_and_wait(*self._searches.values(), self._refreshing)
+        await cancel_and_wait(*self._searches.values(), self._refreshing, self._renewing)

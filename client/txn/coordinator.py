@@ -343,6 +343,7 @@ class Coordinator:
             if not is_started:
                 parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small)
                 if isinstance(parts, bytes):  # The range that begins at this key cannot be validated.
+                    self._router.refresh()  # The group may have merged shards that the clerk keeps apart.
                     return Status.CAS_FAILED, parts
                 await self._probe_unreachable_groups(state, parts, deadline)
                 if state.is_notified():
