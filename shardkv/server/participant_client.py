@@ -70,7 +70,7 @@ class ParticipantClient:
         self._controller, self._rng = controller, rng
         self._peers = PeerClient(dialer, rng)
         self._map = SharedMap()
-        # The group from which each shard has come or is coming. It is None once that has rejected the shard.
+        # The group from which each shard has come or is coming. It is None once that has handed it over.
         self._sources: dict[Shard, Route | None] = {}
 
     async def propose(self, requests: Iterable[Routed]) -> None:
@@ -121,7 +121,8 @@ class ParticipantClient:
             if body is None:
                 continue
             _, sections = frames.unpack_reply(body)
-            if any(section.status is SectionStatus.WRONG_GROUP for section in sections):
+            # A source that does not name the owner may have yet to learn of the shard, or to receive it.
+            if any(each.status is SectionStatus.WRONG_GROUP and each.gid == shard.gid for each in sections):
                 self._sources[shard] = None
             found = _status_in(sections[0]) if sections else None
             return found[0] if found else None
