@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from types import SimpleNamespace
 from unittest import mock
@@ -10,6 +11,8 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.protocol.space import Space
+from shardkv.server.peers import CALL_SECONDS
+from shardkv.server.reports import shard_status
 from shardkv.server.reports.shard_status import shard_statuses
 from shardkv.server.reports.sizes import ShardSize
 from shardkv.shardctrler import shardctrler_pb2 as ctl
@@ -24,6 +27,7 @@ from tests.sim.console import Console
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 from tests.state.one_machine import TWO
+from tests.waiting import eventually
 
 SERVING = ShardDescriptor(1, State.SERVING)
 
@@ -49,6 +53,45 @@ def test_the_status_of_a_shard_has_only_the_details_that_apply(descriptor, size,
     status = shard_statuses(machine, tasks, {1: size} if size else {}, ALL_KEYS)[1]
     names = ("partial", "estimated", "peer", "copying", "restoring")
     assert {name: getattr(status, name) for name in names if getattr(status, name)} == details
+
+
+@in_world(groups=(1,), replicas=2, controllers=1, shards=1)
+async def test_only_the_leader_reports_boundaries_and_only_up_to_a_limit(world):
+    await world.split(1, b"middle")
+    await world.settle()
+    await world.converge(10.0)
+    leader = await world.leader(1)
+    (follower,) = (process for process in world.of(1) if process is not leader)
+
+    def spans(process):
+        return [row.span for row in process.group.status().shards.values()]
+
+    assert spans(follower) == [None, None]
+    with mock.patch.object(shard_status, "MAX_BOUNDARY_BYTES", 2 * len(b"middle")):
+        assert spans(leader) == [(b"", b"middle"), (b"middle", b"")]
+    with mock.patch.object(shard_status, "MAX_BOUNDARY_BYTES", 2 * len(b"middle") - 1):
+        assert spans(leader) == [None, None]
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_the_map_is_overdue_only_if_a_long_poll_cannot_explain_the_wait(world):
+    leader = await world.leader(1)
+    tasks = leader.group.leader_tasks
+    limit = tasks._options.config_poll_seconds + CALL_SECONDS
+    for _ in range(int(2 * limit)):
+        await asyncio.sleep(1.0)
+        assert not leader.group.status().map_overdue_seconds
+
+    await world.split(1, b"middle")  # The leader learns this at once, and begins its next poll.
+    await eventually(lambda: len(leader.group.status().shards) == 2, poll_seconds=0.01)
+    await asyncio.sleep(0.05)
+    world.network.isolate(leader.address, world.controllers)
+    await asyncio.sleep(limit - 0.5)
+    assert not leader.group.status().map_overdue_seconds
+    await asyncio.sleep(1.0)
+    assert limit < leader.group.status().map_overdue_seconds < limit + 1.0
+    world.network.heal()
+    await eventually(lambda: not leader.group.status().map_overdue_seconds, 2 * limit, poll_seconds=0.5)
 
 
 @in_world(groups=(1,), replicas=2, controllers=1, shards=1)

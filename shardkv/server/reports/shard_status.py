@@ -17,6 +17,8 @@ from shardkv.wire.status import ReplicaStatus, ShardStatus
 
 # The status text for each phase of a migration's copy.
 COPY_PHASES = ("exactly-once records", "data", "changes since")
+# A status has no boundaries if they are larger in total. In hex, they might exceed the size limit of a reply.
+MAX_BOUNDARY_BYTES = 4 << 20
 
 
 class ShardStatusService(Service):
@@ -37,7 +39,16 @@ class ShardStatusService(Service):
             reads, writes = self._totals.update(self._machine.loads.values())
             status.brief.reads = request.visibility.round_counter(reads)
             status.brief.writes = request.visibility.round_counter(writes)
+        if self._replica.is_leader:
+            self._add_boundaries(status.shards)
         return status
+
+    def _add_boundaries(self, rows: Mapping[int, ShardStatus]) -> None:
+        descriptors = self._machine.ownership.descriptors
+        served = [descriptors[shard] for shard in rows if descriptors[shard].serves]
+        if sum(len(each.start) + len(each.end) for each in served) <= MAX_BOUNDARY_BYTES:
+            for each in served:
+                rows[each.shard].start, rows[each.shard].end = each.start.hex(), each.end.hex()
 
     async def stop(self) -> None:
         await self._sizes.stop()
@@ -98,8 +109,6 @@ def _shard_status(
         writes=load.writes if load else 0,
         reads=load.reads if load else 0,
     )
-    if descriptor.serves:
-        status.start, status.end = descriptor.start.hex(), descriptor.end.hex()
     if descriptor.restore_lock is not None:
         status.restoring = descriptor.restore_lock.name
     if descriptor.peer is not None:
