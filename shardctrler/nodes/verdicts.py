@@ -31,6 +31,7 @@ from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.placement import Site, conflict
+from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.nodes.survey import HAS_INVALID_FILES, PlacedGroup, Survey, backed_off
 from shardkv.wire.upgrades import UPGRADE_FIRST
 
@@ -208,10 +209,11 @@ def _failure_of_pending(survey: Survey, group: PlacedGroup, pending: pb.Assignme
 
 def has_failed_to_start(survey: Survey, group: PlacedGroup) -> bool:
     """Whether to give up a new group that has no majority."""
-    down = survey.seen.down_seconds.get((group.gid, WHOLE_GROUP))
+    down = _seconds_without_majority(survey, group)
     if down is None or survey.outage:
         return False
-    sites = group.voters.values()
+    # Unlike `group.voters`, this includes the node of a voter that is being replaced.
+    sites = [survey.sites[each.node] for each in group.replicas if each.state in RUNNING]
     if any(site.node.state != pb.Node.ACTIVE for site in sites):
         return True
     # Each attempt is a new group, so the replicas that were given up are counted by node.
@@ -221,6 +223,20 @@ def has_failed_to_start(survey: Survey, group: PlacedGroup) -> bool:
     if down < timeout or any(map(survey.is_starting, group.replicas)):
         return False
     return _has_room_for_successor(survey, sites)
+
+
+def _seconds_without_majority(survey: Survey, group: PlacedGroup) -> float | None:
+    """For how long a group has been unable to commit, or None if it may be able to.
+
+    A voter on a full disk still replies. So its group may have a leader, which never finishes a change.
+    """
+    down_seconds = survey.seen.down_seconds
+    if group.report is None or not group.report.is_changing:
+        return down_seconds.get((group.gid, WHOLE_GROUP))
+    voters = [(group.gid, number) for number, member in group.members.items() if member.is_voter]
+    longest_first = sorted((down_seconds[voter] for voter in voters if voter in down_seconds), reverse=True)
+    tolerated = (len(voters) - 1) // 2
+    return longest_first[tolerated] if len(longest_first) > tolerated else None
 
 
 def _has_room_for_successor(survey: Survey, freed: Collection[Site]) -> bool:

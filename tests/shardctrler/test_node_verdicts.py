@@ -392,6 +392,34 @@ def test_a_new_group_on_a_decommissioned_node_is_given_up_at_once_except_in_an_o
     assert not is_given_up(scene)
 
 
+@pytest.mark.parametrize(
+    ("is_changing", "down", "expected"),
+    [(True, (21, 22), True), (True, (21,), False), (False, (21, 22), False)],
+)
+def test_a_new_group_whose_leader_cannot_commit_does_not_hold_up_a_decommission(is_changing, down, expected):
+    """A voter on a full disk replies, so the leader stays."""
+    scene = Scene(*[1] * 7)
+    scene.add_group(1, 4, 5, 6)
+    scene.add_group(2, 1, 2, 3, is_new=True)
+    scene.decommission(3)
+    scene.add_replica(2, 7, State.JOINING, replaces=23)
+    scene.seen.reports[2].is_changing = is_changing
+    for number in down:
+        scene.stop_replica(number, 1.0)
+    assert is_given_up(scene) == expected
+
+
+@pytest.mark.parametrize("early", [0, 1])
+def test_a_new_group_with_a_leader_has_no_majority_since_its_second_voter_has_failed(early):
+    scene = Scene(*[1] * 6)
+    scene.add_group(1, 4, 5, 6)
+    scene.add_group(2, 1, 2, 3, is_new=True)
+    scene.seen.reports[2].is_changing = True
+    scene.stop_replica(22, 2 * START)
+    scene.stop_replica(23, START - early)
+    assert is_given_up(scene) == (not early)
+
+
 @pytest.mark.parametrize(("free_nodes", "expected"), [(0, False), (1, True), (2, True)])
 def test_a_new_group_is_given_up_only_if_another_one_would_fit(free_nodes, expected):
     scene = not_starting()
