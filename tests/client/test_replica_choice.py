@@ -10,6 +10,7 @@ import pytest
 from shardkv.client.core import BATCHER_OPTIONS
 from shardkv.client.transport.replica_selector import (
     FALLBACK_SECONDS,
+    REJECTING_SECONDS,
     UNREACHABLE_RETRY_SECONDS,
     ReplicaSelector,
 )
@@ -133,6 +134,39 @@ def test_an_occasional_frame_probes_an_unreachable_leader() -> None:
     assert choice.select(REPLICAS) == ("b:1", "kv.any")
     choice.on_success("a:1")
     assert [choice.select(REPLICAS) for _ in range(2)] == [("a:1", "kv.read")] * 2
+
+
+def falling_back_to_b() -> ReplicaSelector:
+    choice = ReplicaSelector(Random(1), "kv.read", fallback_method="kv.any")
+    choice.on_leader_hint("a:1", by="b:1")
+    choice.on_failure(REPLICAS, "a:1", is_unreachable=True)
+    return choice
+
+
+def test_followers_that_keep_rejecting_reads_take_turns() -> None:
+    choice, now = falling_back_to_b(), 0.0
+    for follower in ("b:1", "c:1", "b:1"):
+        for seconds in (0.0, 0.99 * REJECTING_SECONDS):
+            choice.plan(3, now + seconds)
+            assert choice.select(REPLICAS) == (follower, "kv.any")
+            choice.on_leader_hint("a:1", by=follower)
+        now += REJECTING_SECONDS
+
+
+def test_a_follower_that_serves_a_read_between_rejections_is_kept() -> None:
+    choice = falling_back_to_b()
+    choice.on_success("b:1")
+    choice.plan(3, REJECTING_SECONDS / 2)
+    choice.on_leader_hint("a:1", by="b:1")
+    choice.plan(3, REJECTING_SECONDS)
+    assert choice.select(REPLICAS) == ("b:1", "kv.any")
+
+
+def test_the_fallback_ends_if_the_only_follower_keeps_rejecting_reads() -> None:
+    choice = falling_back_to_b()
+    choice.plan(2, REJECTING_SECONDS)
+    address, method = choice.select(REPLICAS[:2])
+    assert address in REPLICAS[:2] and method == "kv.read"
 
 
 def test_the_follower_read_fallback_works_if_another_replica_is_down_too() -> None:

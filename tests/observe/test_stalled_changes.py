@@ -1,0 +1,90 @@
+"""What `status` says about moves, splits and merges that a group has not finished or learned."""
+
+import pytest
+
+from shardkv.observe.availability import count_available, unavailable_shards
+from shardkv.observe.migrations import blocked_migrations, outdated_groups, stuck_migrations
+from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv.wire.util.steps import run_at_once
+from tests.observe.statuses import overview_of, parsed
+
+CONFIG = Config.of(
+    2, [Shard(1, b"", b"m", 1, 1, 1), Shard(2, b"m", b"", 2, 2, 2)], [Group(1, ("a:1",)), Group(2, ("b:1",))]
+)
+UNDO = "undo the move: `shardkv admin move 2"
+
+
+def row(state, start=None, end=b"", **fields):
+    span = {} if start is None else {"start": start.hex(), "end": end.hex()}
+    return {"state": state} | span | fields
+
+
+def leader(shards, **fields):
+    return {"role": "leader", "config_num": 2, "shards": {str(id): shards[id] for id in shards}} | fields
+
+
+def cluster(first, second):
+    return overview_of(CONFIG, {"c:1": leader({})}, {1: {"a:1": first}, 2: {"b:1": second}})
+
+
+@pytest.mark.parametrize(
+    ("shards", "unavailable"),
+    [
+        pytest.param({1: row("SERVING", b"", b"m")}, [2], id="as in the map"),
+        pytest.param({1: row("SERVING", b"", b"")}, [], id="a missed split"),
+        pytest.param({1: row("SERVING", b"", b"f"), 7: row("SERVING", b"f", b"m")}, [2], id="a missed merge"),
+        pytest.param({1: row("SERVING", b"", b"f")}, [1, 2], id="a part of the keys"),
+        pytest.param({1: row("SERVING")}, [2], id="no boundaries"),
+        pytest.param({1: row("RESTORING", b"", b"m")}, [1, 2], id="a restore"),
+    ],
+)
+def test_a_shard_is_available_if_all_of_its_keys_are_served(shards, unavailable):
+    overview = cluster(leader(shards), None)
+    assert run_at_once(unavailable_shards(overview)) == unavailable
+    assert count_available(overview) == 2 - len(unavailable)
+
+
+@pytest.mark.parametrize(
+    ("source", "unavailable"), [(leader({2: row("LENDING", b"m", peer=2)}), []), (None, [2])]
+)
+def test_a_group_that_has_left_counts_as_the_source_of_a_move(source, unavailable):
+    overview = cluster(leader({1: row("SERVING")}), leader({2: row("PULLING", peer=3)}))
+    overview.departed[3] = parsed({"d:1": source})
+    assert run_at_once(unavailable_shards(overview)) == unavailable
+
+
+@pytest.mark.parametrize(
+    ("config_num", "overdue_seconds", "is_reported"), [(1, 20.0, True), (2, 20.0, False), (1, 0.0, False)]
+)
+def test_a_group_is_outdated_if_it_lags_and_the_controllers_do_not_reply(
+    config_num, overdue_seconds, is_reported
+):
+    overview = cluster(leader({}), leader({}, config_num=config_num, map_overdue_seconds=overdue_seconds))
+    found = ["group 2 has not learned configuration 2" in each for each in outdated_groups(overview)]
+    assert found == [True] * is_reported
+    assert overview.held_up_shards() == ({2} if overdue_seconds else set())
+
+
+@pytest.mark.parametrize(
+    ("source", "can_undo"),
+    [
+        pytest.param(leader({2: row("LENDING", b"m", peer=2)}), True, id="served"),
+        pytest.param(leader({2: row("LENDING", peer=2)}), True, id="no boundaries"),
+        pytest.param(leader({}), True, id="not reported"),
+        pytest.param(leader({2: row("LENDING", b"f", peer=2)}), False, id="other boundaries"),
+        pytest.param(leader({2: row("FROZEN", peer=2)}), False, id="frozen"),
+        pytest.param(None, False, id="down"),
+    ],
+)
+def test_undoing_a_stuck_move_is_advised_only_if_the_source_can_take_the_shard_back(source, can_undo):
+    target = leader({2: row("PULLING", peer=1, stuck_seconds=30.0, why="no reply")})
+    (problem,) = stuck_migrations(cluster(source, target))
+    assert (UNDO in problem) == can_undo
+
+
+@pytest.mark.parametrize(("start", "can_undo"), [(b"m", True), (b"f", False)])
+def test_undoing_a_move_to_a_dead_group_is_advised_only_for_unchanged_boundaries(start, can_undo):
+    overview = cluster(leader({2: row("LENDING", start, peer=2)}), None)
+    advice = str(blocked_migrations(overview)[2])
+    assert "group 1 serves it meanwhile. Start group 2" in advice
+    assert (UNDO in advice) == can_undo
