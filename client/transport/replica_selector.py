@@ -127,16 +127,17 @@ class FollowerReadFallback:
         self._until = 0.0
         # The last hint, as the leader and the replica that has named it, until that leader replies.
         self._hint = "", ""
+        self._has_hint_failed = False  # That leader has been unreachable since the last selection.
         self._rejects_since = inf  # When the follower has first rejected a read since it last served one.
 
     def on_failure(self, addresses: Sequence[str], address: str, is_unreachable: bool, now: float) -> None:
         if is_unreachable:
             self._unreachable[address] = now + UNREACHABLE_RETRY_SECONDS
-        hinted_leader, by = self._hint
+        hinted_leader, _ = self._hint
         if address == self.follower:
             self._try_next_follower(addresses)
         elif is_unreachable and address == hinted_leader and not self.is_active(now):
-            self.on_leader_hint(address, by, now)  # That replica has replied, and the others may not.
+            self._has_hint_failed = True
 
     def _try_next_follower(self, addresses: Sequence[str]) -> None:
         if self.follower in addresses:
@@ -160,6 +161,10 @@ class FollowerReadFallback:
 
     def select(self, addresses: Sequence[str], leader: str, method: str, now: float) -> tuple[str, str] | None:
         """Return the address and method for a frame, or None if it can go to `leader` with `method`."""
+        if self._has_hint_failed:
+            # The replica that has given the hint is reachable, and the others may not be.
+            self._has_hint_failed = False
+            self.on_leader_hint(*self._hint, now)
         if self.follower not in addresses:
             return None
         if not self.is_active(now):  # The follower's reply shows whether the leader has changed.

@@ -140,7 +140,16 @@ def falling_back_to_b() -> ReplicaSelector:
     choice = ReplicaSelector(Random(1), "kv.read", fallback_method="kv.any")
     choice.on_leader_hint("a:1", by="b:1")
     choice.on_failure(REPLICAS, "a:1", is_unreachable=True)
+    assert choice.select(REPLICAS) == ("b:1", "kv.any")
     return choice
+
+
+def test_the_fallback_begins_even_if_the_leader_has_taken_long_to_fail() -> None:
+    choice = ReplicaSelector(Random(1), "kv.read", fallback_method="kv.any")
+    choice.on_leader_hint("a:1", by="b:1")
+    choice.on_failure(REPLICAS, "a:1", is_unreachable=True)
+    choice.plan(3, 2 * FALLBACK_SECONDS)
+    assert choice.select(REPLICAS) == ("b:1", "kv.any")
 
 
 def test_followers_that_keep_rejecting_reads_take_turns() -> None:
