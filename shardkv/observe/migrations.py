@@ -327,6 +327,9 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
         fix = f"Start group {status.peer} if it has stopped, or give it space"
     if has_left:  # The source is running, so the advice must not suggest that its data is lost.
         return f"{fix}. Group {source} has left, but keeps the shard until then: do not stop it"
-    if not _can_undo(overview, shard, source):
+    # If the map has passed the shard on to a third group, a move back would only wait behind this one.
+    target = gid if status.state == "PULLING" else status.peer
+    is_passed_on = shard in overview.config.by_id and overview.config.by_id[shard].gid != target
+    if is_passed_on or not _can_undo(overview, shard, source):
         return fix
     return f"{fix}. Or undo the move: `shardkv admin move {shard} {source}`"

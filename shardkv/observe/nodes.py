@@ -19,7 +19,7 @@ from shardkv.observe.replica_problems import START_IF_STOPPED, Problem, ProblemK
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
 from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
-from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, REPLICAS
+from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
 from shardkv.shardctrler.nodes.placement import NEW_DISK, NO_REPLY_TO_CALLS, REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
 from shardkv.shardctrler.shard_map import Gid
@@ -207,8 +207,7 @@ def node_problems(
             text = _describe_silence(status, running, disk, pod)
             if has_revocations and disk.may_help:
                 text += f". {REVOKED_ADVICE}"
-            usable = [each for each in successors.values() if each.state == pb.Node.ACTIVE]
-            remedy = _replacement_advice(status, disk, pod, needs_machine=len(usable) < REPLICAS)
+            remedy = _replacement_advice(status, disk, pod, _needs_machine(listed, status))
         else:
             continue
         # The remedy is a decommission, so it is left out if that would be rejected, or has begun.
@@ -219,6 +218,20 @@ def node_problems(
             text += f". {remedy}"
         found.append(Problem(ProblemKind.NODE, text, node.address))
     return [problem for problem in found if problem not in explained]
+
+
+def _needs_machine(listed: pb.NodeList, silent: pb.NodeStatus) -> bool:
+    """Whether a silent node has a replica that no other node could take."""
+    usable = [
+        each
+        for each in listed.nodes
+        if each.is_reachable and each.node.state == pb.Node.ACTIVE and each.spare_bytes
+    ]
+    return any(all(gid in _gids_at(other) for other in usable) for gid in _gids_at(silent))
+
+
+def _gids_at(status: pb.NodeStatus) -> set[Gid]:
+    return {each.gid for each in status.replicas if each.state in RUNNING}
 
 
 def _certificate_problem(status: pb.NodeStatus, rejections: Mapping[str, Rejection]) -> Problem | None:

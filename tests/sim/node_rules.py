@@ -353,6 +353,8 @@ class NodeRules:
             if node.agent is None:
                 continue
             self._up_at[node.address] = now
+            if node.host.paused and node.spare_bytes:  # Its heartbeats from before the pause are still true.
+                self._had_space_at[node.address] = now
             if node.volume is node.locked:
                 self._mounted_at[node.address] = now
             is_recent = now - max(node.started_at, self._mounted_at[node.address]) < SLACK_SECONDS

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
+from shardkv.raft.protocol.space import Space
 from shardkv.state.ownership import State
 from tests.majority.liveness.operations import Operation
 from tests.majority.liveness.situation import CLIENT, Situation
@@ -161,6 +162,16 @@ async def clients_that_reach_one_controller_among_nodes(run: LivenessRun) -> Non
     cut(run, [CLIENT], (await leader_and_followers(run, CONTROLLER))[:2])
 
 
+async def dead_node_whose_only_spare_is_low(run: LivenessRun) -> None:
+    """`status` must not advise a decommission that would be rejected."""
+    world = run.world
+    holders = [world.node_of(each) for each in world.of(CONTROLLER)]
+    for node in world.nodes:
+        if node not in holders:
+            world.fill_disk(node, Space.LOW)
+    await strike(run, "dead", "leader", CONTROLLER)
+
+
 BY_HAND = [
     target_without_a_majority,
     second_move_of_a_stalled_shard,
@@ -179,4 +190,4 @@ BY_HAND = [
     gateway_cut_from_the_leaders,
     clients_and_a_follower_cut_from_the_leader,
 ]
-ON_NODES = [clients_that_reach_one_controller_among_nodes]
+ON_NODES = [clients_that_reach_one_controller_among_nodes, dead_node_whose_only_spare_is_low]

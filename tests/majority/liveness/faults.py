@@ -38,7 +38,12 @@ class LastingFaults:
 
     def strike(self, gids: Sequence[int]) -> str:
         """Let a random fault strike one of these groups. Returns its description."""
-        gids = [gid for gid in gids if self._world.of(gid)] or [CONTROLLER]
+        # The replicas of a dead node are not among the world's processes.
+        gids = [gid for gid in gids if self._world.of(gid)] or [
+            each.gid for each in self._world.processes.values()
+        ]
+        if not gids:
+            return "no process is left"
         kind, victims, gid = self._draw(KINDS), self._draw(VICTIMS), self._rng.choice(gids)
         other_gid = self._rng.choice([each for each in gids if each != gid] or [gid])
         return self.apply(kind, victims, gid, other_gid)
