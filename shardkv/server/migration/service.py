@@ -13,12 +13,17 @@ from shardkv.server.migration.catch_up import CatchUpMeter
 from shardkv.server.migration.copy_cost import cost_in_flight
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.tasks import LeaderTasks
+from shardkv.server.peers import CALL_SECONDS
 from shardkv.server.service import CallHandler, Service
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import JOURNAL, ShardDescriptor
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.util.shield import shielded
+
+# A pull waits this long for its freeze, which a group with full disks never commits. A target whose calls time
+# out waits ever longer for each, and would not notice meanwhile that the move has been cancelled.
+FREEZE_WAIT_SECONDS = 0.75 * CALL_SECONDS
 
 
 class MigrationService(Service):
@@ -53,7 +58,11 @@ class MigrationService(Service):
         with self._replica.guard_read():
             is_due = self._is_freeze_due(request)
         if is_due:
-            await self._freeze_shard(request.shard, request.epoch, request.attempt)
+            try:
+                async with asyncio.timeout(FREEZE_WAIT_SECONDS):
+                    await self._freeze_shard(request.shard, request.epoch, request.attempt)
+            except TimeoutError:
+                return reject(Code.BUSY, "the freeze of the shard is not committed yet")
             self.catch_ups.lift(request.shard)
         with self._replica.guard_read():
             reply = await self._build_chunk(request)
