@@ -56,7 +56,7 @@ class ShardStatus(Document):
     state: str = ""  # The name of an `ownership.State`, or RESTORING.
     restoring: str = ""  # The name of the restore lock.
     epoch: int = 0
-    # The boundaries with which the group serves the shard, in hex. Only leaders since 0.11 send them.
+    # The boundaries with which the group serves the shard, in hex. Servers before 0.11 send none.
     start: HexBytes = ""
     end: HexBytes = ""
     waiting: int = 0  # The number of map changes and session copies that are pending for the shard.

@@ -2,7 +2,7 @@
 
 An operation names its shard by id, so it fails while the clerk and the group disagree about a split or a merge.
 That normally takes milliseconds. But it lasts as long as a fault does if the clerk cannot fetch the map, or if
-the group cannot learn or commit the change. The clerk then uses the boundaries that the group's leader has
+the group cannot learn or commit the change. The clerk then uses the boundaries that the group's replicas have
 reported in a search (`shard_search.py`).
 
 This is as safe as any outdated map, because the group checks the id and the key when it applies an operation.
@@ -36,9 +36,17 @@ class ReportedShards:
     def __init__(self) -> None:
         # They are in key order, and do not overlap. The tuple is replaced, and never modified.
         self.shards: tuple[Shard, ...] = ()
+        self._applied_index: dict[Gid, int] = {}  # That of the replica whose report is in use, for each group.
 
-    def replace(self, gid: Gid, reported: Sequence[Shard]) -> None:
-        """Use a group's report in place of its earlier one, and of other shards with any of its keys."""
+    def replace(self, gid: Gid, reported: Sequence[Shard], applied_index: int = 0) -> None:
+        """Use a group's report in place of its earlier one, and of other shards with any of its keys.
+
+        It is ignored if its replica lags behind the one whose report is in use.
+        """
+        is_in_use = any(each.gid == gid for each in self.shards)
+        if is_in_use and applied_index < self._applied_index[gid]:
+            return
+        self._applied_index[gid] = applied_index
         keys = KeyRanges.of((shard.start, shard.end) for shard in reported)
         others = [each for each in self.shards if each.gid != gid and not keys.overlaps(each.start, each.end)]
         self.shards = tuple(sorted([*others, *reported], key=_start_of))

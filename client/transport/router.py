@@ -333,10 +333,10 @@ class Router:
 
     def _record_boundaries(self, gid: Gid, address: str, status: ReplicaStatus) -> None:
         assert self.config is not None
-        if status.is_leader:
+        if status.leader:  # A follower counts too, because the clerk may be cut off from the leader.
             differing = list(differing_shards(gid, status, self.config))
-            self._reported.replace(gid, differing)
-            if differing:
+            self._reported.replace(gid, differing, status.applied_index)
+            if differing and status.is_leader:
                 self.leader(gid, self._controller.rng).on_reply(address)
 
     async def _renew_reports(self) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from shardkv.observe.overview import Overview
+from shardkv.observe.replica_problems import follower_of_unseen_leader
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.status import ReplicaStatus, leader_among
@@ -49,8 +50,12 @@ def count_available(overview: Overview) -> int:
 
 
 def _leaders(overview: Overview) -> dict[Gid, ReplicaStatus]:
-    departed = {gid: leader_among(replicas.values()) for gid, replicas in overview.departed.items()}
-    return {gid: leader for gid, leader in departed.items() if leader} | overview.leaders()
+    """The status of each group's leader. If only its followers reach it, one of them stands in for it."""
+    found = {
+        gid: leader_among(replicas.values()) or follower_of_unseen_leader(replicas)
+        for gid, replicas in (overview.departed | overview.groups).items()
+    }
+    return {gid: status for gid, status in found.items() if status}
 
 
 def _served_shards(overview: Overview, leaders: Mapping[Gid, ReplicaStatus]) -> Steps[set[ShardId]]:

@@ -35,6 +35,7 @@ from shardkv.observe.replica_problems import (
     catch_up_problems,
     clock_problems,
     commit_blocker,
+    follower_of_unseen_leader,
     lost_group_advice,
     map_problems,
     no_leader_problem,
@@ -43,6 +44,7 @@ from shardkv.observe.replica_problems import (
     restart_advice,
     single_voter_problems,
     stale_users_problems,
+    unseen_leader_problem,
 )
 from shardkv.observe.slow_parts import slow_notes, slow_problems
 from shardkv.shardctrler.balance.options import OPTIONS
@@ -231,7 +233,10 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     found = []
     # If a lookup has failed, or a replica rejects our login, the group may have a leader that we cannot see.
     is_leaderless = not leader and not is_hidden(overview, gid)
-    if is_leaderless and has_nodes:
+    follower = follower_of_unseen_leader(replicas) if is_leaderless and not logins else None
+    if follower is not None:
+        found.append(unseen_leader_problem(name, follower))
+    elif is_leaderless and has_nodes:
         problem = leaderless_problem(overview, gid, name)
         if not logins or problem.kind is not ProblemKind.NO_LEADER:
             found.append(problem)

@@ -340,6 +340,21 @@ def election_advice(replicas: Statuses) -> str:
     return "wait some seconds for an election. If it fails, check the network and the replicas' logs"
 
 
+def follower_of_unseen_leader(replicas: Statuses) -> ReplicaStatus | None:
+    """A replica that is in touch with a leader which has not replied to us, if there is one."""
+    followers = [each for each in reachable(replicas).values() if replicas.get(each.leader, each) is None]
+    return max(followers, key=lambda status: status.applied_index, default=None)
+
+
+def unseen_leader_problem(name: str, follower: ReplicaStatus) -> Problem:
+    return Problem(
+        ProblemKind.NO_LEADER,
+        f"{name} has no leader that replies to this machine, but a replica still follows {follower.leader}. If "
+        "that has just failed, wait some seconds for an election. Otherwise only the link from here is broken, "
+        "so clients on this machine can read, but not write: repair the link",
+    )
+
+
 def no_leader_problem(name: str, gid: int, replicas: Statuses) -> Problem:
     """Report a group without a reachable leader, with recovery steps if its quorum may be lost."""
     intact = {address: status for address, status in reachable(replicas).items() if not status.has_wrong_disk}

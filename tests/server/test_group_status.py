@@ -56,7 +56,7 @@ def test_the_status_of_a_shard_has_only_the_details_that_apply(descriptor, size,
 
 
 @in_world(groups=(1,), replicas=2, controllers=1, shards=1)
-async def test_only_the_leader_reports_boundaries_and_only_up_to_a_limit(world):
+async def test_each_replica_reports_boundaries_but_only_up_to_a_limit(world):
     await world.split(1, b"middle")
     await world.settle()
     await world.converge(10.0)
@@ -66,9 +66,8 @@ async def test_only_the_leader_reports_boundaries_and_only_up_to_a_limit(world):
     def spans(process):
         return [row.span for row in process.group.status().shards.values()]
 
-    assert spans(follower) == [None, None]
     with mock.patch.object(shard_status, "MAX_BOUNDARY_BYTES", 2 * len(b"middle")):
-        assert spans(leader) == [(b"", b"middle"), (b"middle", b"")]
+        assert spans(leader) == spans(follower) == [(b"", b"middle"), (b"middle", b"")]
     with mock.patch.object(shard_status, "MAX_BOUNDARY_BYTES", 2 * len(b"middle") - 1):
         assert spans(leader) == [None, None]
 

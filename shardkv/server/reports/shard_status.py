@@ -39,8 +39,7 @@ class ShardStatusService(Service):
             reads, writes = self._totals.update(self._machine.loads.values())
             status.brief.reads = request.visibility.round_counter(reads)
             status.brief.writes = request.visibility.round_counter(writes)
-        if self._replica.is_leader:
-            self._add_boundaries(status.shards)
+        self._add_boundaries(status.shards)
         return status
 
     def _add_boundaries(self, rows: Mapping[int, ShardStatus]) -> None:

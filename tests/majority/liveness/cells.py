@@ -10,7 +10,7 @@ import asyncio
 from shardkv.raft.protocol.space import Space
 from shardkv.state.ownership import State
 from tests.majority.liveness.operations import Operation
-from tests.majority.liveness.situation import CLIENT, Situation
+from tests.majority.liveness.situation import CLIENT, OPERATOR, Situation
 from tests.majority.liveness.soak import LivenessRun
 from tests.sim.processes import CONTROLLER
 from tests.waiting import eventually
@@ -110,6 +110,16 @@ async def new_leader_among_full_disks(run: LivenessRun) -> None:
     await strike(run, "dead", "leader", 1)
 
 
+async def undo_of_a_move_whose_source_cannot_commit_the_freeze(run: LivenessRun) -> None:
+    await admin(run, "move-rate 0.1")
+    await admin(run, "move 1 2")
+    await strike(run, "full", "whole group", 1)
+    await asyncio.sleep(40)
+    assert 2 in Situation(run.world).descriptors(b"1")
+    await admin(run, "move 1 1")
+    await eventually(lambda: 2 not in Situation(run.world).descriptors(b"1"), 5.0)
+
+
 # ---- Splits and merges that a clerk or a group cannot learn
 
 
@@ -157,6 +167,17 @@ async def clients_and_a_follower_cut_from_the_leader(run: LivenessRun) -> None:
         run.faults.block([follower], [leader])  # It still gets heartbeats, and so keeps naming the leader.
 
 
+async def split_that_only_followers_can_report(run: LivenessRun) -> None:
+    await strike(run, "cut from a group", "whole group", 1)
+    await admin(run, "split 1 3")
+    await strike(run, "cut from the clients", "leader", 1)
+
+
+async def operator_cut_from_a_majority(run: LivenessRun) -> None:
+    """`status` must count the shards that the last follower serves."""
+    cut(run, [OPERATOR], (await leader_and_followers(run, 1))[:2])
+
+
 async def clients_that_reach_one_controller_among_nodes(run: LivenessRun) -> None:
     """Each node redirects to the controllers' leader."""
     cut(run, [CLIENT], (await leader_and_followers(run, CONTROLLER))[:2])
@@ -182,6 +203,7 @@ BY_HAND = [
     groups_that_part_before_the_release,
     abandoned_transaction_on_a_stalled_shard,
     new_leader_among_full_disks,
+    undo_of_a_move_whose_source_cannot_commit_the_freeze,
     split_of_a_full_group,
     merge_that_the_group_cannot_learn,
     split_and_move_before_the_controllers_die,
@@ -189,5 +211,7 @@ BY_HAND = [
     forced_split_of_a_stalled_shard,
     gateway_cut_from_the_leaders,
     clients_and_a_follower_cut_from_the_leader,
+    split_that_only_followers_can_report,
+    operator_cut_from_a_majority,
 ]
 ON_NODES = [clients_that_reach_one_controller_among_nodes, dead_node_whose_only_spare_is_low]

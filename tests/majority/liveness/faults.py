@@ -69,8 +69,8 @@ class LastingFaults:
             case "cut from a group":
                 text += self._cut(addresses, self._ranked(other_gid))
             case "cut from the clients":
-                self.block(addresses, [CLIENT])
-                self.block([CLIENT], addresses)
+                self.block(addresses, [CLIENT, OPERATOR])
+                self.block([CLIENT, OPERATOR], addresses)
         return text
 
     def repair(self) -> None:

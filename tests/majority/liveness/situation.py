@@ -77,8 +77,10 @@ class Situation:
         return (descriptor.shard, descriptor.start, descriptor.end) == (shard.id, shard.start, shard.end)
 
 
-def _progress(process: Process) -> tuple[int, bool]:
-    return process.raft.machine.applied.index, process.raft.is_leader
+def _progress(process: Process) -> tuple[int, int]:
+    """A leader ranks first, although a follower may apply an entry a moment sooner."""
+    term = process.raft.core.term if process.raft.is_leader else 0
+    return term, process.raft.machine.applied.index
 
 
 def _group_of(process: Process) -> Group:

@@ -49,7 +49,7 @@ def majority(gid, space):
 
 # Each row of the table, with the faults that it describes.
 ROWS = {
-    "A minority of each group is dead, frozen, cut off or out of space.": [
+    "A minority of each group is dead, hung, cut off or out of space.": [
         {"down": LAST_OF_EACH},
         {"links": list(product(LAST_OF_EACH, [CLERK, *ALL]))},
         {"space": dict.fromkeys(LAST_OF_EACH, Space.FULL)},
@@ -58,6 +58,7 @@ ROWS = {
         {"links": [(one, other)]} for one, other in product(ALL, ALL) if one < other
     ],
     "The clerk cannot reach the leader of the key's group.": [{"links": [(CLERK, replicas(SOURCE)[0])]}],
+    "The clerk cannot reach the controllers' leader.": [{"links": [(CLERK, replicas(CONTROLLER)[0])]}],
     "A majority of the key's group is LOW on space.": [majority(SOURCE, Space.LOW)],
     "A majority of the key's group is FULL.": [majority(SOURCE, Space.FULL)],
     "The key's group has no majority.": [
@@ -67,8 +68,8 @@ ROWS = {
     "The key's group cannot reach the target at all.": [
         {"links": list(product(replicas(SOURCE), replicas(TARGET)))}
     ],
-    "The key's group cannot reach the controllers at all.": [
-        {"links": list(product(replicas(SOURCE), replicas(CONTROLLER)))}
+    "The key's group or the target cannot reach the controllers at all.": [
+        {"links": list(product(replicas(gid), replicas(CONTROLLER)))} for gid in (SOURCE, TARGET)
     ],
     "A majority of the target is LOW or FULL.": [majority(TARGET, Space.LOW), majority(TARGET, Space.FULL)],
     "The target has no majority.": [{"down": replicas(TARGET, 2)}],
