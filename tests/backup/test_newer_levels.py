@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from shardkv.backup.archive import WATERMARK_FORMAT, ArchivedGroup, Watermark
 from shardkv.backup.manifest import FORMAT_WITH_PREDECESSORS, BackupError, Damaged, Manifest
 from shardkv.backup.ownership_replay import OwnershipReplay
 from shardkv.raft.protocol.messages import SnapshotMeta
@@ -67,3 +68,9 @@ def test_only_a_newer_format_of_a_manifest_asks_for_a_newer_command(version, is_
     with pytest.raises(Damaged, match=f"has format {version}") as raised:
         Manifest.decode("x", Manifest("id", "c", 1, 1, format=version).encode())
     assert ("newer version" in str(raised.value)) == is_newer
+
+
+@pytest.mark.parametrize(("version", "advice"), [(1, "a new URL"), (WATERMARK_FORMAT + 1, "a newer version")])
+def test_only_a_newer_format_of_a_watermark_asks_for_a_newer_command(version, advice):
+    with pytest.raises(Damaged, match=f"has format {version}, .*{advice}"):
+        Watermark.decode("x", ArchivedGroup(1, f"{7:016x}"), b'{"format": %d}' % version)
