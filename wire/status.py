@@ -55,6 +55,7 @@ class ShardStatus(Document):
     restoring: str = ""  # The name of the restore lock.
     epoch: int = 0
     waiting: int = 0  # The number of map changes and session copies that are pending for the shard.
+    queued_peers: list[int] | None = None  # The other groups in those changes. Releases up to 0.10 send none.
     reads: int = 0
     writes: int = 0
     # Only a leader measures the size. While `partial` is set, the values are lower bounds.

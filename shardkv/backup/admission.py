@@ -17,7 +17,7 @@ from functools import partial
 
 from shardkv.backup import catalog
 from shardkv.backup.archive import READ_AHEAD_OBJECTS
-from shardkv.backup.clusters import groups_of, read_config
+from shardkv.backup.clusters import groups_of, had_left_before
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.read_ahead import read_ahead
 from shardkv.backup.roster import Member, Roster, Stage
@@ -99,13 +99,15 @@ class Admission:
                 member.stage = Stage.CLOSED if member.may_await_archiver else Stage.DONE
                 return
             await self._watermarks.open(member, absent_until_ms)
+        elif 0 < watermark.joined < member.joined:
+            # It has returned before its watermark was closed. Pruning must learn of that join.
+            member.has_returned = True
+            await self._watermarks.open(member, 0)
         member.stage = Stage.OPEN
 
     async def _left_before(self, member: Member, backups: Sequence[Manifest]) -> bool:
         """Whether a group that is in none of these backups had left, and so was drained, before the oldest."""
         oldest = min(backups, key=lambda manifest: manifest.config_num)
-        if not member.left_by or member.joined > oldest.config_num:
-            return False
-        # A backup also lacks a group of its map that has not claimed its join yet.
-        config = await read_config(self._store, oldest)
-        return all((group.gid, group.joined) != (member.name.gid, member.joined) for group in config.groups)
+        return bool(member.left_by) and await had_left_before(
+            self._store, oldest, member.name.gid, member.joined
+        )

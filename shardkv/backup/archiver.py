@@ -404,7 +404,9 @@ class Archiver:
             return None
         if not statuses:
             if member.stage is Stage.OPEN and member.drained_at is None:
-                raise SourceLost("it has left the map and does not reply, but may still have shards")
+                raise SourceLost(
+                    "it has left the map and has no leader that replies, but may still have shards"
+                )
             return None
         is_drained = any(map(member.is_drained_in, statuses))
         if member.stage is Stage.CLOSED and member.drained_at is None and not is_drained:

@@ -18,7 +18,7 @@ from shardkv.backup.archive import (
     segments_of,
     watermark_name,
 )
-from shardkv.backup.clusters import group_by_cluster
+from shardkv.backup.clusters import group_by_cluster, had_left_before
 from shardkv.backup.encryption import check_store_key, require_unencrypted
 from shardkv.backup.gc_lock import GcLock, acquire_gc_lock
 from shardkv.backup.manifest import (
@@ -230,8 +230,10 @@ async def _prune_series(
         watermark = await read_watermark(store, cluster, group)
         earliest_ms = min(manifest.time_ms for manifest in backups)
         if watermark is not None:
-            is_outdated = is_abandoned and watermark.covered_ms < earliest_ms
-            is_gone = is_outdated or watermark.ends_before(earliest_ms)
+            is_gone = watermark.ends_before(earliest_ms)
+            if not is_gone and watermark.covered_ms < earliest_ms:
+                # No archiver may be left to close the watermark, but the oldest backup shows a drain too.
+                is_gone = is_abandoned or await had_left_before(store, backups[0], group.gid, watermark.joined)
 
     if is_gone:
         unneeded = segments

@@ -117,6 +117,18 @@ def _has_replaced_groups(cluster: BackedUpCluster, manifest: Manifest, config: p
     return manifest.groups.keys().isdisjoint(previous.groups)
 
 
+async def had_left_before(store: Store, manifest: Manifest, gid: int, joined: int) -> bool:
+    """Whether a group that this backup lacks had left by then, and so was drained. Raises BackupError.
+
+    `joined` is the configuration of the group's last join.
+    """
+    if joined > manifest.config_num:
+        return False
+    # A backup also lacks a group of its map that has not claimed its join yet.
+    config = await read_config(store, manifest)  # It is empty if it is unreadable, which proves nothing.
+    return bool(config.groups) and all((group.gid, group.joined) != (gid, joined) for group in config.groups)
+
+
 async def read_config(store: Store, manifest: Manifest) -> pb.Config:
     """The shard map in a backup, or an empty one if it is absent or corrupt."""
     if not manifest.controllers:

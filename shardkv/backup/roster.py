@@ -6,8 +6,8 @@ map ends nothing: a leaving group serves each shard until that has migrated, whi
 - A group gets no shard before it has claimed its join, and the controllers keep all claims. So the claims name
   every group that may have had a shard, whether or not an archiver was running at the time.
 - A departed group is *drained* once its own status shows that it knows of its departure, and has no shards.
-- A failed call proves nothing. A departed group that does not reply, or is declared lost, counts as drained
-  only once all other groups show that none of them waits for a shard from it.
+- A failed call proves nothing. A departed group that is *silent*, because it does not reply, has no leader or
+  is declared lost, counts as drained only once all other groups show that none of them waits for it.
 
 The archiver records the result in the watermarks (`admission.py`), from which the recovery window, restores
 and pruning take it. `status` learns it from the archiver's reports, which need every such group.
@@ -16,7 +16,7 @@ and pruning take it. `status` learns it from the archiver's reports, which need 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
@@ -30,7 +30,7 @@ from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.status import ReplicaStatus, reachable
+from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
 
 # The timeout of calls to the controller.
 QUERY_TIMEOUT_SECONDS = 10.0
@@ -176,7 +176,7 @@ class Roster:
     # ---- What the groups know
 
     async def probe(self, member: Member) -> list[ReplicaStatus]:
-        """Find out whether a departed member is drained. Returns the statuses of its reachable replicas."""
+        """Find out whether a departed member is drained. Returns its statuses, or none if it is silent."""
         if not member.addresses and not member.joined:
             self._record_drained(member)  # `admin rebuild-map` has forgotten it, so no group waits for it.
             return []
@@ -187,27 +187,22 @@ class Roster:
                 return []
         replies = await self._call(member)
         statuses = [status for status in replies.values() if _is_of(member, status)]
-        if not statuses:
-            if member.stage is Stage.OPEN and member.drained_at is None:
-                await self._survey(member)
-            return []
-        newest = _newest(statuses)
-        # The map does not follow the replicas of a departed group. Old ones stay, as a status may be outdated.
-        replicas = [address for _, address in newest.members.everyone() if address]
-        reused = {
-            address for address, status in replies.items() if status.incarnation and not _is_of(member, status)
-        }
-        addresses = dict.fromkeys([*replicas, *member.addresses])
-        member.addresses = tuple(address for address in addresses if address not in reused)
-        if member.is_drained_in(newest):
-            self._record_drained(member)
-        return statuses
+        if statuses:
+            newest = _newest(statuses)
+            _follow_replicas(member, newest, replies)
+            if member.is_drained_in(newest):
+                self._record_drained(member)
+        if not _is_silent(member, statuses):
+            return statuses
+        if member.stage is Stage.OPEN and member.drained_at is None:
+            await self._survey(member)
+        return []
 
     async def _survey(self, unreachable: Member) -> None:
         """Record this and all other silent departed members as drained, if no group can be waiting for them.
 
         The map gives each shard to one of its groups. Until the shard has arrived there, each group on its way
-        is either copying it from a peer that its status names, or has a pending change.
+        is either copying it from a peer, or has a queued change with one. Its status names these peers.
         """
         async with self._survey_lock:
             if not self._is_survey_due:
@@ -219,13 +214,13 @@ class Roster:
                 return
             others = [each for each in members if each is not unreachable]
             replies = list(zip(others, await asyncio.gather(*map(self._statuses, others)), strict=True))
-            silent = [unreachable, *(other for other, statuses in replies if not statuses)]
+            silent = [unreachable, *(other for other, statuses in replies if _is_silent(other, statuses))]
             if not all(each.left_by for each in silent):
                 return
             gids = {each.name.gid for each in silent}
             config_num = max(each.left_by for each in silent)
             for other, statuses in replies:
-                if statuses and _may_wait_for(gids, _newest(statuses), other.left_by or config_num):
+                if other not in silent and _may_wait_for(gids, _newest(statuses), other.left_by or config_num):
                     return
             for each in silent:
                 self._record_drained(each)
@@ -253,6 +248,23 @@ def _is_of(member: Member, status: ReplicaStatus) -> bool:
     return (status.gid, status.incarnation) == (member.name.gid, member.name.incarnation)
 
 
+def _is_silent(member: Member, statuses: Sequence[ReplicaStatus]) -> bool:
+    """Leftover replicas of a departed group never regain a quorum, so their state may be outdated for good."""
+    if member.left_by:
+        return not any(status.leader for status in statuses)
+    return not statuses
+
+
+def _follow_replicas(member: Member, newest: ReplicaStatus, replies: Mapping[str, ReplicaStatus]) -> None:
+    """Update a departed group's addresses, as the map does not. Old ones stay, as a status may be outdated."""
+    replicas = [address for _, address in newest.members.everyone() if address]
+    reused = {
+        address for address, status in replies.items() if status.incarnation and not _is_of(member, status)
+    }
+    addresses = dict.fromkeys([*replicas, *member.addresses])
+    member.addresses = tuple(address for address in addresses if address not in reused)
+
+
 def _is_claimed(join: Claim) -> bool:
     return join.incarnation not in (0, ANY_INCARNATION)
 
@@ -265,4 +277,12 @@ def _may_wait_for(gids: set[Gid], status: ReplicaStatus, config_num: int) -> boo
     """Whether a group may still need a shard from one of `gids`, which had left by that configuration."""
     if status.config_num < config_num:
         return True
-    return any(shard.waiting or (shard.copying and shard.peer in gids) for shard in status.shards.values())
+    return any(_may_come_from(gids, shard) for shard in status.shards.values())
+
+
+def _may_come_from(gids: set[Gid], shard: ShardStatus) -> bool:
+    if shard.copying and shard.peer in gids:
+        return True
+    if shard.queued_peers is None:  # Releases up to 0.10 only count the pending changes.
+        return shard.waiting > 0
+    return not gids.isdisjoint(shard.queued_peers)

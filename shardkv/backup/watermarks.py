@@ -50,7 +50,8 @@ class Watermarks:
         async with self._locks[member.name]:
             series, stored = await self._read(member.name)
             if stored is not None and not stored.has_left:
-                self.remember(series, stored)  # Another archiver has opened it.
+                # It was never closed, or another archiver has opened it.
+                await self._write(series, replace(stored, joined=max(stored.joined, member.joined)))
                 return
             opened = replace(stored or EMPTY, has_left=False, joined=member.joined)
             absent_from_ms = stored.ended_ms if stored is not None else 0

@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import astuple
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from shardkv.admin.archiving import ArchiveRunner
 from shardkv.backup import catalog
 from shardkv.backup.archive import Watermark, read_all_ends, watermark_name
-from shardkv.backup.archiver import Archiver
+from shardkv.backup.archiver import Archiver, Break
 from shardkv.backup.create import Backup
-from shardkv.backup.manifest import BackupError
+from shardkv.backup.manifest import BackupError, Manifest, manifest_name
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import LATEST, choose_restore_point
+from shardkv.server.reports import shard_status
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from tests.backup.busy_cluster import simulated_backups
@@ -104,12 +106,12 @@ class Site:
         assert await self.restored() == self.keys
 
 
-def at_site(test):
+def at_site(test, replicas=1):
     """Run a test after a first backup, some writes and a round."""
 
     @wraps(test)
     def run(**parameters):
-        @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
+        @in_world(groups=(1, 2), controllers=1, replicas=replicas, shards=2)
         async def scenario(world):
             for process in world.processes.values():
                 process.skew_ms = 0
@@ -160,6 +162,19 @@ async def test_the_first_archiver_of_a_store_reads_a_draining_group(site):
     await site.back_up()
     await site.start_archiver()
     await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_a_restart_keeps_a_drained_group_closed_and_its_absence_begins_after_its_last_write(site):
+    before_ms = true_ms()
+    await site.leave(2)
+    await site.assert_archives_new_writes()
+    await site.start_archiver()
+    site.dialer.failing_gids.append(2)
+    (closed,) = await site.ends(2)
+    await site.assert_archives_new_writes()
+    assert await site.ends(2) == [closed]
+    assert closed.watermark.is_absent_at(true_ms()) and not closed.watermark.is_absent_at(before_ms)
 
 
 @at_site
@@ -230,6 +245,23 @@ async def test_a_dead_group_holds_the_archive_back_until_it_is_declared_lost(sit
 
 
 @at_site
+async def test_a_lost_group_that_replies_again_is_not_read(site):
+    (process,) = site.world.of(2)
+    site.world.kill(process)
+    site.world.invariants.forget(2)
+    await give_up(site.world, 2)
+    await site.world.settle()
+    site.keys = {key for key in site.keys if await site.clerk.get(key) is not None}
+    invariants = site.world.invariants
+    invariants.on_ready = invariants.watch = lambda *arguments: None  # The lost group serves its shard too.
+    await site.world.start(process)
+    site.dialer.called_gids.clear()
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+    assert 2 not in site.dialer.called_gids
+
+
+@at_site
 async def test_the_archiver_follows_the_replicas_of_a_draining_group(site):
     world = site.world
     await site.leave(2, is_slow=True)
@@ -258,6 +290,85 @@ async def test_one_round_ends_the_archives_of_several_groups_that_are_gone(site)
     await site.assert_archives_new_writes()
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+@partial(at_site, replicas=3)
+async def test_leftover_replicas_of_drained_groups_do_not_hold_the_archive_back(site, is_closed):
+    world = site.world
+    await site.join_with_a_shard(3)
+    await site.round()
+    for gid in (1, 2):
+        await site.leave(gid)
+    if is_closed:
+        await site.assert_archives_new_writes()
+    for process in (*world.of(1)[1:], *world.of(2)[1:]):
+        world.kill(process)
+    await world.split(1, b"\x02", force=True)  # Without a quorum, they do not learn this configuration.
+    await asyncio.sleep(60)
+    await site.start_archiver()
+    await site.round()
+    await site.assert_archives_new_writes()
+
+
+@pytest.mark.parametrize("is_older_server", [False, True])
+@at_site
+async def test_a_queued_change_between_other_groups_does_not_keep_a_silent_group(site, is_older_server):
+    world = site.world
+    await site.join_with_a_shard(3)
+    await site.leave(2)
+    world.wipe_group(2)
+    site.migrations.are_stalled = True
+    shard = (await world.config()).lookup(b"\x01")
+    await world.move(shard.id, 3 if shard.gid == 1 else 1)
+    await world.split(shard.id, b"\x02", force=True)
+    with without_queued_peers() if is_older_server else nullcontext():
+        await site.write()
+        assert await site.round() != is_older_server
+    assert (await site.restored() == site.keys) != is_older_server
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_a_silent_group_is_kept_while_only_a_queued_change_names_it(site):
+    world = site.world
+    shard = next(each for each in (await world.config()).shards() if each.gid == 2)
+    await site.join_with_a_shard(3)
+    await world.move(shard.id, 3)
+    await world.settle()
+    await site.round()
+    site.migrations.are_stalled = True
+    for gid in (1, 2, 1):
+        await world.move(shard.id, gid)
+    await world.leave(2, force=True)
+    site.dialer.failing_gids.append(2)
+    assert not await site.round() and not await site.round()
+
+
+def without_queued_peers():
+    """Groups report their shards as releases up to 0.10 do."""
+    report = shard_status._shard_status
+
+    def older_report(*arguments):
+        status = report(*arguments)
+        vars(status).pop("queued_peers", None)
+        return status
+
+    return mock.patch.object(shard_status, "_shard_status", older_report)
+
+
+@at_site
+async def test_a_drained_group_is_pruned_without_an_archiver(site):
+    await site.leave(2, is_slow=True)
+    while_draining = await site.back_up()
+    await site.finish_migrations()
+    await site.back_up()
+    await catalog.delete(site.store, site.first_backup)
+    assert await site.ends(2)
+    await catalog.delete(site.store, while_draining)
+    assert not await site.ends(2)
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+
+
 # ---- Joining
 
 
@@ -278,6 +389,28 @@ async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is
             await site.restored(at_ms)
     else:
         assert await site.restored(at_ms) == written
+
+
+@at_site
+async def test_a_gap_in_a_group_that_no_backup_has_matters_only_until_it_is_drained(site):
+    (manifest,), _ = await catalog.scan(site.store)
+    await site.join_with_a_shard(3)
+    await site.leave(3, is_slow=True)
+    await site.round()
+    site.archiver.breaks[(await site.ends(3))[0].group] = Break(min_index=1)
+    assert not site.archiver.continues(manifest)
+    await site.finish_migrations()
+    await site.round()
+    assert site.archiver.continues(manifest)
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+@at_site
+async def test_the_archive_of_a_cluster_without_backups_is_pruned_once_it_is_outdated(site, is_outdated):
+    namesake = Manifest("namesake", CLUSTER, config_num=1, time_ms=true_ms() + 1 if is_outdated else 1)
+    await site.store.put(manifest_name(namesake.id), namesake.encode())
+    await catalog.delete(site.store, site.first_backup)
+    assert bool(await site.ends(1)) != is_outdated
 
 
 @at_site
@@ -323,6 +456,21 @@ async def test_a_group_that_returns_belongs_to_the_archive_again(site, is_restar
 
 
 @at_site
+async def test_pruning_spares_a_group_that_has_returned_before_its_watermark_was_closed(site):
+    await site.leave(2)
+    await site.back_up()
+    archived = set(site.keys)
+    await site.join_with_a_shard(2)
+    await site.write()
+    site.dialer.failing_gids.append(2)
+    assert not await site.round()
+    await catalog.delete(site.store, site.first_backup)
+    assert await site.restored() == archived
+    site.dialer.failing_gids.clear()
+    await site.assert_archives_new_writes()
+
+
+@at_site
 async def test_a_group_that_returns_with_a_pruned_log_needs_a_backup_that_has_it(site):
     with_group = await site.back_up()
     await site.write()
@@ -332,9 +480,10 @@ async def test_a_group_that_returns_with_a_pruned_log_needs_a_backup_that_has_it
         await catalog.delete(site.store, id)
     await site.leave(2)
     await site.round()
-    await site.back_up()
+    without_group = await site.back_up()
     archived = await site.write()
     await site.round()
+    assert (await choose_restore_point(site.store, "", true_ms())).manifest.id == without_group
     await site.join_with_a_shard(2)
     await site.assert_archives_new_writes()
     assert await site.restored(site.dialer.reports.until_ms["archive"]) == site.keys

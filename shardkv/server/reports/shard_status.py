@@ -96,6 +96,8 @@ def _shard_status(
         writes=load.writes if load else 0,
         reads=load.reads if load else 0,
     )
+    if waiting:
+        status.queued_peers = sorted({event.peer.gid for event in descriptor.queue if event.peer})
     if descriptor.restore_lock is not None:
         status.restoring = descriptor.restore_lock.name
     if descriptor.peer is not None:
