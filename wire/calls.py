@@ -349,6 +349,7 @@ TABLE = (
     Call("ctl.heat", ServerKind.CONTROLLER, Permission.USER, nodes_too=True),
     Call("ctl.status", ServerKind.CONTROLLER, Permission.USER, nodes_too=True),
     Call("ctl.transfer", ServerKind.CONTROLLER, Permission.ADMIN),
+    Call("ctl.raise_level", ServerKind.CONTROLLER, Permission.ADMIN),
     Call("ctl.check", ServerKind.CONTROLLER, Permission.OPERATOR),
     # A rebuild is requested from a controller's machine, which may have no users.
     Call("ctl.rebuild", ServerKind.CONTROLLER, Permission.OPERATOR, nodes_too=True),

@@ -355,6 +355,7 @@ ADMIN_CALLS = frozenset(
         "ctl.node_admin",
         "raft.members",
         "kv.raise_level",
+        "ctl.raise_level",
         "kv.transfer",
         "ctl.transfer",
     ]

@@ -32,6 +32,7 @@ from tests.server.test_absent_members import SILENT, report_level
 from tests.shardctrler.test_history import fresh
 from tests.shardctrler.test_levels import once_old
 from tests.shardctrler.test_revocations import request
+from tests.sim.console import Console
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
@@ -240,3 +241,34 @@ def test_the_command_shows_what_happens_to_a_skipped_controller(tmp_path, monkey
         controller.change.return_value = 1, warning
         result = CliRunner().invoke(revoke_command.revoke, [str(tmp_path / "app.pem"), "--force"])
         assert (result.exit_code, result.stderr) == (0, shown)
+
+
+def test_raise_level_raises_the_controllers_only_by_name_and_if_all_are_upgraded_and_running() -> None:
+    @in_world(groups=(1,), controllers=3, replicas=1)
+    async def scenario(world: World) -> None:
+        raise_level = partial(Console(world).type, "admin", "raise-level")
+
+        async def expect_rejection(reason: str) -> None:
+            rejected = await raise_level("0")
+            assert rejected.exit_code == 1 and "group 0 (the controllers) keeps its level" in rejected.stderr
+            assert reason in rejected.stderr
+
+        assert (await raise_level()).exit_code == 0
+        leader = await world.leader(CONTROLLER)
+        follower = next(each for each in world.of(CONTROLLER) if each is not leader)
+        with controllers_reporting({follower.address: OLDER}):
+            await expect_rejection(f"the replica at {follower.address} runs an older version")
+        with controllers_reporting({leader.address: OLDER}):
+            del ControllerServer.HANDLERS["ctl.raise_level"]
+            await expect_rejection(f"its leader at {leader.address} runs an older version")
+        world.kill(follower)
+        await expect_rejection("does not reply")
+        await world.start(follower)
+        assert await levels(world) == {AUTOMATIC_LEVEL}
+
+        assert f"has risen from level {AUTOMATIC_LEVEL} to {LEVEL}" in (await raise_level("0")).stdout
+        assert await levels(world) == {LEVEL}
+        assert f"is at level {LEVEL} already" in (await raise_level("0")).stdout
+
+    with founded_by_an_earlier_release(), mock.patch.object(tasks, "new_incarnation", return_value=UNMARKED):
+        scenario()

@@ -238,6 +238,7 @@ async def test_servers_reply_to_any_bytes(world: World) -> None:
         "kv.transfer": [b"2", b"x", b""],
         "ctl.transfer": [b"2", b"x", b""],
         "kv.raise_level": [b"5", b"-1", b"256", b"x", b""],
+        "ctl.raise_level": [b"5", b"-1", b"256", b"x", b""],
         "kv.undecided": [b"", b"00-1"],
         "kv.view": [pb.ViewRequest(id=9, cursor=b"k").SerializeToString()],
         "kv.log": [pb.LogRequest(after=3).SerializeToString()],
