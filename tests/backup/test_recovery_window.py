@@ -47,6 +47,19 @@ def test_a_group_that_left_before_the_backup_does_not_limit_the_reach() -> None:
     asyncio.run(scenario())
 
 
+def test_a_backed_up_group_whose_archive_ends_before_the_backup_leaves_no_window() -> None:
+    async def scenario() -> None:
+        store, advancing, stalled = InMemory(), Log(1), Log(2)
+        await stalled.archive(store)
+        puts(advancing, "a", 5)
+        manifest = await made(store, advancing, stalled)
+        puts(advancing, "b", 3)
+        await advancing.archive(store)
+        assert await RecoveryWindows(store).end_ms(manifest) is None
+
+    asyncio.run(scenario())
+
+
 def test_the_keys_of_a_migrating_shard_are_counted_once() -> None:
     source = GroupBackup(1, 1, "1", pairs=99, ranges=[ShardDigest(1, "", "80", 5), ShardDigest(2, "80", "", 7)])
     target = GroupBackup(1, 1, "2", pairs=99, ranges=[ShardDigest(2, "80", "", 8)])
