@@ -8,7 +8,7 @@ from typing import Protocol
 
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.wire.status import ReplicaStatus, Throttling
+from shardkv.wire.status import BackupStatus, ReplicaStatus, Throttling
 
 
 class ControllerHost(Protocol):
@@ -36,6 +36,9 @@ class ControllerHost(Protocol):
 
     async def record_backup(self, payload: bytes) -> None:
         """Record that a backup was made. Raises ValueError if the payload is malformed."""
+
+    def archive_status(self) -> BackupStatus | None:
+        """What archivers have reported to this controller, if anything."""
 
     def on_node_event(self, event: nodes_pb2.NodeEvent) -> None:
         """Take note of a committed step of the nodes' planner."""

@@ -218,6 +218,19 @@ class BackupStatus(Document):
     age_ms: int = 0  # The age of the latest success. Without one, the time since one was first expected.
     period_ms: int = 0  # The interval at which the archiver should succeed, or 0 if nothing is expected.
     period_age_ms: int | None = None  # The time since `period_ms` was last announced.
+    until_ms: TimeMs = 0  # The time that the latest success has reached. Releases up to 0.10 do not report it.
+
+    @property
+    def silent_ms(self) -> int:
+        """The time since the latest success or announcement."""
+        if self.period_age_ms is None:
+            return self.age_ms
+        return min(self.age_ms, self.period_age_ms) if self.has_succeeded else self.period_age_ms
+
+    @property
+    def is_forgotten(self) -> bool:
+        """For the archive, whether no archiver has reported since `shardkv backup forget-archiver`."""
+        return self.period_age_ms is not None and not self.period_ms and not self.has_succeeded
 
 
 class LogCut(Document):
@@ -501,6 +514,7 @@ class ReplicaStatus(Document):
     strangers: list[ForeignGroup] = []  # The groups that follow another shard map.
     departed: dict[int, list[str]] = {}  # The addresses of groups that have left.
     recently_departed: list[int] = []
+    departed_since_archive: list[int] = []  # See `shardctrler/nodes/retention.py::ArchiverRecord`.
     has_lost_groups: bool = False  # An admin has declared the data of a group lost.
     users_age_seconds: float = 0.0
     backup_ms: int | None = None  # The Unix time of the latest backup that it knows, or 0 if it knows none.

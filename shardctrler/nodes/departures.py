@@ -7,7 +7,13 @@ from collections.abc import Mapping
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.options import NodeOptions
-from shardkv.shardctrler.nodes.retention import NOT_NEEDED, UNARCHIVED, retention_reason
+from shardkv.shardctrler.nodes.retention import (
+    NO_RECORD,
+    NOT_NEEDED,
+    UNARCHIVED,
+    ArchiverRecord,
+    retention_reason,
+)
 from shardkv.shardctrler.shard_map import Gid
 
 
@@ -25,7 +31,12 @@ class Departure:
         self._emptied_num: int | None = None
 
     def record(
-        self, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, now: float, elapsed: float
+        self,
+        reports: Mapping[Gid, pb.GroupReport | None],
+        config_num: int,
+        now: float,
+        elapsed: float,
+        archiver: ArchiverRecord = NO_RECORD,
     ) -> None:
         """Update `obstacle` from a poll of all groups. The previous poll was `elapsed` seconds ago."""
         own = reports[self._gid]
@@ -40,7 +51,8 @@ class Departure:
         since, last_index = self._unused or (now, own.applied_index if own else 0)
         is_overdue = self.unarchived_seconds >= self._options.archiver_seconds
         awaited_index = 0 if is_overdue else last_index  # An archiver that takes too long counts as gone.
-        self.obstacle = retention_reason(self._gid, reports, self._emptied_num or config_num, awaited_index)
+        awaited_num = self._emptied_num or config_num
+        self.obstacle = retention_reason(self._gid, reports, awaited_num, awaited_index, archiver)
         # Any other reason is a use of the group, after which the timer begins again.
         self._unused = (since, last_index) if self.obstacle in (NOT_NEEDED, UNARCHIVED) else None
         if not self.obstacle and now - since < self._options.departed_seconds:

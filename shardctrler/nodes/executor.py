@@ -25,6 +25,7 @@ from shardkv.shardctrler.nodes.monitor import Monitor
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
 from shardkv.shardctrler.nodes.planner import MemberChange, Plan, Transfer
 from shardkv.shardctrler.nodes.reports import fetch_report, report_members
+from shardkv.shardctrler.nodes.retention import ArchiverRecord
 from shardkv.shardctrler.nodes.state import RUNNING, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import NEW_LEADER, Code, Dialer, Unreachable, parse_reply
@@ -53,6 +54,7 @@ class Executor:
         self.on_event = on_event  # It gets each committed step.
         # It proposes the steps in which groups join. The server replaces it, to choose their shards.
         self.propose_join: Callable[[ctl.AdminRequest], Awaitable[bytes]] = self._propose
+        self.archiver_record: Callable[[], ArchiverRecord] = ArchiverRecord  # The server replaces this too.
         self.plan = Plan()  # The plan of the last round.
         self._monitor = Monitor(self._clock(), OPTIONS)
         self._term = 0  # The term to which the monitor belongs.
@@ -116,7 +118,7 @@ class Executor:
         if self.monitor is not monitor:
             return  # A new term has begun meanwhile.
         table, now = machine.nodes, self._clock()
-        monitor.record_reports(polled, table, machine.config, machine.known_groups, now)
+        monitor.record_reports(polled, table, machine.config, machine.known_groups, now, self.archiver_record())
         if not monitor.is_complete(table, now):
             return
         seen = monitor.observe(table, now)

@@ -15,6 +15,7 @@ from shardkv.shardctrler.nodes.departures import Departure
 from shardkv.shardctrler.nodes.followers import LaggingFollowers
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.options import CONTROLLERS, NodeOptions
+from shardkv.shardctrler.nodes.retention import NO_RECORD, ArchiverRecord
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe
 from shardkv.shardctrler.nodes.timers import HeldTimers
 from shardkv.shardctrler.shard_map import Config, Gid
@@ -159,6 +160,7 @@ class Monitor:
         config: Config,
         known_groups: Collection[Gid],
         now: float,
+        archiver: ArchiverRecord = NO_RECORD,
     ) -> None:
         """Record the result of polling all groups."""
         self.reports = {gid: report for gid, report in polled.items() if report is not None}
@@ -171,7 +173,7 @@ class Monitor:
         self._update_down_timers(polled.keys() - self.reports.keys(), table, now)
         known = {gid: report for gid, report in polled.items() if gid in known_groups}
         for departure in self._departures.values():
-            departure.record(known, config.num, now, elapsed=now - self._polled_at)
+            departure.record(known, config.num, now, elapsed=now - self._polled_at, archiver=archiver)
         self._polled_at = now
         if self._has_resumed:
             self.published.keep(self._read_timers(table, now), now)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine
@@ -12,8 +13,24 @@ NOT_NEEDED = PlannerLine("")
 UNARCHIVED = PlannerLine("an archiver has not read all of its log")
 
 
+class ArchiverRecord(NamedTuple):
+    """What the controllers know about the archiver. A group knows only of one that has called its processes."""
+
+    # These groups have left since the last complete round of an archiver that has run within the last day. A
+    # later round proves that the archiver has found the group, and calls it for as long as it needs its log.
+    departed_since: Collection[Gid] = ()
+    is_forgotten: bool = False  # `shardkv backup forget-archiver` has declared that none will come.
+
+
+NO_RECORD = ArchiverRecord()
+
+
 def retention_reason(
-    gid: Gid, reports: Mapping[Gid, pb.GroupReport | None], config_num: int, last_index: int
+    gid: Gid,
+    reports: Mapping[Gid, pb.GroupReport | None],
+    config_num: int,
+    last_index: int,
+    archiver: ArchiverRecord = NO_RECORD,
 ) -> PlannerLine:
     """Why a departed group may still be needed, or `NOT_NEEDED`, which is empty.
 
@@ -28,5 +45,8 @@ def retention_reason(
     for other, report in reports.items():
         if not report or report.config_num < config_num or gid in report.partners:
             return PlannerLine(f"group {other} may not have finished its migrations", [other])
-    has_archiver = own.archived_index > 0
-    return UNARCHIVED if has_archiver and own.archived_index < last_index else NOT_NEEDED
+    if archiver.is_forgotten:
+        return NOT_NEEDED
+    was_called = own.archived_index > 0
+    is_unread = own.archived_index < last_index if was_called else gid in archiver.departed_since
+    return UNARCHIVED if is_unread else NOT_NEEDED

@@ -249,7 +249,8 @@ class History:
             return Cutoff(
                 last,
                 f"{subject} is empty or incomplete, because no archiver has read that group's log to its end: "
-                "let `shardkv backup archive` run while the group does, or choose another moment",
+                "if the group still has its data, start it and run `shardkv backup archive`. Otherwise choose "
+                "a time that `shardkv backup list` offers",
             )
         if until_ms > self._watermark.time_ms:
             return Cutoff(

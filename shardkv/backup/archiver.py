@@ -57,6 +57,7 @@ from shardkv.raft.protocol.messages import Index, Term
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Dialer
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.text import format_time
 
 # Log lines keep their released name, which operators' searches and filters use.
 log = logging.getLogger("shardkv.backup.archive")
@@ -139,6 +140,7 @@ class Archiver:
         self._admission = Admission(self._roster, self._watermarks, store)
         # These groups have handed a shard over since their last watermark, perhaps to an unknown group.
         self._handing_over: set[ArchivedGroup] = set()
+        self._unread: set[ArchivedGroup] = set()  # These groups were gone before their logs were read.
         self._continued: Manifest | None = None  # The archive had no gap after this backup, when last checked.
         self._leases = ArchiverLeases(controller, dialer, self._roster)
         # Each group has at most one task, until a round has collected its outcome.
@@ -273,6 +275,8 @@ class Archiver:
 
     def continues(self, manifest: Manifest) -> bool:
         """Whether the archive has no gap and no fork after this backup."""
+        if any(_precedes_drain(manifest, self._roster.members[name]) for name in self._unread):
+            return False
         return not any(self._is_broken_after(manifest, group, found) for group, found in self.breaks.items())
 
     def _is_broken_after(self, manifest: Manifest, group: ArchivedGroup, found: Break) -> bool:
@@ -347,9 +351,31 @@ class Archiver:
         await self._run_tasks(members, max_wait)
         results += self._collect_finished()
         await self._admission.close_drained()
+        self._record_unread_groups()
         if accounts_error is not None:
             raise accounts_error
         return results
+
+    def _record_unread_groups(self) -> None:
+        """Find the gaps of the groups that have gone silent before their logs were read, and log each once.
+
+        A lost group is an incident instead, for which the schedule holds the backup before it (`holds.py`).
+        """
+        unread = set()
+        for member in self._roster.at(Stage.CLOSED, Stage.DONE):
+            watermark = self._watermarks.get(member.name)
+            if watermark is None or not watermark.unread_from_ms or not member.is_silent or member.is_lost:
+                continue
+            unread.add(member.name)
+            if member.name not in self._unread:
+                log.error(
+                    "group %d has left and does not reply, but its log was not read to the end: the archive "
+                    "has a gap until %s, which `shardkv backup list` shows. If the group still has its data, "
+                    "start it within a day of its departure",
+                    member.name.gid,
+                    format_time(watermark.absent_from_ms),
+                )
+        self._unread = unread
 
     async def _run_tasks(self, members: Sequence[Member], max_wait: float | None) -> None:
         """Start a task for each of these groups that has none, and wait for all tasks."""
@@ -394,6 +420,7 @@ class Archiver:
     async def _archive_departed(self, member: Member) -> RoundResult | None:
         """Like `_archive`, for a group that has left the map. Returns None if there is nothing to read."""
         statuses = await self._roster.probe(member)
+        member.is_silent = not statuses
         # The cluster keeps a drained group running until a lease has told it that its log is archived.
         is_waiting = any(
             each.archive and each.archive.archived_index < each.archive.last_index for each in statuses
@@ -566,6 +593,12 @@ class Archiver:
         digest, stored = await asyncio.to_thread(self._store.pack, content)
         segment = Segment(self._cluster, group, entries[0].index, entries[-1].index, digest)
         await self._store.put(segment.name, stored)
+
+
+def _precedes_drain(manifest: Manifest, member: Member) -> bool:
+    """Whether a backup has this departed group, or is from before its join. This needs no clock."""
+    is_backed_up = manifest.find_group(member.name.gid, member.name.incarnation) is not None
+    return is_backed_up or manifest.config_num < member.joined
 
 
 def _check_incarnation(group: ArchivedGroup, reply: pb.LogReply) -> None:

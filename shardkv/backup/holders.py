@@ -60,9 +60,8 @@ def held_ranges(
             reason = "; ".join(failures[:MAX_NAMED_GROUPS]) or (
                 "they were moving between groups, or no archiver has read their group. Choose another moment"
             )
-            raise BackupError(
-                f"{when} no group of the backup or the archive has the keys from {start!r} to {end!r}: {reason}"
-            )
+            keys = f"keys from {quote_key(start)} to {quote_key(end) if end else 'the end'}"
+            raise BackupError(f"{when} no group of the backup or the archive has the {keys}: {reason}")
         descriptor, group = copy
         if descriptor.restore_lock is not None:
             raise BackupError(

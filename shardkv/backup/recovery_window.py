@@ -1,7 +1,8 @@
 """Computes the recovery window of a backup: the latest time that `restore --at` accepts with the archive.
 
 The window ends at the latest time at which each group either has its log archived without a gap, or had no
-shard. The watermarks say when that was (`watermarks.py`).
+shard. The watermarks say when that was (`watermarks.py`). So a window continues after a group has left,
+even if a part of that group's log is missing. `gaps` lists those periods.
 
 This reads the watermarks and the names of the segments, and single segments only at a gap or after `shardkv
 recover`. So it is cheap enough for `backup list`, but only a restore proves that every segment is intact.
@@ -45,6 +46,14 @@ class _Start(NamedTuple):
         if part is None:
             return cls(manifest.cluster, group)
         return cls(manifest.cluster, group, part.index, part.term, part.last)
+
+
+class Gap(NamedTuple):
+    """The times between these two, both excluded, may need a part of a group's log that is not archived."""
+
+    after_ms: int
+    before_ms: int
+    gid: int
 
 
 class RecoveryWindows:
@@ -127,6 +136,37 @@ class RecoveryWindows:
             else:
                 return until_ms if until_ms < MAX_TIME_MS else None
         return None
+
+    async def gaps(self, manifest: Manifest) -> list[Gap]:
+        """The periods that the backup's window excludes, the earliest first. Raises BackupError."""
+        end_ms = await self.end_ms(manifest)
+        if end_ms is None:
+            return []
+        gaps = []
+        for group, all_series in (await self._groups_after(manifest)).items():
+            watermark = all_series[-1].watermark
+            if watermark is None:
+                continue
+            log_end_ms = await self._checked_end_ms(group, manifest)
+            is_interrupted = log_end_ms < watermark.time_ms
+            if is_interrupted or watermark.unread_from_ms:
+                after_ms = max(manifest.time_ms, log_end_ms if is_interrupted else watermark.unread_from_ms)
+                if after_ms < min(watermark.absent_from_ms, end_ms):
+                    gaps.append(Gap(after_ms, watermark.absent_from_ms, group.gid))
+        return sorted(gaps)
+
+    async def limiting_gids(self, manifest: Manifest, end_ms: int) -> list[int]:
+        """The groups because of which the backup's window ends at this time. Raises BackupError."""
+        archived = await self.series_by_group(manifest.cluster)
+        limiting = {
+            *(_groups_in(manifest) - archived.keys()),
+            *await self._rejecting(manifest.cluster, end_ms + 1),
+        }
+        for group, all_series in (await self._groups_after(manifest)).items():
+            log_end_ms = await self._checked_end_ms(group, manifest)
+            if _last_covered_ms(end_ms + 1, log_end_ms, all_series[-1].watermark) <= end_ms:
+                limiting.add(group)
+        return sorted({group.gid for group in limiting})
 
     async def _groups_after(self, manifest: Manifest) -> dict[ArchivedGroup, list[SeriesEnd]]:
         """The groups that are in the backup, or have belonged to the archive at any time since."""

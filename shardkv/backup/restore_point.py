@@ -23,7 +23,7 @@ from shardkv.backup.clusters import BackedUpCluster, GroupIdentity, group_by_clu
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.store import Store
-from shardkv.wire.util.text import format_time, plural
+from shardkv.wire.util.text import format_ranges, format_time, plural
 
 # A slow group may lag in the archiver's rounds, so the groups' archives may normally end this far apart.
 MAX_ROUND_MS = 60_000
@@ -147,8 +147,13 @@ async def _latest_point(
     has_gap = min(ends, default=0) > latest.time_ms
     has_lagging_group = max(ends, default=0) > latest.time_ms + MAX_ROUND_MS
     if has_gap or has_lagging_group:
+        gids = await windows.limiting_gids(manifest, time_ms)
+        if len(gids) > 1:
+            cause = f"the logs of groups {format_ranges(gids)} have gaps, or end earlier"
+        else:
+            cause = f"the log of {f'group {gids[0]}' if gids else 'a group'} has a gap, or ends earlier"
         warn(
             f"the latest time that can be restored is {format_time(latest.time_ms)}, although parts of the "
-            f"archive reach {format_time(max(ends))}: the log of a group has a gap, or ends earlier"
+            f"archive reach {format_time(max(ends))}: {cause}"
         )
     return latest

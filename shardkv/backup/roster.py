@@ -59,6 +59,7 @@ class Member:
     is_replaced: bool = False  # Another group has joined with its number since.
     is_recent: bool = False  # The controllers count it as recently departed.
     has_returned: bool = False  # Its watermark was closed, so pruning may have deleted a part of its log.
+    is_silent: bool = False  # It has left, and had no leader that replied when it was last probed.
     is_read_to_end: bool = False  # The archive has its log up to the release of its last shard.
     # These are times of the event loop: when the group was found to be drained, and when the copying for its
     # last watermark began.

@@ -63,7 +63,12 @@ class Watermarks:
         async with self._locks[member.name]:
             known = self.get(member.name) or EMPTY
             watermark = replace(
-                known, last_index=end.last_index, term=end.term, time_ms=end.time_ms, clock_ms=end.clock_ms
+                known,
+                last_index=end.last_index,
+                term=end.term,
+                time_ms=end.time_ms,
+                clock_ms=end.clock_ms,
+                unread_from_ms=0,
             )
             if member.stage is Stage.OPEN:
                 watermark = replace(watermark, has_left=False, joined=max(known.joined, member.joined))
@@ -80,6 +85,9 @@ class Watermarks:
                 closed = replace(
                     closed, joined=max(stored.joined, member.joined), absent_from_ms=absent_from_ms
                 )
+                if member.drained_at is not None and member.archived_at < member.drained_at:
+                    unread_from_ms = stored.unread_from_ms or max(1, stored.covered_ms)  # 0 would mean no gap.
+                    closed = replace(closed, unread_from_ms=unread_from_ms)
             await self._write(series, closed)
 
     async def _read(self, group: ArchivedGroup) -> tuple[ArchivedGroup, Watermark | None]:

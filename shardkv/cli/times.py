@@ -63,8 +63,9 @@ def parse_iso_time(parameter: click.Parameter, text: str) -> int:
     # West of Greenwich, a local time is read as hours too early, and nothing else would show that.
     if when.tzinfo is None and time_ms > 0 and time.localtime(time_ms // 1000).tm_gmtoff:
         with suppress(ValueError, OverflowError):  # The last day of the year 9999 may have no local time.
+            local = when.astimezone().isoformat(timespec="milliseconds" if when.microsecond else "seconds")
             warn(
                 f"shardkv: {parameter.opts[0]} {text!r} has no time zone, so it was read as UTC. For local "
-                f"time, give {when.astimezone().isoformat()}"
+                f"time, give {local}"
             )
     return time_ms

@@ -7,7 +7,7 @@ from functools import partial
 from shardkv.observe.pods import any_pod
 from shardkv.observe.replica_problems import Problem, ProblemKind
 from shardkv.wire.status import BackupStatus, Statuses, reachable
-from shardkv.wire.util.text import format_duration
+from shardkv.wire.util.text import format_duration, format_time
 
 # A report is late after this many of its periods, which leave time for the work itself, plus `GRACE_SECONDS`.
 LATE_PERIODS = {"archive": 3.0, "backup": 1.25}
@@ -26,6 +26,9 @@ def backup_problems(controllers: Statuses) -> list[Problem]:
     late = _lateness(controllers, "archive")
     if late:
         text = f"the archiver has stopped or is failing: it has completed no round {late}"
+        newest = min(_records(controllers, "archive"), key=lambda each: (not each.has_succeeded, each.age_ms))
+        if newest.until_ms:
+            text += f". The archive has reached {format_time(newest.until_ms)}"
         found.append(Problem(ProblemKind.ARCHIVE_STOPPED, f"{text}. {advice(what='it')}"))
     late = _lateness(controllers, "backup")
     if late:

@@ -88,6 +88,8 @@ class BackupTimes:
         statuses = {}
         for kind, progress in self._progress.items():
             status = BackupStatus(has_succeeded=bool(progress.time_ms), age_ms=self._age_ms(progress.done_at))
+            if progress.time_ms:
+                status.until_ms = self.until_ms[kind]
             if progress.announced_at is not None:
                 status.period_ms = progress.period_ms
                 status.period_age_ms = self._age_ms(progress.announced_at)

@@ -11,11 +11,12 @@ import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 from shardkv.observe.group_statuses import gather_statuses
 from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS, Overview
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.nodes.retention import UNARCHIVED, retention_reason
+from shardkv.shardctrler.nodes.retention import NO_RECORD, UNARCHIVED, ArchiverRecord, retention_reason
 from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
@@ -26,7 +27,7 @@ from shardkv.wire.util.text import plural
 MAX_CHANGES = 8  # One call fetches at most this many map changes to find the sources of unfinished migrations.
 LOST_ARCHIVER_ADVICE = (
     "the archiver no longer calls, so run `shardkv backup archive URL` again. If you no longer need the "
-    "archive, stop the group anyway"
+    "archive, run `shardkv backup forget-archiver`"
 )
 
 
@@ -38,6 +39,7 @@ class DepartedGroup:
     replicas: Statuses
     shards: Sequence[ShardId]
     reason: str = ""  # The result of `retention_reason`. It is empty if no replica of the group replies.
+    archiver_silent_seconds: float = inf  # The time since an archiver last reported to the controllers.
 
     @property
     def readers(self) -> list[str]:
@@ -60,7 +62,8 @@ class DepartedGroup:
     def has_lost_archiver(self) -> bool:
         """Whether the group is needed only for an archiver that has stopped calling, so waiting is useless."""
         archives = [status.archive for status in reachable(self.replicas).values() if status.archive]
-        return self.reason == UNARCHIVED and all(each.silent_seconds > LEASE_SECONDS for each in archives)
+        silent_seconds = min((each.silent_seconds for each in archives), default=self.archiver_silent_seconds)
+        return self.reason == UNARCHIVED and silent_seconds > LEASE_SECONDS
 
     @property
     def can_stop(self) -> bool:
@@ -136,14 +139,31 @@ async def find_departed(
     running = [*overview.groups, *(gid for gid in gids if reachable(groups[gid]))]
     config_num = overview.config.num
     reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
+    archiver, silent_seconds = _archiver_record(overview.controllers)
     found = []
     for gid, replicas in groups.items():
         ends = [status.archive.last_index for status in reachable(replicas).values() if status.archive]
-        reason = retention_reason(gid, reports, config_num, max(ends, default=0)) if gid in reports else ""
-        found.append(DepartedGroup(gid, replicas, _needed_for(gid, everyone, sources.get(gid, set())), reason))
+        last_index = max(ends, default=0)
+        reason = retention_reason(gid, reports, config_num, last_index, archiver) if gid in reports else ""
+        shards = _needed_for(gid, everyone, sources.get(gid, set()))
+        found.append(DepartedGroup(gid, replicas, shards, reason, silent_seconds))
     return [
         group for group in found if not group.can_stop or (group.gid in recent and any(group.replicas.values()))
     ]
+
+
+def _archiver_record(controllers: Statuses) -> tuple[ArchiverRecord, float]:
+    """The newest record of the archiver, and its age in seconds. Controllers miss reports while down."""
+    informed = [status for status in reachable(controllers).values() if "archive" in status.backups]
+    if not informed:
+        return NO_RECORD, inf
+    newest = min(informed, key=lambda status: status.backups["archive"].silent_ms)
+    archive = newest.backups["archive"]
+    # A controller that lags may not have applied a departure yet. So a group counts if any controller names it
+    # that has not missed the last round.
+    current = [status for status in informed if status.backups["archive"].until_ms == archive.until_ms]
+    departed_since = {gid for status in current for gid in status.departed_since_archive}
+    return ArchiverRecord(departed_since, archive.is_forgotten), archive.silent_ms / 1000
 
 
 def _report(replicas: Statuses, config_num: int) -> GroupReport | None:

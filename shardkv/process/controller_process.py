@@ -33,7 +33,7 @@ from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secret_rotation import reject_rotation
-from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.status import BackupStatus, ReplicaStatus
 
 # A controller closes the connections of a revoked certificate after this time, so that replies still leave.
 GRACE_SECONDS = REVOCATION_GRACE_SECONDS[0]
@@ -137,6 +137,9 @@ class ControllerProcess(ServerProcess):
 
     async def record_backup(self, payload: bytes) -> None:
         await self._backups.record(payload)
+
+    def archive_status(self) -> BackupStatus | None:
+        return self._backups.status().get("archive")
 
     def on_node_event(self, event: nodes_pb2.NodeEvent) -> None:
         self._audit.record("admin", who=event.user, what=event.what, allowed=True, why=event.reason)

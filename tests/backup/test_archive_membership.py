@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, redirect_stdout
 from dataclasses import astuple
 from functools import partial, wraps
+from io import StringIO
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -22,11 +23,14 @@ from shardkv.backup.archive import Watermark, read_all_ends, watermark_name
 from shardkv.backup.archiver import Archiver, Break
 from shardkv.backup.create import Backup
 from shardkv.backup.manifest import BackupError, Manifest, manifest_name
+from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import LATEST, choose_restore_point
+from shardkv.cli.commands.backup import _print_listing, _read_listing
 from shardkv.server.reports import shard_status
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.wire.util.text import format_time
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim.backup_archiver import ArchiverDialer, SlowMigrations
@@ -95,6 +99,9 @@ class Site:
         point = await choose_restore_point(self.store, "", at)
         with TemporaryDirectory() as directory, closing(Restore(self.store, Path(directory))) as restore:
             return {key for key, _ in restore.pairs(await restore.rebuild(point.manifest, point.time_ms))}
+
+    async def gaps(self):
+        return await RecoveryWindows(self.store).gaps(await catalog.find(self.store, self.first_backup))
 
     async def ends(self, gid):
         archived = await read_all_ends(self.store, CLUSTER)
@@ -223,9 +230,32 @@ async def test_a_group_that_drains_while_it_is_unreachable_is_read_once_it_repli
     await site.assert_archives_new_writes()
     with pytest.raises(BackupError, match="the archive of group 2"):
         await site.restored(at_ms)
+    (gap,) = await site.gaps()
+    assert gap.gid == 2 and gap.after_ms < at_ms < gap.before_ms
     site.dialer.failing_gids.clear()
     await site.round()
-    assert await site.restored(at_ms) == written
+    assert await site.restored(at_ms) == written and not await site.gaps()
+    assert site.archiver.continues(await catalog.find(site.store, site.first_backup))
+
+
+@at_site
+async def test_a_group_that_is_stopped_after_its_log_was_read_leaves_no_gap(site):
+    await site.leave(2)
+    await site.round()
+    site.world.wipe_group(2)
+    await site.assert_archives_new_writes()
+    assert not await site.gaps()
+    assert site.archiver.continues(await catalog.find(site.store, site.first_backup))
+
+
+@at_site
+async def test_the_latest_restore_point_names_the_group_that_limits_it(site):
+    site.dialer.failing_gids.append(2)
+    await asyncio.sleep(60)
+    await site.round()
+    warnings = []
+    await choose_restore_point(site.store, "", LATEST, warn=warnings.append)
+    assert "the log of group 2 has a gap, or ends earlier" in warnings[0]
 
 
 @pytest.mark.parametrize("has_left", [False, True])
@@ -374,7 +404,8 @@ async def test_a_drained_group_is_pruned_without_an_archiver(site):
 
 @pytest.mark.parametrize("is_gone", [False, True])
 @at_site
-async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is_gone):
+async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is_gone, caplog):
+    before = set(site.keys)
     await site.join_with_a_shard(3)
     written = await site.write()
     at_ms = true_ms() + 1
@@ -384,11 +415,29 @@ async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is
         site.world.wipe_group(3)
     await site.start_archiver()
     await site.assert_archives_new_writes()
-    if is_gone:
-        with pytest.raises(BackupError, match=r"the archive of group 3 .* no archiver has read"):
-            await site.restored(at_ms)
-    else:
-        assert await site.restored(at_ms) == written
+    manifest = await catalog.find(site.store, site.first_backup)
+    assert site.archiver.continues(manifest) != is_gone
+    if not is_gone:
+        assert await site.restored(at_ms) == written and not await site.gaps()
+        return
+    with pytest.raises(BackupError, match=r"keys from '.*the archive of group 3 .* no archiver has read"):
+        await site.restored(at_ms)
+    (gap,) = await site.gaps()
+    assert gap.gid == 3 and gap.after_ms < at_ms < gap.before_ms
+    assert await site.restored(gap.after_ms) == before and await site.restored(gap.before_ms) > written
+    await site.round()
+    assert caplog.text.count("group 3 has left and does not reply") == 1
+
+    listed, _ = await _read_listing(site.store)
+    with redirect_stdout(StringIO()) as printed:
+        _print_listing(listed)
+    assert f"between {format_time(gap.after_ms)} and {format_time(gap.before_ms)}" in printed.getvalue()
+
+    newer = await catalog.find(site.store, await site.back_up())
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+    assert site.archiver.continues(newer) and not site.archiver.continues(manifest)
+    assert await site.gaps() == [gap] and not await RecoveryWindows(site.store).gaps(newer)
 
 
 @at_site

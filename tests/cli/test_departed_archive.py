@@ -8,10 +8,14 @@ import pytest
 
 from shardkv.backup.archiver import Archiver
 from shardkv.backup.source import wall_clocks
+from shardkv.observe.backup_times import report_backup
 from shardkv.server.backups import BackupService
 from shardkv.shardctrler.nodes.options import OPTIONS
+from shardkv.wire.status import ReplicaStatus
 from tests.backup.in_memory import InMemory
 from tests.cli.test_departed import CAN_STOP
+from tests.sim.backup_archiver import Reports
+from tests.sim.backup_model import true_ms
 from tests.sim.console import Console
 from tests.sim.hosts import service_of
 from tests.sim.loop import world_time
@@ -64,6 +68,58 @@ async def test_an_archiver_that_has_stopped_ends_the_wait_and_its_next_run_relea
     async with (await start_archiver(world, store)).retaining_logs():
         pass
     assert CAN_STOP in (await console.type("status")).stdout
+
+
+async def report_round(world, age=0.0):
+    """Tell only the controller of a round, as if the groups had started since."""
+    host, reports = world.of(0)[0].server.host, Reports()
+    host.record_backup, host.status = reports.record, lambda: ReplicaStatus(backups=reports.status())
+    await report_backup(world._dialer, world.controllers, "archive", true_ms(), age)
+
+
+@pytest.mark.costly
+@two_groups
+async def test_a_group_that_no_archiver_has_called_waits_for_the_one_that_the_controllers_know(world):
+    console = Console(world)
+    await report_round(world, age=10)
+    left = await console.type(*LEAVE, "--wait-timeout", "10")
+    assert left.exit_code == 3 and f"{NEEDED}: keep it running" in left.stderr
+    left = await console.type(*LEAVE, "--wait-timeout", "1000")
+    assert left.exit_code == 0 and "run `shardkv backup archive URL` again" in left.stdout
+    assert world.of(0)[0].server.nodes.executor.archiver_record().departed_since == {2}
+    async with (await start_archiver(world, InMemory())).retaining_logs():
+        pass
+    assert CAN_STOP in (await console.type("status")).stdout
+
+    await report_round(world)
+    world.kill(world.of(2)[0])
+    await world.start(world.of(2)[0])
+    await asyncio.sleep(5)
+    assert CAN_STOP in (await console.type("status")).stdout, "a restart does not begin the wait again"
+
+
+@two_groups
+async def test_the_wait_for_an_archiver_ends_a_day_after_its_last_report(world):
+    console = Console(world)
+    await report_round(world, age=OPTIONS.archiver_seconds - 20)
+    assert NEEDED in (await console.type(*LEAVE)).stdout
+    await asyncio.sleep(20)
+    assert CAN_STOP in (await console.type("status")).stdout
+
+
+@pytest.mark.parametrize("was_called", [False, True])
+def test_forget_archiver_ends_the_wait(was_called):
+    @two_groups
+    async def scenario(world):
+        console = Console(world)
+        if was_called:
+            await start_archiver(world, InMemory())
+        await report_round(world, age=1)
+        assert NEEDED in (await console.type(*LEAVE, "--wait-timeout", "5")).stderr
+        assert (await console.type("backup", "forget-archiver")).exit_code == 0
+        assert CAN_STOP in (await console.type("status")).stdout
+
+    scenario()
 
 
 @two_groups

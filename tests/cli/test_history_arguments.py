@@ -89,6 +89,7 @@ def list_at_noon(monkeypatch):
         ("2026-01-01T12:01:00Z", "UTC", 0, "read as 2026-01-01T12:01:00.000Z, which is in the future"),
         ("2026-01-01T12:01:01Z", "UTC", 2, "clock shows 2026-01-01T12:00:00.000Z"),
         ("2026-01-01 13:55", "EET-2", 2, "read as UTC. For local time, give 2026-01-01T13:55:00+02:00"),
+        ("2026-01-01 13:55:00.25", "EET-2", 2, "For local time, give 2026-01-01T13:55:00.250+02:00"),
         ("2026-01-01 06:55", "EST5", 0, "read as UTC. For local time, give 2026-01-01T06:55:00-05:00"),
         ("15", "UTC", 2, "neither a duration"),
         ("-5m", "UTC", 2, "neither a duration"),

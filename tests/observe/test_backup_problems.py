@@ -11,7 +11,7 @@ from shardkv.observe.backup_times import FILE, MAX_AHEAD_MS, BackupTimes, announ
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.status import ReplicaStatus
-from shardkv.wire.util.text import format_duration
+from shardkv.wire.util.text import format_duration, format_time
 from tests.doubles import controller_double
 from tests.sim.virtual_time import in_virtual_time
 
@@ -63,6 +63,13 @@ def test_a_report_is_late_by_its_own_period(one, reporter_ahead, ahead):
     assert one.times.until_ms["archive"] <= (one.wall() - 431) * 1000
     one.report(archive=one.wall(), archive_age=0, backup=one.wall(), backup_age=0)
     assert kinds(one) == [] and one.times.until_ms["archive"] == one.wall() * 1000
+
+
+def test_a_stopped_archive_is_reported_with_the_time_that_it_has_reached(one):
+    reached = one.wall()
+    one.report(archive_period=10, archive=reached, archive_age=0)
+    one.now += 100
+    assert f"The archive has reached {format_time(reached * 1000)}." in backup_problems(statuses(one))[0]
 
 
 def test_restarts_of_the_archiver_and_the_controller_do_not_hide_that_no_backup_was_ever_made(one):

@@ -7,7 +7,7 @@ import pytest
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, WHOLE_GROUP, Callee, Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS
-from shardkv.shardctrler.nodes.retention import UNARCHIVED
+from shardkv.shardctrler.nodes.retention import UNARCHIVED, ArchiverRecord
 from shardkv.shardctrler.nodes.state import NodeTable, changed
 from shardkv.shardctrler.nodes.survey import Survey
 from shardkv.shardctrler.shard_map import Config
@@ -114,6 +114,20 @@ def test_a_departed_group_waits_for_an_archiver_only_for_a_limited_time(archived
     report = pb.GroupReport(gid=1, applied_index=9, archived_index=archived_index)
     for now, expected in ((0, reason), (seconds - 1, reason), (seconds, "")):
         monitor.record_reports({1: report}, table, Config(), {1}, now)
+        assert monitor.observe(table, now).departed == {1: expected}
+
+
+@pytest.mark.parametrize("later", [ArchiverRecord(), ArchiverRecord(is_forgotten=True)])
+def test_a_departed_group_that_no_archiver_has_called_waits_while_the_controllers_expect_one(later):
+    monitor, table = Monitor(0.0, OPTIONS), NodeTable()
+    report = pb.GroupReport(gid=1, applied_index=9)
+    expecting = ArchiverRecord(departed_since={1})
+    for now, archiver, expected in (
+        (0, expecting, UNARCHIVED),
+        (3600, expecting, UNARCHIVED),
+        (3601, later, ""),
+    ):
+        monitor.record_reports({1: report}, table, Config(), {1}, now, archiver)
         assert monitor.observe(table, now).departed == {1: expected}
 
 

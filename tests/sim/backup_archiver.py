@@ -40,7 +40,7 @@ class Observation:
     has_problem: bool  # Whether `status` reports a problem with the archive.
 
 
-class _Reports(BackupTimes):
+class Reports(BackupTimes):
     """The controllers' record of the archiver's reports, without its file."""
 
     def __init__(self) -> None:
@@ -58,7 +58,7 @@ class ArchiverDialer(SimDialer):
         self.world = world
         self.failing_gids: list[int] = []
         self.called_gids: set[int] = set()
-        self.reports = _Reports()
+        self.reports = Reports()
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         gid = self.world.processes[address].gid

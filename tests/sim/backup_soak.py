@@ -5,7 +5,8 @@ also during backups. Each seed adds one of the sets of faults in `PROFILES`. Aft
 restored, as are random times. `backup_model.py` compares them with the writes.
 
 At some points of the run, the store and the status are recorded. Every time that `backup list` or `status`
-offers there must be restored exactly, and `status` must report an archive that has stopped advancing.
+offers there must be restored exactly, and `status` must report an archive that has stopped advancing. A restore
+may reject only a time that `backup list` does not offer, because it is in a listed gap or after the window.
 """
 
 from __future__ import annotations
@@ -116,7 +117,7 @@ class Scenario:
         skews_ms = {machine: rng.randint(-self.max_skew_ms, self.max_skew_ms) for machine in self.machines}
         has_short_logs = self.has_short_logs = self.has_drains and rng.random() < 0.3
         self.world = Machines(seed, skews_ms, compact_bytes=2000 if has_short_logs else Settings.compact_bytes)
-        self.may_have_gaps = has_short_logs  # If so, a restore may reject a time that was not offered.
+        self.may_have_gaps = has_short_logs  # If so, a restore may reject a time that is not offered.
         self.unreliable_machine = rng.choice(self.machines)  # Only the clock of this machine is stepped.
         self.model = Model(self.world, rng)
         self.store = SlowStore()
@@ -401,9 +402,20 @@ class Scenario:
             await self.check_restore("restore of a backup", self.store, manifest.id, None)
         for observation in self.observations:
             await self.check_offers(observation)
-        for at_ms in self.times_to_restore(end_ms):
+        gaps = await RecoveryWindows(self.store).gaps(self.backups[0])
+        self.counts["listed gap"] += len(gaps)
+        edges = [edge_ms for gap in gaps for edge_ms in (gap.after_ms, gap.before_ms)]
+        for at_ms in [*self.times_to_restore(end_ms), *edges]:
             base = self.rng.choice(["", self.backups[0].id])
-            await self.check_restore("restore of a given time", self.store, base, at_ms, self.may_have_gaps)
+            may_fail = self.may_have_gaps and not await self.is_offered(base, at_ms)
+            await self.check_restore("restore of a given time", self.store, base, at_ms, may_fail)
+
+    async def is_offered(self, backup_id: str, at_ms: int) -> bool:
+        """Whether `backup list` offers this time for the backup that a restore chooses."""
+        manifest = (await choose_restore_point(self.store, backup_id, at_ms)).manifest
+        windows = RecoveryWindows(self.store)
+        is_in_gap = any(gap.after_ms < at_ms < gap.before_ms for gap in await windows.gaps(manifest))
+        return not is_in_gap and at_ms <= (await windows.end_ms(manifest) or manifest.time_ms)
 
     async def check_offers(self, seen: Observation) -> None:
         """Restore the times that `backup list` and `status` have offered, and check the report of a stall."""

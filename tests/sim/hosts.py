@@ -54,6 +54,9 @@ class SimControllerHost(SimHost):
     def keeping_connected(self, request):
         return nullcontext()
 
+    def archive_status(self):
+        return self.status().backups.get("archive")
+
     async def record_backup(self, payload):
         pass
 

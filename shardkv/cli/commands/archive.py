@@ -18,11 +18,11 @@ from shardkv.backup.create import Backup
 from shardkv.backup.manifest import first_error
 from shardkv.backup.schedule import Schedule
 from shardkv.backup.store import Store
+from shardkv.cli.archive_log import log_line, log_note, logging_with_times
 from shardkv.cli.archive_service import install_archiver
 from shardkv.cli.backup_options import (
     MEGABYTE,
     open_given_store,
-    print_note,
     rate_option,
     store_options,
     url_argument,
@@ -105,7 +105,8 @@ def archive(
     after 15 seconds, and the entries are kept for 2 minutes. If entries are lost, the archiver reports a gap.
 
     A group that has left must keep running until the archiver has read its log, if the archiver ran within the
-    last day. If `admin leave --wait` says that the archiver has stopped, start it again.
+    last day. If `admin leave --wait` says that the archiver has stopped, start it again, or run
+    `shardkv backup forget-archiver`. If the group is stopped too early, the archive has a gap.
 
     --install creates the user shardkv, gives it the directory at URL, copies the login and the key to
     /etc/shardkv/archive/, and writes the options to /etc/shardkv/archive.toml. The S3 settings go to
@@ -126,11 +127,16 @@ def archive(
     given = find_controllers(controllers)
     addresses = given  # A new session contacts these.
     spared: set[str] | None = None  # The store is listed only once, even if the command has to reconnect.
-    open_for_writing = partial(open_given_store, url, endpoint, region, key_file, create=True)
+    click.get_current_context().with_resource(logging_with_times())
+
+    def open_for_writing() -> Store:
+        store = open_given_store(url, endpoint, region, key_file, create=True)
+        store.on_wait = log_note
+        return store
 
     def new_runner(session: Session, store: Store) -> ArchiveRunner:
         return ArchiveRunner(
-            session, store, interval, encryption_login, partial(_print_round, output), print_note
+            session, store, interval, encryption_login, partial(_print_round, output), log_note
         )
 
     async def try_start(session: Session) -> None:
@@ -151,14 +157,14 @@ def archive(
 
         def new_backup() -> Backup:
             login = encryption_login()
-            return Backup(controller, dialer, store, Random(), rate * MEGABYTE, on_note=print_note, login=login)
+            return Backup(controller, dialer, store, Random(), rate * MEGABYTE, on_note=log_note, login=login)
 
         try:
             await runner.start_or_announce(every)
             if spared is None:
                 spared = await _backups_to_spare(store, every)
             schedule = Schedule(
-                controller, dialer, store, runner.archiver, new_backup, every, keep, print_note, spared
+                controller, dialer, store, runner.archiver, new_backup, every, keep, log_note, spared
             )
             await runner.run_with_schedule(schedule)
         except ExceptionGroup as failed:
@@ -189,18 +195,20 @@ def archive(
         option = ",".join(addresses) if controllers else None
         await in_session(option, work, tls=tls)
 
-    run_async(partial(retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS, print_note))
+    run_async(partial(retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS, log_note))
 
 
 def _print_round(output: str, archived: list[RoundResult]) -> None:
     for done in archived:
         if done.gap_after:
-            warn(f"group {done.gid}: the archive misses entries after {done.gap_after}: make a new backup")
+            log_line(f"group {done.gid}: the archive misses entries after {done.gap_after}: make a new backup")
         if output == "json":  # Print one document for each group and round.
             fields = {"gid": done.gid, "entries": done.entries, "last": done.last}
             print_json({"ok": True, **fields, "gap_after": done.gap_after or None})
         elif done.entries:
-            click.echo(f"group {done.gid}: {plural(done.entries, 'entry', 'entries')}, up to {done.last}")
+            log_line(
+                f"group {done.gid}: {plural(done.entries, 'entry', 'entries')}, up to {done.last}", err=False
+            )
 
 
 async def _backups_to_spare(store: Store, every: float) -> set[str]:

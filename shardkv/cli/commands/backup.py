@@ -33,7 +33,7 @@ from shardkv.backup.incident_advice import (
 from shardkv.backup.incident_times import Timeline, running_terms
 from shardkv.backup.manifest import Damaged, Manifest
 from shardkv.backup.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
-from shardkv.backup.recovery_window import RecoveryWindows
+from shardkv.backup.recovery_window import Gap, RecoveryWindows
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
 from shardkv.backup.store import Store
@@ -223,16 +223,17 @@ def key(file: Path, output: str) -> None:
 @url_argument
 @store_options
 @output_option_with(
-    "a list of archived_until, bytes, chunks, cluster, cluster_label, config_num, groups, holds, id, key, "
-    "moment, pairs, shards (pairs: the number of keys; archived_until: a time, or null; key: the id of the "
-    "encryption key, or null; cluster_label: the value for --cluster; holds: a list of backup, reason, "
-    "seconds_left)"
+    "a list of archived_until, bytes, chunks, cluster, cluster_label, config_num, gaps, groups, holds, id, "
+    "key, moment, pairs, shards (pairs: the number of keys; archived_until: a time, or null; key: the id of "
+    "the encryption key, or null; cluster_label: the value for --cluster; holds: a list of backup, reason, "
+    "seconds_left; gaps: a list of after, before, gid)"
 )
 @handle_errors
 def list_backups(url: str, endpoint: str, region: str, key_file: Path | None, output: str) -> None:
     """List the backups at URL, the oldest first.
 
-    "archived until" is the latest time that `restore --at` can reach from that backup.
+    "archived until" is the latest time that `restore --at` can reach from that backup. If the archive lacks
+    a part of the log of a group that has left, a line below the table excludes the times in that gap.
 
     "cluster" is the cluster's name, with a suffix if different clusters at URL have the same name.
 
@@ -262,6 +263,7 @@ class _ListedBackup:
     cluster_label: str
     holds: list[Hold]
     archived_until: str | None  # This is None if the archive has nothing after the backup.
+    gaps: list[Gap]
 
 
 async def _read_listing(store: Store) -> tuple[list[_ListedBackup], list[Damaged]]:
@@ -275,7 +277,10 @@ async def _read_listing(store: Store) -> tuple[list[_ListedBackup], list[Damaged
     for manifest in manifests:
         end_ms = await windows.end_ms(manifest)
         archived_until = format_time(end_ms) if end_ms else None
-        listed.append(_ListedBackup(manifest, labels[manifest.id], holds.get(manifest.id, []), archived_until))
+        gaps = await windows.gaps(manifest)
+        listed.append(
+            _ListedBackup(manifest, labels[manifest.id], holds.get(manifest.id, []), archived_until, gaps)
+        )
     return listed, corrupt + windows.damaged
 
 
@@ -283,6 +288,10 @@ def _listed_json(listed: _ListedBackup, store: Store) -> dict[str, object]:
     return _manifest_json(listed.manifest, store) | {
         "cluster_label": listed.cluster_label,
         "archived_until": listed.archived_until,
+        "gaps": [
+            {"after": format_time(gap.after_ms), "before": format_time(gap.before_ms), "gid": gap.gid}
+            for gap in listed.gaps
+        ],
         "holds": [asdict(hold) for hold in listed.holds],
     }
 
@@ -307,9 +316,15 @@ def _print_listing(listed: list[_ListedBackup]) -> None:
         ]
         if has_holds:
             row.append(_describe_holds(each.holds))
-        row.append(each.archived_until or "-")
+        exception = f" except {plural(len(each.gaps), 'gap')}" if each.gaps else ""
+        row.append((each.archived_until or "-") + exception)
         rows.append(row)
     print_table(headers, rows)
+    for gap in sorted({gap for each in listed for gap in each.gaps}):
+        print_line(
+            f"gap: the times between {format_time(gap.after_ms)} and {format_time(gap.before_ms)} may not be "
+            f"restorable, because the archive lacks a part of the log of group {gap.gid}"
+        )
 
 
 def _describe_holds(holds: list[Hold]) -> str:
@@ -328,7 +343,8 @@ def forget_archiver_command(controllers: str | None, output: str) -> None:
     """Stop reporting an archiver that is off for good.
 
     `shardkv status` then expects neither an archive nor scheduled backups, until an archiver announces them
-    again. A running archiver does that within 30 seconds. Nothing is deleted.
+    again. A running archiver does that within 30 seconds. No backup is deleted. Groups that have left no longer
+    wait for the archiver, so a cluster of nodes deletes them.
 
     \b
     Example:

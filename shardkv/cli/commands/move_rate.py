@@ -22,9 +22,9 @@ from shardkv.shardctrler.balance.state import MIN_MOVE_RATE
 def move_rate(rate: float | None, controllers: str | None, timeout: float, output: str) -> None:
     """Show or limit the speed of moves.
 
-    RATE is the most that is copied into each group, in MB/s, or 0 for no limit. Without a limit, moves use the
-    capacity that clients leave. A new limit also applies to running moves. Writes that a shard receives during
-    its move are copied regardless of the limit.
+    RATE is the most that is copied into each group, in MB/s: at least 0.1, or 0 for no limit. Without a limit,
+    moves use the capacity that clients leave. A new limit also applies to running moves. Writes that a shard
+    receives during its move are copied regardless of the limit.
 
     \b
     Examples:
