@@ -5,26 +5,32 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-from contextlib import closing
+from contextlib import closing, nullcontext, redirect_stdout
 from dataclasses import astuple
-from functools import wraps
+from functools import partial, wraps
+from io import StringIO
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from shardkv.admin.archiving import ArchiveRunner
 from shardkv.backup import catalog
 from shardkv.backup.archive import Watermark, read_all_ends, watermark_name
-from shardkv.backup.archiver import Archiver
+from shardkv.backup.archiver import Archiver, Break
 from shardkv.backup.create import Backup
-from shardkv.backup.manifest import BackupError
+from shardkv.backup.manifest import BackupError, Manifest, manifest_name
+from shardkv.backup.recovery_window import RecoveryWindows
 from shardkv.backup.restore import Restore
 from shardkv.backup.restore_point import LATEST, choose_restore_point
+from shardkv.cli.commands.backup import _print_listing, _read_listing
+from shardkv.server.reports import shard_status
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.wire.util.text import format_time
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim.backup_archiver import ArchiverDialer, SlowMigrations
@@ -94,6 +100,9 @@ class Site:
         with TemporaryDirectory() as directory, closing(Restore(self.store, Path(directory))) as restore:
             return {key for key, _ in restore.pairs(await restore.rebuild(point.manifest, point.time_ms))}
 
+    async def gaps(self):
+        return await RecoveryWindows(self.store).gaps(await catalog.find(self.store, self.first_backup))
+
     async def ends(self, gid):
         archived = await read_all_ends(self.store, CLUSTER)
         return [ends[-1] for group, ends in archived.items() if group.gid == gid]
@@ -104,12 +113,12 @@ class Site:
         assert await self.restored() == self.keys
 
 
-def at_site(test):
+def at_site(test, replicas=1):
     """Run a test after a first backup, some writes and a round."""
 
     @wraps(test)
     def run(**parameters):
-        @in_world(groups=(1, 2), controllers=1, replicas=1, shards=2)
+        @in_world(groups=(1, 2), controllers=1, replicas=replicas, shards=2)
         async def scenario(world):
             for process in world.processes.values():
                 process.skew_ms = 0
@@ -163,6 +172,19 @@ async def test_the_first_archiver_of_a_store_reads_a_draining_group(site):
 
 
 @at_site
+async def test_a_restart_keeps_a_drained_group_closed_and_its_absence_begins_after_its_last_write(site):
+    before_ms = true_ms()
+    await site.leave(2)
+    await site.assert_archives_new_writes()
+    await site.start_archiver()
+    site.dialer.failing_gids.append(2)
+    (closed,) = await site.ends(2)
+    await site.assert_archives_new_writes()
+    assert await site.ends(2) == [closed]
+    assert closed.watermark.is_absent_at(true_ms()) and not closed.watermark.is_absent_at(before_ms)
+
+
+@at_site
 async def test_the_last_group_is_archived_until_another_has_its_shards(site):
     await site.leave(2)
     await site.write()
@@ -208,9 +230,32 @@ async def test_a_group_that_drains_while_it_is_unreachable_is_read_once_it_repli
     await site.assert_archives_new_writes()
     with pytest.raises(BackupError, match="the archive of group 2"):
         await site.restored(at_ms)
+    (gap,) = await site.gaps()
+    assert gap.gid == 2 and gap.after_ms < at_ms < gap.before_ms
     site.dialer.failing_gids.clear()
     await site.round()
-    assert await site.restored(at_ms) == written
+    assert await site.restored(at_ms) == written and not await site.gaps()
+    assert site.archiver.continues(await catalog.find(site.store, site.first_backup))
+
+
+@at_site
+async def test_a_group_that_is_stopped_after_its_log_was_read_leaves_no_gap(site):
+    await site.leave(2)
+    await site.round()
+    site.world.wipe_group(2)
+    await site.assert_archives_new_writes()
+    assert not await site.gaps()
+    assert site.archiver.continues(await catalog.find(site.store, site.first_backup))
+
+
+@at_site
+async def test_the_latest_restore_point_names_the_group_that_limits_it(site):
+    site.dialer.failing_gids.append(2)
+    await asyncio.sleep(60)
+    await site.round()
+    warnings = []
+    await choose_restore_point(site.store, "", LATEST, warn=warnings.append)
+    assert "the log of group 2 has a gap, or ends earlier" in warnings[0]
 
 
 @pytest.mark.parametrize("has_left", [False, True])
@@ -227,6 +272,23 @@ async def test_a_dead_group_holds_the_archive_back_until_it_is_declared_lost(sit
     site.keys = {key for key in site.keys if await site.clerk.get(key) is not None}
     assert site.keys < archived
     await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_a_lost_group_that_replies_again_is_not_read(site):
+    (process,) = site.world.of(2)
+    site.world.kill(process)
+    site.world.invariants.forget(2)
+    await give_up(site.world, 2)
+    await site.world.settle()
+    site.keys = {key for key in site.keys if await site.clerk.get(key) is not None}
+    invariants = site.world.invariants
+    invariants.on_ready = invariants.watch = lambda *arguments: None  # The lost group serves its shard too.
+    await site.world.start(process)
+    site.dialer.called_gids.clear()
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+    assert 2 not in site.dialer.called_gids
 
 
 @at_site
@@ -258,12 +320,92 @@ async def test_one_round_ends_the_archives_of_several_groups_that_are_gone(site)
     await site.assert_archives_new_writes()
 
 
+@pytest.mark.parametrize("is_closed", [False, True])
+@partial(at_site, replicas=3)
+async def test_leftover_replicas_of_drained_groups_do_not_hold_the_archive_back(site, is_closed):
+    world = site.world
+    await site.join_with_a_shard(3)
+    await site.round()
+    for gid in (1, 2):
+        await site.leave(gid)
+    if is_closed:
+        await site.assert_archives_new_writes()
+    for process in (*world.of(1)[1:], *world.of(2)[1:]):
+        world.kill(process)
+    await world.split(1, b"\x02", force=True)  # Without a quorum, they do not learn this configuration.
+    await asyncio.sleep(60)
+    await site.start_archiver()
+    await site.round()
+    await site.assert_archives_new_writes()
+
+
+@pytest.mark.parametrize("is_older_server", [False, True])
+@at_site
+async def test_a_queued_change_between_other_groups_does_not_keep_a_silent_group(site, is_older_server):
+    world = site.world
+    await site.join_with_a_shard(3)
+    await site.leave(2)
+    world.wipe_group(2)
+    site.migrations.are_stalled = True
+    shard = (await world.config()).lookup(b"\x01")
+    await world.move(shard.id, 3 if shard.gid == 1 else 1)
+    await world.split(shard.id, b"\x02", force=True)
+    with without_queued_peers() if is_older_server else nullcontext():
+        await site.write()
+        assert await site.round() != is_older_server
+    assert (await site.restored() == site.keys) != is_older_server
+    await site.assert_archives_new_writes()
+
+
+@at_site
+async def test_a_silent_group_is_kept_while_only_a_queued_change_names_it(site):
+    world = site.world
+    shard = next(each for each in (await world.config()).shards() if each.gid == 2)
+    await site.join_with_a_shard(3)
+    await world.move(shard.id, 3)
+    await world.settle()
+    await site.round()
+    site.migrations.are_stalled = True
+    for gid in (1, 2, 1):
+        await world.move(shard.id, gid)
+    await world.leave(2, force=True)
+    site.dialer.failing_gids.append(2)
+    assert not await site.round() and not await site.round()
+
+
+def without_queued_peers():
+    """Groups report their shards as releases up to 0.10 do."""
+    report = shard_status._shard_status
+
+    def older_report(*arguments):
+        status = report(*arguments)
+        vars(status).pop("queued_peers", None)
+        return status
+
+    return mock.patch.object(shard_status, "_shard_status", older_report)
+
+
+@at_site
+async def test_a_drained_group_is_pruned_without_an_archiver(site):
+    await site.leave(2, is_slow=True)
+    while_draining = await site.back_up()
+    await site.finish_migrations()
+    await site.back_up()
+    await catalog.delete(site.store, site.first_backup)
+    assert await site.ends(2)
+    await catalog.delete(site.store, while_draining)
+    assert not await site.ends(2)
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+
+
 # ---- Joining
 
 
 @pytest.mark.parametrize("is_gone", [False, True])
 @at_site
-async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is_gone):
+async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is_gone, caplog):
+    before = set(site.keys)
     await site.join_with_a_shard(3)
     written = await site.write()
     at_ms = true_ms() + 1
@@ -273,11 +415,51 @@ async def test_a_group_that_joins_and_leaves_while_the_archiver_is_down(site, is
         site.world.wipe_group(3)
     await site.start_archiver()
     await site.assert_archives_new_writes()
-    if is_gone:
-        with pytest.raises(BackupError, match=r"the archive of group 3 .* no archiver has read"):
-            await site.restored(at_ms)
-    else:
-        assert await site.restored(at_ms) == written
+    manifest = await catalog.find(site.store, site.first_backup)
+    assert site.archiver.continues(manifest) != is_gone
+    if not is_gone:
+        assert await site.restored(at_ms) == written and not await site.gaps()
+        return
+    with pytest.raises(BackupError, match=r"keys from '.*the archive of group 3 .* no archiver has read"):
+        await site.restored(at_ms)
+    (gap,) = await site.gaps()
+    assert gap.gid == 3 and gap.after_ms < at_ms < gap.before_ms
+    assert await site.restored(gap.after_ms) == before and await site.restored(gap.before_ms) > written
+    await site.round()
+    assert caplog.text.count("group 3 has left and does not reply") == 1
+
+    listed, _ = await _read_listing(site.store)
+    with redirect_stdout(StringIO()) as printed:
+        _print_listing(listed)
+    assert f"between {format_time(gap.after_ms)} and {format_time(gap.before_ms)}" in printed.getvalue()
+
+    newer = await catalog.find(site.store, await site.back_up())
+    await site.start_archiver()
+    await site.assert_archives_new_writes()
+    assert site.archiver.continues(newer) and not site.archiver.continues(manifest)
+    assert await site.gaps() == [gap] and not await RecoveryWindows(site.store).gaps(newer)
+
+
+@at_site
+async def test_a_gap_in_a_group_that_no_backup_has_matters_only_until_it_is_drained(site):
+    (manifest,), _ = await catalog.scan(site.store)
+    await site.join_with_a_shard(3)
+    await site.leave(3, is_slow=True)
+    await site.round()
+    site.archiver.breaks[(await site.ends(3))[0].group] = Break(min_index=1)
+    assert not site.archiver.continues(manifest)
+    await site.finish_migrations()
+    await site.round()
+    assert site.archiver.continues(manifest)
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+@at_site
+async def test_the_archive_of_a_cluster_without_backups_is_pruned_once_it_is_outdated(site, is_outdated):
+    namesake = Manifest("namesake", CLUSTER, config_num=1, time_ms=true_ms() + 1 if is_outdated else 1)
+    await site.store.put(manifest_name(namesake.id), namesake.encode())
+    await catalog.delete(site.store, site.first_backup)
+    assert bool(await site.ends(1)) != is_outdated
 
 
 @at_site
@@ -323,6 +505,21 @@ async def test_a_group_that_returns_belongs_to_the_archive_again(site, is_restar
 
 
 @at_site
+async def test_pruning_spares_a_group_that_has_returned_before_its_watermark_was_closed(site):
+    await site.leave(2)
+    await site.back_up()
+    archived = set(site.keys)
+    await site.join_with_a_shard(2)
+    await site.write()
+    site.dialer.failing_gids.append(2)
+    assert not await site.round()
+    await catalog.delete(site.store, site.first_backup)
+    assert await site.restored() == archived
+    site.dialer.failing_gids.clear()
+    await site.assert_archives_new_writes()
+
+
+@at_site
 async def test_a_group_that_returns_with_a_pruned_log_needs_a_backup_that_has_it(site):
     with_group = await site.back_up()
     await site.write()
@@ -332,9 +529,10 @@ async def test_a_group_that_returns_with_a_pruned_log_needs_a_backup_that_has_it
         await catalog.delete(site.store, id)
     await site.leave(2)
     await site.round()
-    await site.back_up()
+    without_group = await site.back_up()
     archived = await site.write()
     await site.round()
+    assert (await choose_restore_point(site.store, "", true_ms())).manifest.id == without_group
     await site.join_with_a_shard(2)
     await site.assert_archives_new_writes()
     assert await site.restored(site.dialer.reports.until_ms["archive"]) == site.keys
