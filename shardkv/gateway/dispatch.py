@@ -315,7 +315,8 @@ class _Execution:
         # Any replica serves reads. A write that cannot be forwarded is tried here too, and gets a redirect.
         if self._method != WRITE or replica.is_leader or not self._call.principal.can_forward:
             return Target(gid, is_local=True)
-        return Target(gid, replica.leader_address)
+        # A replica without a leader may have missed a move, so the shard map decides.
+        return Target(gid, replica.leader_address) if replica.leader_address else None
 
     # ---- Sending
 
