@@ -15,7 +15,7 @@ from shardkv.observe.fan_out import FanOut
 from shardkv.observe.group_statuses import gather_statuses
 from shardkv.observe.logins import describe_rejection, login_advice, role_if_rejected, secret_mismatch
 from shardkv.observe.node_reports import NodeReports, fetch_node_report
-from shardkv.observe.replica_problems import disk_hangs
+from shardkv.observe.replica_problems import disk_hangs, follower_of_unseen_leader
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import OPTIONS
@@ -267,7 +267,12 @@ async def fetch_overview(
         redirects[""] = controller.last_address
     await _add_other_controllers(overview.controllers, redirects, dialer, status_timeout, overview.rejections)
     if overview.has_nodes:
-        overview.nodes = await list_nodes(controller, timeout)
+        try:
+            overview.nodes = await list_nodes(controller, timeout)
+        except ControllerUnavailable:
+            # Only the leader lists the nodes. If just this machine is cut off from it, the rest is still true.
+            if follower_of_unseen_leader(overview.controllers) is None:
+                raise
         await _add_node_reports(overview, dialer, fan_out, status_timeout)
     subtract_median_clock(overview)
     await _add_newcomers(overview, dialer, status_timeout)

@@ -159,6 +159,16 @@ async def gateway_cut_from_the_leaders(run: LivenessRun) -> None:
     cut(run, [run.gateway.address], leaders)
 
 
+async def gateway_that_has_missed_a_move(run: LivenessRun) -> None:
+    """It is cut off from its own leader, so its state still has the shard."""
+    world, gateway = run.world, run.gateway
+    if gateway.raft.is_leader:
+        await admin(run, f"transfer-leader {gateway.gid}")
+    cut(run, [gateway.address], [(await world.leader(gateway.gid)).address])
+    shard = next(each for each in (await world.config()).in_order if each.gid == gateway.gid)
+    await admin(run, f"move {shard.id} {gateway.gid % 3 + 1}")
+
+
 async def clients_and_a_follower_cut_from_the_leader(run: LivenessRun) -> None:
     """Only the other follower can serve the reads."""
     for gid in (1, 2, 3):
@@ -181,6 +191,11 @@ async def operator_cut_from_a_majority(run: LivenessRun) -> None:
 async def clients_that_reach_one_controller_among_nodes(run: LivenessRun) -> None:
     """Each node redirects to the controllers' leader."""
     cut(run, [CLIENT], (await leader_and_followers(run, CONTROLLER))[:2])
+
+
+async def operator_cut_from_the_controllers_leader(run: LivenessRun) -> None:
+    """`status` must not report an outage, although it cannot list the nodes."""
+    cut(run, [OPERATOR], (await leader_and_followers(run, CONTROLLER))[:1])
 
 
 async def dead_node_whose_only_spare_is_low(run: LivenessRun) -> None:
@@ -210,8 +225,13 @@ BY_HAND = [
     merge_before_the_controllers_die,
     forced_split_of_a_stalled_shard,
     gateway_cut_from_the_leaders,
+    gateway_that_has_missed_a_move,
     clients_and_a_follower_cut_from_the_leader,
     split_that_only_followers_can_report,
     operator_cut_from_a_majority,
 ]
-ON_NODES = [clients_that_reach_one_controller_among_nodes, dead_node_whose_only_spare_is_low]
+ON_NODES = [
+    clients_that_reach_one_controller_among_nodes,
+    operator_cut_from_the_controllers_leader,
+    dead_node_whose_only_spare_is_low,
+]

@@ -22,6 +22,7 @@ WRITE = (Space.ENOUGH,)
 class Group:
     voter_sets: Sequence[Set[str]]  # The voters' addresses. There are two sets during a membership change.
     leader: str = ""
+    has_claimed: bool = True  # The controllers have recorded its disks. It gets no shard before that.
 
 
 @dataclass(frozen=True)
@@ -114,7 +115,8 @@ class Model:
 
     def must_move(self, source: int, target: int) -> bool:
         """Whether a move must end. With equal groups, whether a split or a merge must end."""
-        return self.can_cooperate({CONTROLLER: READ, source: COMMIT} | {target: WRITE})
+        is_new = target in self.groups and not self.groups[target].has_claimed
+        return self.can_cooperate({CONTROLLER: COMMIT if is_new else READ, source: COMMIT} | {target: WRITE})
 
     def must_resolve(self, gids: Set[int]) -> bool:
         """Whether a transaction over these groups must release its keys, even if its clerk has died."""

@@ -87,7 +87,9 @@ def _group_of(process: Process) -> Group:
     membership = process.raft.core.membership
     addresses = {**process.peers, **membership.addresses}
     voter_sets = [{addresses[number] for number in each} for each in (membership.voters, membership.outgoing)]
-    return Group([each for each in voter_sets if each], process.address if process.raft.is_leader else "")
+    leader = process.address if process.raft.is_leader else ""
+    has_claimed = process.gid == CONTROLLER or bool(process.group.machine.ownership.joins[0])
+    return Group([each for each in voter_sets if each], leader, has_claimed)
 
 
 def applied_entries(world: World) -> int:

@@ -24,10 +24,13 @@ ALL = [address for gid in GIDS for address in replicas(gid)]
 LAST_OF_EACH = [replicas(gid)[-1] for gid in GIDS]
 
 
-def outcome(down=(), space=None, links=(), is_frozen=False):
+def outcome(down=(), space=None, links=(), is_frozen=False, is_target_new=False):
     """The cells of a row. `space` has the disks that are short of it, and `links` the broken ones."""
     running = {address: (space or {}).get(address, Space.ENOUGH) for address in ALL if address not in down}
-    groups = {gid: Group([set(replicas(gid))], replicas(gid)[0]) for gid in GIDS}
+    groups = {
+        gid: Group([set(replicas(gid))], replicas(gid)[0], not (is_target_new and gid == TARGET))
+        for gid in GIDS
+    }
     model = Model(groups, running, set(map(frozenset, links)))
     place = Place(SOURCE, TARGET if is_frozen else 0)
     if is_frozen and model.must_unfreeze(place):
@@ -96,6 +99,11 @@ def test_a_row_says_what_the_model_says(row):
     documented = table()[row]
     for faults in ROWS[row]:
         assert outcome(**faults) == documented, faults
+
+
+def test_a_new_group_gets_its_first_shard_only_if_the_controllers_can_commit():
+    assert outcome(is_target_new=True, **majority(CONTROLLER, Space.LOW))[-1] == "yes"
+    assert outcome(is_target_new=True, **majority(CONTROLLER, Space.FULL))[-1] == "no"
 
 
 def test_a_frozen_shard_is_served_again_if_both_groups_can_commit():
