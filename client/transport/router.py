@@ -291,6 +291,8 @@ class Router:
         shards.sort(key=lambda shard: (shard.id not in wanted, -shard.epoch))
         if shards:
             candidates = await self._candidates(shards)
+            # Without the controllers, only the group itself can tell of a split or merge.
+            asks_group = asks_group or isinstance(self.error, ControllerUnavailable)
             addresses = {each: self.addresses(each) for each in candidates if each != gid or asks_group}
             await self._search.ask(addresses, partial(self._on_status, gid, shards))
         await asyncio.sleep(SEARCH_SECONDS)  # No other search for them starts until this task has ended.
