@@ -12,7 +12,7 @@ from random import Random
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import AsyncShardClerk, ShardKVError
-from tests.cluster.grpc_world import FrontEnd, RpcFailure, service_at
+from tests.cluster.grpc_world import MAX_ATTEMPTS, FrontEnd, RpcFailure, after_attempts, service_at
 from tests.majority.liveness.model import Caller, Model, Place
 from tests.majority.liveness.operations import AREAS
 from tests.majority.liveness.situation import CLIENT, Situation
@@ -88,18 +88,31 @@ async def transact(clerk, key, other_key) -> None:
 # ---- Calls over gRPC
 
 
+async def with_retries(front_end: FrontEnd, method: str, request):
+    """Call under the retry policy of docs/grpc.md, but always at the same replica."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + DEFAULT_TIMEOUT_SECONDS
+    for attempts in range(MAX_ATTEMPTS - 1):
+        try:
+            return await front_end.call(method, request, deadline - clock(), after_attempts(attempts))
+        except RpcFailure as error:
+            if error.code != "UNAVAILABLE" or clock() >= deadline:
+                raise
+    return await front_end.call(method, request, deadline - clock(), after_attempts(MAX_ATTEMPTS - 1))
+
+
 async def grpc_get(front_end, key) -> None:
     request = pb.GetRequest(key=stored_key(key[:1]))
-    assert (await front_end.call("Get", request, DEFAULT_TIMEOUT_SECONDS)).value == STORED
+    assert (await with_retries(front_end, "Get", request)).value == STORED
 
 
 async def grpc_put(front_end, key) -> None:
-    await front_end.call("Put", pb.PutRequest(key=key, value=b"1"), DEFAULT_TIMEOUT_SECONDS)
+    await with_retries(front_end, "Put", pb.PutRequest(key=key, value=b"1"))
 
 
 async def grpc_transact(front_end, key, other_key) -> None:
     request = pb.TxnRequest(write=[{"key": each, "put": b"1"} for each in (key, other_key)])
-    assert (await front_end.call("Txn", request, DEFAULT_TIMEOUT_SECONDS)).done
+    assert (await with_retries(front_end, "Txn", request)).done
 
 
 Call = Callable[..., Awaitable[None]]

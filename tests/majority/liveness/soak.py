@@ -15,8 +15,10 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from itertools import product
 from random import Random
+from unittest import mock
 
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -201,7 +203,8 @@ class LivenessRun:
         clerk = probes.new_clerk(self.world)
 
         async def read_both(first: bytes, second: bytes) -> None:
-            assert await clerk.get(first) == await clerk.get(second), "half of a transaction is applied"
+            values = await clerk.read_atomic([first, second])
+            assert values[first] == values[second], "half of a transaction is applied"
 
         def must_be_readable(keys: tuple[bytes, bytes]) -> bool:
             places = list(map(situation.place_of, keys))
@@ -254,7 +257,9 @@ def run_seed(
         await run.world.close()
         return run.counts
 
-    with loop.logging_disabled():
+    # A command chooses its first controller at random, which must not differ in a replay.
+    command_rng = mock.patch("shardkv.admin.session.Random", partial(Random, seed))
+    with loop.logging_disabled(), command_rng:
         return loop.run(main())
 
 
