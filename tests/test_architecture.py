@@ -80,6 +80,9 @@ PLANTED = [
     ("shardkv/celery/store.py", "from shardkv.wire.kv.frames import PUT", "celery_stays_apart"),
     ("shardkv/celery/store.py", "from shardkv import testing", "celery_stays_apart"),
     ("shardkv/celery/store.py", "store.clerk._submit(operation)", "private_names_stay_in_their_file"),
+    ("shardkv/celery/store.py", "from celery.worker import state", "celery_internals_stay_in_one_file"),
+    ("shardkv/celery/store.py", "consumer.on_task_request = print", "celery_internals_stay_in_one_file"),
+    ("shardkv/celery/store.py", "result._maybe_set_cache(meta)", "private_names_stay_in_their_file"),
     ("shardkv/testing.py", "from shardkv.celery import Backend", "celery_stays_apart"),
     ("shardkv/cli/commands/archive.py", "from shardkv.cli.commands.backup import key", "commands_stay_apart"),
     (

@@ -299,6 +299,21 @@ class AsyncQueue(Generic[ValueT]):
         await self._end_claims(list(by_claim), claims.release_writes(rng), timeout)
         self._workers.rewind()
 
+    async def reinstate(
+        self, job: Job[ValueT], *, within: Writer | WriterView | None = None, timeout: float | None = None
+    ) -> None:
+        """Undo `finish` for a job whose work has not begun. It returns to its old place, with all its attempts.
+
+        The writes that went with `finish` stay. `within` is as for `put`. If you repeat the call after
+        OutcomeUnknown, the job may run twice.
+        """
+        (claim,) = claims_of([job], self._keys.jobs)
+        if within is None:
+            await self._clerk.put(claim.job, stored_payload_of(job), timeout=timeout)
+        else:
+            writer_behind(within).put(claim.job, stored_payload_of(job))
+        self._workers.rewind()
+
     # ---- Inspecting and repairing
 
     async def size(self, *, timeout: float | None = None) -> int:

@@ -3,13 +3,14 @@
     broker_url = result_backend = "shardkv://host:7400"
 
 `transport.py` and `channel.py` implement kombu's interfaces, `backend.py` implements Celery's, and `worker.py`
-adds a step to workers. `store.py` lists the keys that they write.
+adds a step to workers. `store.py` lists the keys that they write. `internals.py` has all uses of Celery's
+and kombu's internals.
 """
 
 from __future__ import annotations
 
 try:
-    from celery.signals import worker_init
+    from celery.signals import worker_init, worker_ready
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
     from shardkv.wire.util.extras import install_advice
@@ -21,7 +22,7 @@ from shardkv.celery.backend import Backend
 from shardkv.celery.errors import TaskBuried, TooLarge
 from shardkv.celery.masking import hide_namespaced_urls
 from shardkv.celery.transport import Transport
-from shardkv.celery.worker import prepare_worker
+from shardkv.celery.worker import check_step, prepare_worker
 
 __all__ = ["Backend", "TaskBuried", "TooLarge", "Transport"]
 
@@ -29,4 +30,5 @@ __all__ = ["Backend", "TaskBuried", "TooLarge", "Transport"]
 TRANSPORT_ALIASES.setdefault("shardkv", "shardkv.celery:Transport")
 # A worker loads its transport, and so this package, just before it sends this signal.
 worker_init.connect(prepare_worker)
+worker_ready.connect(check_step)
 hide_namespaced_urls()

@@ -6,11 +6,12 @@ says little about any one of them. Therefore a worker keeps its own count of a j
 - The first delivery counts whether or not the task starts. So a task that succeeds at once costs no write.
 - A later delivery counts only if the task starts. Just before that, the worker writes the number of failures
   that the job will have if the worker dies. A release restores the earlier number.
-- The last attempt runs alone in its worker (`dispatcher.py`). If that would keep other tasks waiting for long,
-  it runs beside them. A crash then proves nothing, so the task gets one more attempt, which always runs alone.
+- If the worker dies during the last attempt, another task may be the cause. So the task gets one extra attempt,
+  which runs alone in its worker (`dispatcher.py`). A rejection, or the death of a child process, is the task's
+  own failure, and earns no extra attempt.
 
-So with 5 as `max_attempts`, a job with 4 failures prefers to run alone, one with 5 must, and one with 6 is
-buried. With 1, even the first delivery counts only if the task starts, and no task runs alone.
+So with 5 as `max_attempts`, a job with 5 failures runs alone, and one with 6 is buried. With 1, even the first
+delivery counts only if the task starts, and there is no extra attempt.
 
 For a task with its own `Strategy`, each delivery to that strategy counts as a start (`strategies.py`).
 
@@ -20,19 +21,10 @@ The count is not written atomically with the job. It decides only about burials,
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum, auto
 
 from shardkv import Job
 from shardkv.celery.options import TUNING
 from shardkv.celery.store import Store
-
-
-class Isolation(Enum):
-    """Whether a task has to be the only one that runs in its worker."""
-
-    NONE = auto()
-    PREFERRED = auto()
-    REQUIRED = auto()
 
 
 @dataclass(slots=True)
@@ -54,10 +46,12 @@ class Attempts:
         return self.failures + 1 >= self.max_attempts
 
     @property
-    def isolation(self) -> Isolation:
-        if not self.is_last or self.max_attempts == 1:
-            return Isolation.NONE
-        return Isolation.PREFERRED if self.failures < self.max_attempts else Isolation.REQUIRED
+    def is_last_of_several(self) -> bool:
+        return self.is_last and self.max_attempts > 1
+
+    @property
+    def must_run_alone(self) -> bool:
+        return self.is_last_of_several and self.failures >= self.max_attempts
 
     def count_start(self, is_alone: bool) -> None:
         self.is_counted = True

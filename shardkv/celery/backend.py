@@ -25,9 +25,9 @@ from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.result import GroupResult, result_from_tuple
-from celery.utils.functional import _regen
 
 from shardkv import ValueTooLarge
+from shardkv.celery import internals
 from shardkv.celery.chords import Chord, CompleteChord
 from shardkv.celery.errors import TooLarge, too_large
 from shardkv.celery.masking import without_token
@@ -149,7 +149,7 @@ class Backend(KeyValueStoreBackend):
         propagate: bool = True,
     ) -> Any:
         meta = self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message)
-        result._maybe_set_cache(meta)
+        internals.cache_meta(result, meta)
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
@@ -193,8 +193,8 @@ class Backend(KeyValueStoreBackend):
     def apply_chord(self, header_result_args: tuple[Any, ...], body: Any, **kwargs: Any) -> None:
         group_id, members = header_result_args[:2]
         header = None
-        # Looking into a `_regen` would run its generator to the end before the first member is sent.
-        if not isinstance(members, _regen) and any(isinstance(member, GroupResult) for member in members):
+        # Looking into a lazy header would run its generator to the end before the first member is sent.
+        if not internals.is_lazy(members) and any(isinstance(member, GroupResult) for member in members):
             header = self.encode(self.app.GroupResult(*header_result_args).as_tuple())
         try:
             outlast_outage_in_task(partial(self._chord(group_id).begin, header))

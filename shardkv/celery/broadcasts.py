@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from kombu.utils.uuid import uuid
+from kombu import uuid
 
 from shardkv import (
     Atomic,

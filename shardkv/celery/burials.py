@@ -18,17 +18,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from billiard.einfo import ExceptionInfo
-from celery.worker.request import Request
-from celery.worker.strategy import proto1_to_proto2
-from kombu.serialization import prepare_accept_content
-
 from shardkv import LockTimeout
-from shardkv.celery import messages
+from shardkv.celery import internals, messages
 from shardkv.celery.errors import TaskBuried
-from shardkv.celery.messages import Envelope
+from shardkv.celery.internals import is_terminating
 from shardkv.celery.options import BrokerOptions
-from shardkv.celery.outages import OUTAGE_ERRORS, is_terminating, outlast_outage
+from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage
 from shardkv.celery.store import Store
 
 # A check lists all buried jobs of a queue. To keep the cost level, one check is skipped for each this many.
@@ -99,38 +94,15 @@ class Burials:
             f"`{_put_back_command(job_key)}` runs it again"
         )
         try:
-            # Celery's own handler stores the failure, passes it on to the task's chain, chord and error
-            # callbacks, and sends the signal and the event.
-            self._request(envelope).on_failure(_with_traceback(error))
+            message = self._channel.Message(envelope, channel=self._channel)
+            internals.fail_task(self._consumer, message, error)
         except OUTAGE_ERRORS:
             raise
         except Exception:  # One such job must not block the others.
             log.exception("the buried task %s fails without its callbacks, which cannot be run", task_id)
             self._app.backend.mark_as_failure(task_id, error)
 
-    def _request(self, envelope: Envelope) -> Request:
-        message = self._channel.Message(envelope, channel=self._channel)
-        message.accept = prepare_accept_content(self._app.conf.accept_content)
-        converted = {}
-        if "task" not in message.headers:
-            body, headers, decoded, utc = proto1_to_proto2(message, message.payload)
-            converted = {"body": body, "headers": headers, "decoded": decoded, "utc": utc}
-        return Request(
-            message,
-            app=self._app,
-            hostname=self._consumer.hostname,
-            eventer=self._consumer.event_dispatcher,
-            **converted,
-        )
-
 
 def _put_back_command(job_key: str) -> str:
     queue_name, _, position = job_key.rpartition("/dead/")
     return shlex.join(["shardkv", "queue", queue_name, "--put-back", position[-_ID_DIGITS:]])
-
-
-def _with_traceback(error: TaskBuried) -> ExceptionInfo:
-    try:
-        raise error
-    except TaskBuried:
-        return ExceptionInfo()

@@ -26,12 +26,10 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from kombu import serialization
+from kombu import serialization, uuid
 from kombu.transport import virtual
-from kombu.transport.virtual.base import queue_declare_ok_t
-from kombu.utils.uuid import uuid
 
 from shardkv import BatchDenied, PermissionDenied, ShardKVError
 from shardkv.celery import messages
@@ -53,6 +51,14 @@ log = logging.getLogger(__name__)
 # The id of this thread's last command that expects replies. kombu sends a command on one connection, and then
 # collects its replies on another.
 _awaited_ticket: ContextVar[str | None] = ContextVar("awaited_ticket", default=None)
+
+
+class DeclaredQueue(NamedTuple):
+    """AMQP's reply to the declaration of a queue."""
+
+    queue: str
+    message_count: int
+    consumer_count: int
 
 
 class ExchangeRole(Enum):
@@ -149,7 +155,7 @@ class Channel(virtual.Channel):
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         """Count the messages only on request, because every producer declares its queue."""
         name = queue or f"amq.gen-{uuid()}"
-        return queue_declare_ok_t(name, self._size(name) if passive else 0, 0)
+        return DeclaredQueue(name, self._size(name) if passive else 0, 0)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         if if_empty and self._size(queue):

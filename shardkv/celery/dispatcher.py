@@ -4,12 +4,16 @@ Celery passes a task's *request* to its pool once the ETA and the rate limit all
 backlog of its own, in which a claim could be lost unnoticed. So requests wait here instead, and the pool gets
 only those that it can start at once:
 
-1. A request waits for a free slot. A last attempt also waits for the other tasks to end (`attempts.py`).
+1. A request waits for a free slot, which in the pool `prefork` is a child process that is ready for a task. An
+   extra attempt also waits for the other tasks to end (`attempts.py`).
 2. The writes that precede its start are committed in the background (`starts.py`), if there are any.
 3. The pool gets the request.
 
 A request whose claim is no longer valid is dropped, and its job is released. If no other worker has taken the
 job, it is then delivered again.
+
+A child can still exit just before it would read a request, for example because of `--max-memory-per-child`.
+Such a request is withdrawn from the pool at a shutdown, or by `audit` if no other child can take it.
 
 Requests arrive and end on any thread. All decisions are made on the connection's thread, through its inbox.
 """
@@ -17,20 +21,15 @@ Requests arrive and end on any thread. All decisions are made on the connection'
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
-from functools import partial
-from math import inf
+from functools import cached_property, partial
 from typing import Any
 
 from celery.exceptions import TaskRevokedError
-from celery.worker import state as worker_state
-from celery.worker.request import Request
 
-from shardkv.celery import pools
-from shardkv.celery.attempts import Isolation
+from shardkv.celery import internals
+from shardkv.celery.internals import Request, Run, is_stopping
 from shardkv.celery.options import TUNING
-from shardkv.celery.outages import is_stopping
 from shardkv.celery.queues import TaskQueues
 from shardkv.celery.settlements import Outcome
 from shardkv.celery.starts import Start
@@ -39,113 +38,123 @@ log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """`drain_seconds` is how long a last attempt may keep other tasks waiting, before and after its start."""
+    """`consumer` is the worker's `celery.worker.consumer.Consumer`."""
 
     _tasks: TaskQueues
 
-    def __init__(self, pool: Any, drain_seconds: float) -> None:
-        self._pool = pool
-        self._drain_seconds = drain_seconds
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
         self._waiting: deque[Request] = deque()  # The prefetch limit bounds their number.
         self._admitted: set[Request] = set()  # Each occupies one slot of the pool.
-        self._results: dict[Request, Any] = {}  # The admitted requests that the pool has got, with its results.
+        self._runs: dict[Request, Run] = {}  # The admitted requests that the pool has got.
         self._alone: Request | None = None  # While this request is admitted, no other one is.
-        self._alone_deadline = inf  # From this time on, that request has to share the pool.
-        self._drain_deadline = inf
+        # The ids of the latest tasks that `audit` has given back. They keep their turn if they return here.
+        self._withdrawn: deque[str] = deque(maxlen=TUNING.max_batch)
+        self._is_stopped = False
+        self._reported: set[str] = set()  # The signs of an incompatible Celery that have been logged.
         # Whether a repeated attempt has ended whose outcome may not be stored yet. If the next task killed the
         # worker before that, the attempt would count as failed.
         self._must_flush = False
 
+    @cached_property
+    def _pool(self) -> internals.Pool:
+        """The pool starts after this object is created, and outlasts all connections."""
+        return internals.adapt_pool(self._consumer, on_child_up=self.wake, on_unreceived=self._on_unreceived)
+
     def connect(self, tasks: TaskQueues) -> None:
         """Serve a new connection. Closing the previous one has given back the tasks that had not started."""
         self._tasks = tasks
+        self._is_stopped = False
         self._waiting.clear()
         for request in list(self._admitted):
-            if request not in worker_state.active_requests:
+            if not internals.is_active(request):
                 self._free_slot(request)
         tasks.count_attempts_by_starts()
         tasks.gather_slots_while(self._has_backlog)
+        tasks.share_by(partial(self._idle_slots, self._pool))
 
     def stop(self) -> None:
-        """Give back the tasks whose start is being committed.
+        """Give back all tasks that neither a thread nor a child process has received.
 
         Their jobs may be deleted already. The channel closes only after the longest running task, and a worker
         that was killed meanwhile would lose them.
         """
-        self._waiting.clear()
+        if not hasattr(self, "_tasks"):  # The worker has never connected.
+            return
+        self._is_stopped = True
+        self._tasks.stop_claiming()
         for request in list(self._admitted):
-            if request in self._results:
-                pools.keep_tracking(self._results[request])
+            run = self._runs.get(request)
+            if run is None or self._pool.withdraw(run):
+                self._give_back(request)
             else:
-                self._tasks.settle(request.message.delivery_tag, Outcome.RELEASE)
-                self._free_slot(request)
+                self._pool.keep_tracking(run)
+        while self._waiting:
+            self._give_back(self._waiting.popleft())
 
     def submit(self, request: Request) -> None:
-        self._waiting.append(request)
-        self.wake()
+        if request.id in self._withdrawn:
+            self._withdrawn.remove(request.id)
+            self._waiting.appendleft(request)
+        else:
+            self._waiting.append(request)
+        if self._has_free_slot():  # Otherwise, the end of a task or the start of a child admits the next one.
+            self.wake()
 
     def wake(self) -> None:
-        if self._waiting and self._has_free_slot():  # Otherwise, the end of a task admits the next one.
-            self._tasks.call_soon(self._admit_waiting)
+        self._tasks.call_soon(self._admit_waiting)
+
+    def audit(self) -> None:
+        """Repair what no callback reports. Call this regularly, on the connection's thread."""
+        for run in list(self._runs.values()):
+            if run.is_over() and not run.has_reported_end:
+                self._report("Celery has not reported the end of a task, so its slot was freed late")
+                run.end()
+        for name in internals.bypassing_tasks(self._consumer.app.tasks):
+            self._report(f"Celery has started task {name} without a check of its claim, so it can repeat")
+        self._withdraw_surplus()
+        self._admit_waiting()  # The pool may have grown.
+
+    def _report(self, problem: str) -> None:
+        if problem not in self._reported:
+            self._reported.add(problem)
+            log.error("%s. This version of Celery or its pool may not be compatible with shardkv", problem)
 
     def _has_backlog(self) -> bool:
         """Whether the next task to end has a successor."""
         return not is_stopping() and bool(self._waiting)
 
+    def _idle_slots(self, pool: internals.Pool) -> float:
+        """Return how many further tasks could start without waiting for others. Any thread may call this."""
+        if self._alone is not None:
+            return 0
+        return pool.slots() + pool.growth() - len(self._waiting) - len(self._admitted)
+
     # ---- Step 1: waiting for a slot
 
     def _admit_waiting(self) -> None:
-        while self._waiting and not is_stopping() and self._has_free_slot():
-            if self._alone is not None:
-                self._end_isolation_if_due(self._alone)
-                return
-            isolation = self._isolation_of(self._waiting[0])
-            if self._must_drain(isolation):
-                return
-            request = self._waiting.popleft()
-            if not self._waiting:
-                self._tasks.check_backlog()
-            if isolation is not Isolation.NONE and not self._admitted:
+        while self._waiting and not is_stopping() and self._alone is None and self._has_free_slot():
+            request = self._waiting[0]
+            if self._must_run_alone(request):
+                if self._admitted:
+                    return
                 self._alone = request
-            self._admitted.add(request)
+            self._admitted.add(request)  # This comes first, so that `_idle_slots` never misses the request.
+            self._waiting.popleft()
+            if not self._waiting:
+                self._tasks.check_backlog()  # In the pool `solo`, the next call may last as long as the task.
             self._prepare(request)
+        if not self._waiting and self._has_free_slot():
+            self._tasks.check_backlog()
 
     def _has_free_slot(self) -> bool:
-        return len(self._admitted) < pools.slots_of(self._pool)
+        return len(self._admitted) < self._pool.slots()
 
-    def _isolation_of(self, request: Request) -> Isolation:
+    def _must_run_alone(self, request: Request) -> bool:
         held = self._tasks.held(request.message.delivery_tag)
         if held is None or held.attempts is None or not held.job.held or not request.task.acks_late:
-            return Isolation.NONE
-        return held.attempts.isolation
-
-    def _must_drain(self, isolation: Isolation) -> bool:
-        """Whether the first request has to wait for running tasks. Consecutive ones share a deadline."""
-        if isolation is Isolation.NONE or not self._admitted:
-            self._drain_deadline = inf
             return False
-        now = time.monotonic()
-        self._drain_deadline = min(self._drain_deadline, now + self._drain_seconds)
-        return isolation is Isolation.REQUIRED or now < self._drain_deadline
-
-    def _end_isolation_if_due(self, request: Request) -> None:
-        """Let others join a long last attempt, once its stored count says that a crash does not bury it."""
-        tasks = self._tasks
-        held = tasks.held(request.message.delivery_tag)
-        if held is None or time.monotonic() < self._alone_deadline:
-            return
-        self._alone_deadline = inf
-
-        def on_counted() -> None:
-            self._end_isolation(request)
-            self._admit_waiting()
-
-        tasks.start(Start(held, acks_late=True, is_alone=False, on_done=partial(tasks.call_soon, on_counted)))
-
-    def _end_isolation(self, request: Request) -> None:
-        if request is self._alone:
-            self._alone = None
-            self._alone_deadline = inf
+        return held.attempts.must_run_alone
 
     # ---- Step 2: committing
 
@@ -168,15 +177,13 @@ class Dispatcher:
 
         start = Start(held, acks_late, request is self._alone, on_done)
         # Short tasks end at about the same time, so the successors in all slots can share one commit.
-        batch_size = min(pools.slots_of(self._pool), TUNING.max_batch) if self._waiting else 1
+        batch_size = min(self._pool.slots(), TUNING.max_batch) if self._waiting else 1
         tasks.start(start, int(batch_size))
 
     def _on_committed(self, request: Request, start: Start) -> None:
         if is_stopping() or request not in self._admitted:
             return  # `stop` gives the task back.
         self._must_flush = False
-        if start.is_alone and self._isolation_of(request) is Isolation.PREFERRED:
-            self._alone_deadline = time.monotonic() + self._drain_seconds
         if start.is_allowed:
             self._run(request)
         else:
@@ -185,11 +192,7 @@ class Dispatcher:
 
     def _drop(self, request: Request) -> None:
         log.warning("task %s is not started now, because this worker's claim on it has expired", request.id)
-        self._tasks.settle(request.message.delivery_tag, Outcome.RELEASE)
-        worker_state.reserved_requests.discard(request)
-        if worker_state.requests.get(request.id) is request:  # The task may have been delivered here again.
-            del worker_state.requests[request.id]
-        self._free_slot(request)
+        self._give_back(request)
 
     # ---- Step 3: running
 
@@ -207,12 +210,11 @@ class Dispatcher:
             # acknowledgement precede the next task's start.
             self._tasks.call_soon(partial(self._tasks.call_soon, partial(self._on_ended, request, is_counted)))
 
-        # The call may raise, and in the pool `solo` it lasts as long as the task.
-        self._results[request] = None
+        run = self._runs[request] = Run(request, on_start, on_end)
         try:
-            self._results[request] = pools.execute(request, self._pool, on_start, on_end)
+            self._pool.execute(run)
         except TaskRevokedError:
-            on_end()
+            run.end()
         except Exception:
             # The error ends the worker. Unless the attempt counts, this task would end every worker in turn.
             self._tasks.settle(tag, Outcome.RETRY if request.task.acks_late else Outcome.FINISH)
@@ -223,7 +225,34 @@ class Dispatcher:
         self._free_slot(request)
         self._admit_waiting()
 
+    # ---- Leaving without a start
+
+    def _on_unreceived(self) -> None:
+        if self._is_stopped:  # No other child will take the request, and `audit` no longer runs.
+            self.stop()
+
+    def _withdraw_surplus(self) -> None:
+        """Take back the requests for which the pool has no child left. A new one may take long to start."""
+        for request, run in reversed(list(self._runs.items())):
+            if len(self._admitted) <= self._pool.slots():
+                return
+            if not self._pool.withdraw(run):
+                continue
+            held = self._tasks.held(request.message.delivery_tag)
+            if held is None or not held.is_finished:
+                self._free_slot(request)
+                self._waiting.appendleft(request)
+            else:  # The job is deleted, so the task would die with this worker.
+                self._withdrawn.append(request.id)
+                self._give_back(request)
+
+    def _give_back(self, request: Request) -> None:
+        self._tasks.settle(request.message.delivery_tag, Outcome.RELEASE)
+        internals.forget(request)
+        self._free_slot(request)
+
     def _free_slot(self, request: Request) -> None:
         self._admitted.discard(request)
-        self._results.pop(request, None)
-        self._end_isolation(request)
+        self._runs.pop(request, None)
+        if request is self._alone:
+            self._alone = None

@@ -11,8 +11,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from shardkv.celery.internals import is_stopping
 from shardkv.celery.options import TUNING
-from shardkv.celery.outages import is_stopping
 
 # A delivery passes one message to its consumer. It returns False if nobody waits for that message any more.
 Delivery = Callable[[], bool | None]

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import re
-
-from celery.app import utils
-
+from shardkv.celery import internals
 from shardkv.celery.store import SCHEME
 
 
@@ -27,5 +24,4 @@ def hide_namespaced_urls() -> None:
     Celery 5.7 masks a broker's URL only if its setting has no namespace. It has no hook for this, so its
     pattern for the names of secret settings is extended.
     """
-    hidden = utils.HIDDEN_SETTINGS
-    utils.HIDDEN_SETTINGS = re.compile(f"{hidden.pattern}|_BROKER_(READ_|WRITE_)?URL$", hidden.flags)
+    internals.hide_settings("_BROKER_(READ_|WRITE_)?URL$")

@@ -67,6 +67,9 @@ class Tuning:
     max_batch: int = 64
     # While a worker has a backlog, it claims further tasks only this often, or in full batches.
     gather_seconds: float = 0.5
+    # Once an empty queue has tasks, a worker claims only those that it can start, for this long. Meanwhile the
+    # idle workers wake one after the other, and a dead one among them delays the others by up to a second.
+    share_seconds: float = 1.0
     # A message may kill its worker before its task starts, for example while it is decoded. So a task is also
     # buried after this many deliveries beyond `max_attempts`, even if it has never started.
     spare_deliveries: int = 100

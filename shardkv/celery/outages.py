@@ -13,10 +13,8 @@ from collections.abc import Callable
 from math import inf
 from typing import TypeVar
 
-from celery._state import get_current_worker_task
-from celery.worker import state as worker_state
-
 from shardkv import BeingRestored, Busy, DeadlineExceeded, OutOfSpace, Unavailable
+from shardkv.celery.internals import is_in_task, is_terminating
 from shardkv.celery.options import TUNING
 
 T = TypeVar("T")
@@ -44,24 +42,3 @@ def outlast_outage(call: Callable[[], T], max_retries: float = inf) -> T:
 def outlast_outage_in_task(call: Callable[[], T]) -> T:
     """Like `outlast_outage` while a worker runs a task on this thread. Elsewhere, call `call` once."""
     return outlast_outage(call) if is_in_task() else call()
-
-
-def is_in_task() -> bool:
-    """Return whether a worker runs a task on this thread."""
-    task = get_current_worker_task()
-    return task is not None and not task.request.is_eager
-
-
-def is_terminating() -> bool:
-    """Return whether this process is a worker that has begun a cold shutdown."""
-    return _is_set(worker_state.should_terminate)
-
-
-def is_stopping() -> bool:
-    """Return whether this process is a worker that has begun a warm or a cold shutdown."""
-    return _is_set(worker_state.should_stop) or is_terminating()
-
-
-def _is_set(flag: bool | int | None) -> bool:
-    # A flag that is set holds True or an exit code, which may be 0.
-    return flag is not None and flag is not False

@@ -22,9 +22,10 @@ from typing import NoReturn, Protocol, TypeVar
 from shardkv import Atomic, OutcomeUnknown, SessionExpired, ShardClerk, ShardKVError, ValueTooLarge
 from shardkv.celery import messages
 from shardkv.celery.errors import PublicationFailed, RetriesEnded, too_large
+from shardkv.celery.internals import is_in_task
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import TUNING
-from shardkv.celery.outages import OUTAGE_ERRORS, is_in_task, outlast_outage, outlast_outage_in_task
+from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage, outlast_outage_in_task
 from shardkv.celery.retry_policy import current_retry_policy
 
 T = TypeVar("T")

@@ -22,16 +22,16 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from celery.worker import state as worker_state
-from kombu.utils.uuid import uuid
+from kombu import uuid
 
 from shardkv import Atomic, ClerkClosed, Job, Queue, ShardKVError
-from shardkv.celery import messages
-from shardkv.celery.attempts import Isolation, read_attempts
+from shardkv.celery import internals, messages
+from shardkv.celery.attempts import read_attempts
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import MAX_ATTEMPTS, TUNING, BrokerOptions
@@ -67,9 +67,10 @@ class TaskQueues:
         self._held: dict[str, HeldJob] = {}
         self._undelivered: set[str] = set()  # The tags of those that are still in the inbox.
         self._outbox: Outbox[Settlement | Start] = Outbox(self._send)
+        self._consumers: set[threading.Event] = set()  # The events that stop the running consumers.
         self._counts_starts = False
         # This hook sees a delivery whose attempt is not counted yet, and may take it over (`strategies.py`).
-        self.defer: Callable[[Envelope, Isolation, Callable[[], None]], bool] = lambda *_: False
+        self.defer: Callable[[Envelope, bool, Callable[[], None]], bool] = lambda *_: False
         self._queue_options = options
 
     def queue(self, name: str) -> Queue[bytes]:
@@ -101,6 +102,7 @@ class TaskQueues:
     def consume(self, name: str, callback: Callable[[Envelope], None], no_ack: bool) -> Callable[[], None]:
         """Start to pass the queue's messages to `callback`, through the inbox. Return a function that stops."""
         consumer = Consumer(self.queue(name), callback, no_ack, threading.Event())
+        self._consumers.add(consumer.stopped)
         thread_name = f"shardkv-celery-{name}"
         threading.Thread(target=self._fetch, args=(name, consumer), name=thread_name, daemon=True).start()
         return partial(self._prefetch.stop, consumer.stopped)
@@ -110,7 +112,10 @@ class TaskQueues:
         held = self._held.pop(delivery_tag, None)
         if held is None:
             return
-        if not (held.is_finished and outcome is Outcome.FINISH):
+        if held.is_finished and outcome is not Outcome.FINISH and not held.has_started:
+            self._outbox.add(Settlement(held, outcome))
+            return  # The slot stays used until the job is back, so that the next claim finds that job first.
+        if not held.is_finished:
             self._outbox.add(Settlement(held, outcome))
         self._prefetch.release(1)
 
@@ -140,8 +145,19 @@ class TaskQueues:
         """Let free slots gather while the caller has a backlog, or while claimed tasks wait in the inbox."""
         self._prefetch.has_backlog = lambda: bool(self._undelivered) or has_backlog()
 
+    def share_by(self, idle_slots: Callable[[], float]) -> None:
+        """Leave new tasks to other workers for a moment, unless the caller can start them (`prefetch.py`)."""
+        self._prefetch.idle_slots = idle_slots
+
+    def stop_claiming(self) -> None:
+        """End all consumers, and give back the tasks that are still in the inbox."""
+        for stopped in list(self._consumers):
+            self._prefetch.stop(stopped)
+        for tag in list(self._undelivered):
+            self.settle(tag, Outcome.RELEASE)
+
     def check_backlog(self) -> None:
-        """Claim further tasks now if the backlog has ended."""
+        """Claim further tasks now if the backlog has ended, or a slot has become idle."""
         self._prefetch.check_backlog()
 
     def held(self, delivery_tag: str) -> HeldJob | None:
@@ -162,17 +178,20 @@ class TaskQueues:
     # ---- The thread of a consumer
 
     def _fetch(self, name: str, consumer: Consumer) -> None:
-        while slots := self._prefetch.acquire(consumer.stopped):
+        share_until = time.monotonic() + TUNING.share_seconds  # Other workers may be starting too.
+        while slots := self._prefetch.acquire(consumer.stopped, share_until):
             try:
                 if not self._claim(name, consumer, slots):
                     # An idle queue waits without slots, so that the other queues can use them.
                     consumer.queue.wait(self._options.claim_ttl)
+                    share_until = time.monotonic() + TUNING.share_seconds
             except ClerkClosed:  # The channel is closed, or the program is exiting.
-                return
+                break
             except Exception as error:  # Without this thread, the worker would idle for ever.
                 if not consumer.stopped.is_set():
                     log.warning("cannot take tasks from queue %r, and will try again: %r", name, error)
                 consumer.stopped.wait(TUNING.retry_seconds)
+        self._consumers.discard(consumer.stopped)
 
     def _claim(self, name: str, consumer: Consumer, slots: int) -> bool:
         """Claim jobs for the acquired slots, put them into the inbox, and return whether there were any."""
@@ -181,6 +200,7 @@ class TaskQueues:
             jobs = consumer.queue.take(slots, wait=0)
         finally:
             self._prefetch.release(slots - len(jobs))
+            self._prefetch.arrive(slots - len(jobs))
         decoded = [self._hold(HeldJob(name, consumer.queue, job)) for job in jobs]
         envelopes = [envelope for envelope in decoded if envelope is not None]
         try:
@@ -190,7 +210,9 @@ class TaskQueues:
         except BaseException:
             for envelope in envelopes:
                 self.settle(envelope["properties"]["delivery_tag"], Outcome.RELEASE)
+            self._prefetch.arrive(len(jobs))
             raise
+        self._prefetch.arrive(len(jobs) - len(envelopes))
         self._undelivered.update(envelope["properties"]["delivery_tag"] for envelope in envelopes)
         deliveries = [partial(self._leave_inbox, consumer, envelope, revoked) for envelope in envelopes]
         self._inbox.put_tasks(deliveries)
@@ -239,7 +261,7 @@ class TaskQueues:
             self._deliver(consumer, envelope, revoked)
         finally:
             self._undelivered.discard(tag)
-            self.check_backlog()
+            self._prefetch.arrive(1)
 
     def _deliver(self, consumer: Consumer, envelope: Envelope, revoked: set[str]) -> None:
         tag = envelope["properties"]["delivery_tag"]
@@ -249,11 +271,11 @@ class TaskQueues:
             return
         if held.attempts is not None and not held.attempts.is_counted:
             deliver_later = partial(self._deliver, consumer, envelope, revoked)
-            if self.defer(envelope, held.attempts.isolation, deliver_later):
+            if self.defer(envelope, held.attempts.is_last_of_several, deliver_later):
                 return
         task_id = messages.task_id(envelope)
-        if task_id in revoked:
-            worker_state.revoked.add(task_id)  # The worker then discards the task, and records its state.
+        if task_id is not None and task_id in revoked:
+            internals.mark_revoked(task_id)
         if consumer.no_ack:
             self.settle(tag, Outcome.FINISH)
         try:
@@ -273,6 +295,8 @@ class TaskQueues:
                 starts.append(item)
             elif not item.held.is_finished:
                 settlements.append(item)
-            elif not item.held.has_started:
-                put_again(self._store.clerk, item.held)
+            else:
+                if not item.held.has_started:
+                    put_again(self._store.clerk, item.held)
+                self._prefetch.release(1)
         return [*send_settlements(self._store, settlements), *send_starts(self._store.clerk, starts)]

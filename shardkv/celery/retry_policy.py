@@ -2,18 +2,14 @@
 
 kombu retries a publication by calling the channel again, in `Connection.ensure`. Only the clerk can repeat a
 write without doubling it, so it gets the time that kombu's retries would take (`publications.py`).
-
-kombu does not pass the policy to a channel, so this module reads it from the call stack. If a later kombu hides
-it there, a publication fails sooner, but still adds at most one job.
 """
 
 from __future__ import annotations
 
-import inspect
 from dataclasses import dataclass
 from math import inf
 
-RETRY_LOOP = "Connection.ensure.<locals>._ensured"
+from shardkv.celery import internals
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,12 +36,9 @@ class RetryPolicy:
 
 def current_retry_policy() -> RetryPolicy | None:
     """Return the policy with which kombu would repeat the current call, or None if it would not."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_qualname != RETRY_LOOP:
-        frame = frame.f_back
-    if frame is None:
+    variables = internals.retry_arguments()
+    if variables is None:
         return None
-    variables = frame.f_locals
     return RetryPolicy(
         max_retries=variables.get("max_retries", 0),
         interval_start=variables.get("interval_start") or 0,

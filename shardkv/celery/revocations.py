@@ -10,8 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from kombu.utils.functional import maybe_list
-
 from shardkv import Batch
 from shardkv.celery.messages import MAX_DELAY_SECONDS
 from shardkv.celery.store import Store
@@ -36,8 +34,11 @@ class Revocations:
         """If the remote control command revokes tasks, add their revocations to the batch."""
         if command.get("method") not in REVOKING_COMMANDS:
             return
-        named = maybe_list(command["arguments"].get("task_id"))  # A command names one task, several or none.
-        task_ids = [str(each) for each in named or ()]
+        named = command["arguments"].get("task_id")  # A command names one task, several or none.
+        if named is None:
+            return
+        is_several = isinstance(named, Iterable) and not isinstance(named, str)
+        task_ids = [str(each) for each in named] if is_several else [str(named)]
         delay_keys = {task_id: self._store.key("delayed", task_id) for task_id in task_ids}
         delays = self._store.clerk.get_entries(delay_keys.values())
         for task_id, key in delay_keys.items():

@@ -14,8 +14,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from shardkv import ClaimLost, ClerkClosed, OutcomeUnknown, Queue, SessionExpired, ShardClerk, ShardKVError
+from shardkv.celery.internals import is_terminating
 from shardkv.celery.options import TUNING
-from shardkv.celery.outages import is_terminating, outlast_outage
+from shardkv.celery.outages import outlast_outage
 from shardkv.celery.settlements import HeldJob
 
 log = logging.getLogger(__name__)
@@ -60,11 +61,11 @@ def send_starts(clerk: ShardClerk, starts: list[Start]) -> list[Start]:
 
 
 def put_again(clerk: ShardClerk, held: HeldJob) -> None:
-    """Return a task to its queue, because its job was finished for a start that has not followed."""
+    """Return a task to its old place, because its job was finished for a start that has not followed."""
 
     def put() -> None:
         atomic = clerk.atomic()
-        held.queue.put(held.job.payload, within=atomic)
+        held.queue.reinstate(held.job, within=atomic)
         try:
             atomic.commit()
         except OutcomeUnknown as unknown:

@@ -17,7 +17,7 @@ from functools import partial
 
 from celery import Task
 
-from shardkv.celery.attempts import Isolation
+from shardkv.celery.internals import has_own_strategy
 from shardkv.celery.messages import Envelope
 from shardkv.celery.queues import TaskQueues
 from shardkv.celery.starts import Start
@@ -30,16 +30,16 @@ class OwnStrategies:
 
     def __init__(self, tasks: TaskQueues, registry: Mapping[str, Task]) -> None:
         self._tasks = tasks
-        self._names = {name for name, task in registry.items() if task.Strategy != Task.Strategy}
+        self._names = {name for name, task in registry.items() if has_own_strategy(task)}
         self._last_attempt = ""  # The delivery tag of the last attempt that was passed on most recently.
         self._waiting: deque[tuple[str, Deliver]] = deque()  # The prefetch limit bounds their number.
 
-    def defer(self, envelope: Envelope, isolation: Isolation, deliver: Deliver) -> bool:
+    def defer(self, envelope: Envelope, is_last: bool, deliver: Deliver) -> bool:
         """Return whether this attempt must be counted first. If so, `deliver` is called after that."""
         if not self._may_have_own_strategy(envelope):
             return False
         tag = envelope["properties"]["delivery_tag"]
-        if isolation is Isolation.NONE or tag == self._last_attempt:
+        if not is_last or tag == self._last_attempt:
             self._count(tag, deliver)
         else:
             self._waiting.append((tag, deliver))

@@ -8,8 +8,8 @@ from typing import Any
 
 from celery import bootsteps
 from celery.exceptions import ImproperlyConfigured
-from celery.worker.consumer.mingle import Mingle
 
+from shardkv.celery import internals
 from shardkv.celery.burials import Burials
 from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.strategies import OwnStrategies
@@ -17,7 +17,7 @@ from shardkv.celery.transport import Transport
 
 # A buried task fails within this share of `claim_ttl`.
 BURIAL_CHECK_SHARE = 1 / 3
-# A waiting task notices within this time that the pool has grown, a deadline has passed, or its turn has come.
+# Within this time, a worker notices what no callback reports (`Dispatcher.audit`, `OwnStrategies.wake`).
 DISPATCH_CHECK_SECONDS = 0.5
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,17 @@ def prepare_worker(sender: Any, **_: Any) -> None:
     """Handle Celery's signal `worker_init`, whose sender is the worker."""
     if isinstance(sender.app.connection_for_read().transport, Transport):
         sender.app.steps["consumer"].add(WorkerStep)
-        Mingle.compatible_transports.add(Transport.driver_type)  # Celery has a fixed list of brokers for this.
+        internals.allow_mingle(Transport.driver_type)
+
+
+def check_step(sender: Any, **_: Any) -> None:
+    """Handle Celery's signal `worker_ready`, whose sender is the worker's consumer."""
+    is_ours = isinstance(sender.connection.transport, Transport)
+    if is_ours and not any(isinstance(step, WorkerStep) for step in sender.steps):
+        log.error(
+            "this worker runs without shardkv's step, so its tasks can repeat, and buried ones do not fail. "
+            "This version of Celery may not be compatible with shardkv"
+        )
 
 
 class WorkerStep(bootsteps.StartStopStep):
@@ -40,17 +50,17 @@ class WorkerStep(bootsteps.StartStopStep):
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
+        internals.check_worker(consumer)
         self._stopped = threading.Event()
         event_exchange = consumer.app.conf.event_exchange
-        if event_exchange != consumer.conninfo.transport.options.event_exchange:
+        if event_exchange != internals.broker_of(consumer).transport.options.event_exchange:
             raise ImproperlyConfigured(
                 f"the setting event_exchange is {event_exchange!r}, which shardkv must know too: set "
                 "event_exchange in broker_transport_options to the same name"
             )
-        self._dispatcher = Dispatcher(consumer.pool, consumer.conninfo.transport.options.claim_ttl)
+        self._dispatcher = Dispatcher(consumer)
         self._dispatch_check: Any = None
-        # Celery's step `Tasks` copies this attribute when it starts, which is before this step does.
-        consumer.on_task_request = self._dispatcher.submit
+        internals.route_requests(consumer, self._dispatcher.submit)
 
     def start(self, consumer: Any) -> None:
         self._stopped = threading.Event()  # The thread of an earlier start keeps the old event.
@@ -60,7 +70,7 @@ class WorkerStep(bootsteps.StartStopStep):
         tasks.defer = strategies.defer
 
         def check_waiting_tasks() -> None:
-            self._dispatcher.wake()
+            tasks.call_soon(self._dispatcher.audit)
             strategies.wake()
 
         self._dispatch_check = consumer.timer.call_repeatedly(DISPATCH_CHECK_SECONDS, check_waiting_tasks)
@@ -83,8 +93,8 @@ class WorkerStep(bootsteps.StartStopStep):
 
     def info(self, consumer: Any) -> dict[str, Any]:
         """Replace the entry of Celery's connection step, whose host name is the whole URL."""
-        broker = consumer.conninfo.info()
-        broker["hostname"] = consumer.conninfo.as_uri()
+        broker = internals.broker_of(consumer).info()
+        broker["hostname"] = internals.broker_of(consumer).as_uri()
         del broker["password"]
         return {"broker": broker}
 

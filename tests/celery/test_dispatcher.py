@@ -9,13 +9,12 @@ from types import SimpleNamespace
 from unittest.mock import Mock, call
 
 import pytest
-from billiard.pool import ApplyResult as PreforkResult
 from celery.concurrency.thread import ApplyResult
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
 from shardkv import Job, OutcomeUnknown, Queue, SessionExpired, ShardClerk, Unavailable
-from shardkv.celery import dispatcher
+from shardkv.celery import internals, queues
 from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.options import TUNING
 from tests.celery.helpers import keys, stats
@@ -25,21 +24,23 @@ from tests.waiting import until
 pytestmark = pytest.mark.versions
 
 EARLY, LATE = "note", "gated"  # Only the second task has `acks_late`.
-DRAIN_SECONDS = 10
 
 
 class Worker:
-    """A dispatcher with Celery's requests. It is also the pool, whose tasks end when a test says so."""
+    """A dispatcher with Celery's requests. It is also the consumer, and a pool that the test controls."""
 
-    def __init__(self, app, connection, slots, prefetch):
+    def __init__(self, app, connection, slots, prefetch, queue_names):
         self.app, self.connection, self.num_processes = app, connection, slots
         self.clerk = connection.transport.store.clerk
         self.requests, self.started, self.callbacks, self.stored_at_start = {}, [], {}, {}
         self.result, self.is_green = None, False
-        self.dispatcher = Dispatcher(self, DRAIN_SECONDS)
+        self.pool, self.controller = self, SimpleNamespace(autoscaler=None)
+        self.dispatcher = Dispatcher(self)
         self.tasks = connection.default_channel.task_queues
         self.dispatcher.connect(self.tasks)
-        self.consumer = app.amqp.TaskConsumer(connection, on_message=self._receive)
+        self.consumer = app.amqp.TaskConsumer(
+            connection, [app.amqp.queues[name] for name in queue_names], on_message=self._receive
+        )
         self.consumer.qos(prefetch_count=prefetch)
         self.consumer.consume()
 
@@ -90,9 +91,9 @@ class Worker:
 
 @pytest.fixture
 def new_worker(app):
-    def make(slots=1, max_attempts=2, prefetch=0):
+    def make(slots=1, max_attempts=2, prefetch=0, queue_names=("celery",)):
         connection = app.connection(transport_options={"claim_ttl": 600, "max_attempts": max_attempts})
-        return Worker(app, stack.enter_context(connection), slots, prefetch)
+        return Worker(app, stack.enter_context(connection), slots, prefetch, queue_names)
 
     with ExitStack() as stack:
         yield make
@@ -100,10 +101,14 @@ def new_worker(app):
 
 
 @pytest.fixture(autouse=True)
-def clock(monkeypatch):
-    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(dispatcher, "time", clock)
-    return clock
+def share_for(group, monkeypatch):
+    """Workers claim whole batches at once, unless a test sets a time for sharing."""
+
+    def set_seconds(seconds):
+        monkeypatch.setattr(queues, "TUNING", replace(queues.TUNING, share_seconds=seconds))
+
+    set_seconds(0)
+    return set_seconds
 
 
 def send(app, name, task_ids):
@@ -134,7 +139,8 @@ def test_only_a_task_with_a_slot_is_acknowledged_and_started(app, new_worker, cl
 def test_a_pool_of_greenlets_has_as_many_slots_as_its_size(app, new_worker):
     send(app, LATE, "abcde")
     worker = new_worker(slots=0)
-    worker._pool, worker.is_green = SimpleNamespace(size=2), True
+    worker._pool = SimpleNamespace(size=2)
+    worker.is_green = True
     worker.expect("ab", waiting="cde")
     worker.end("a")
     worker.expect("abc", waiting="de")
@@ -250,7 +256,7 @@ def test_a_shutdown_returns_an_acknowledged_task_unless_it_has_started(app, new_
         fail(Queue, "put", Unavailable("down"))
         worker.connection.close()
     assert stats(app).waiting == 2
-    new_worker(slots=3).expect("cb")
+    new_worker(slots=3).expect("bc")
 
 
 @pytest.mark.costly
@@ -274,16 +280,13 @@ def test_a_shutdown_returns_an_acknowledged_task_while_others_still_run(app, new
     assert stats(app).waiting == 0
 
 
-@pytest.mark.parametrize("child", [None, "a process"])
-def test_a_stopping_pool_keeps_track_of_a_task_that_a_child_has_got(app, new_worker, child):
-    send(app, EARLY, "a")
-    worker, tracked = new_worker(), {}
-    worker.result = PreforkResult(tracked, callback=None)
-    worker.expect("a")
-    worker.result._write_to = child
-    worker.result.discard()  # The pool's `flush` does this just before the steps stop.
+def test_a_shutdown_gives_back_the_waiting_tasks_while_others_still_run(app, new_worker):
+    send(app, LATE, "abc")
+    worker = new_worker()
+    worker.expect("a", waiting="bc")
     worker.dispatcher.stop()
-    assert list(tracked.values()) == ([worker.result] if child else [])
+    until(lambda: stats(app).waiting == 2)
+    new_worker(slots=2).expect("bc")
 
 
 def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
@@ -296,6 +299,85 @@ def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
     worker.expect("abd", waiting="e")
 
 
+# ---- Sharing with other workers
+
+
+@pytest.mark.costly
+def test_a_worker_leaves_new_tasks_that_it_cannot_start_to_others(app, new_worker, share_for):
+    share_for(10 * WAIT)
+    send(app, LATE, "abcde")
+    first = new_worker(slots=2)
+    first.expect("ab")
+    new_worker().expect("c")
+    first.end("a")
+    first.expect("abd")
+    assert stats(app).waiting == 1
+
+
+@pytest.mark.costly
+def test_a_worker_prefetches_what_no_other_one_has_wanted(app, new_worker, share_for):
+    share_for(0.1)
+    send(app, LATE, "abc")
+    new_worker().expect("a", waiting="bc")
+
+
+@pytest.mark.costly
+def test_the_queues_of_a_worker_share_its_idle_slots(app, new_worker, share_for):
+    share_for(10 * WAIT)
+    for name in "ab":
+        app.tasks[LATE].apply_async([name], task_id=name, queue=name)
+    first = new_worker(queue_names="ab")
+    first.run_until(lambda: first.started)
+    second = new_worker(queue_names="ab")
+    second.run_until(lambda: second.started)
+    assert sorted(first.started + second.started) == ["a", "b"]
+
+
+def test_a_worker_claims_tasks_for_the_slots_that_it_may_add(app, new_worker, share_for):
+    share_for(10 * WAIT)
+    worker = new_worker(slots=0)
+    worker.dispatcher._pool._autoscaler = SimpleNamespace(max_concurrency=2)
+    send(app, LATE, "abc")
+    worker.expect("", waiting="ab")
+
+
+# ---- Changes in Celery
+
+
+@pytest.mark.parametrize("result", [None, "thread", "child"])
+def test_a_missed_callback_leaks_no_slot(app, new_worker, caplog, result):
+    send(app, LATE, "ab")
+    worker, future = new_worker(), Future()
+    future.add_done_callback = Mock()
+    worker.result = {None: None, "thread": ApplyResult(future), "child": Mock(["ready"], ready=future.done)}[
+        result
+    ]
+    worker.expect("a", waiting="b")
+    worker.dispatcher.audit()
+    worker.expect("a", waiting="b")
+    assert not caplog.text
+    future.set_result(None)
+    worker.requests["a"].on_success((False, None, 0))  # This is Celery's own method, without our addition.
+    worker.dispatcher.audit()
+    worker.expect("ab")
+    assert "Celery has not reported the end of a task" in caplog.text
+
+
+def test_a_task_that_bypasses_the_dispatcher_is_reported_once(app, new_worker, caplog):
+    internals._passed_to_pools.clear()
+    send(app, LATE, "ab")
+    worker = new_worker()
+    worker.expect("a", waiting="b")
+    worker.accept("a")
+    worker.dispatcher.audit()
+    assert not caplog.text
+    worker.requests["b"].execute_using_pool(worker)
+    worker.accept("b")
+    for _ in range(2):
+        worker.dispatcher.audit()
+    assert caplog.text.count(f"Celery has started task {LATE} without a check of its claim") == 1
+
+
 # ---- Attempts
 
 
@@ -304,7 +386,8 @@ def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
 def test_tasks_that_kill_workers_are_buried_without_those_that_wait(app, new_worker, clerk, max_attempts):
     send(app, LATE, "abc")
     # The first delivery of the second task counts although it has only waited, unless it is the only one.
-    for killer, waiting, deaths in [("a", "bc", max_attempts), ("b", "c", max(max_attempts - 1, 1))]:
+    extra = 0 if max_attempts == 1 else 1
+    for killer, waiting, deaths in [("a", "bc", max_attempts + extra), ("b", "c", max_attempts)]:
         for _ in range(deaths):
             worker = new_worker(max_attempts=max_attempts)
             worker.expect(killer, waiting)
@@ -318,9 +401,11 @@ def test_tasks_that_kill_workers_are_buried_without_those_that_wait(app, new_wor
     worker.expect("ca")
 
 
-def test_a_last_attempt_runs_alone_and_is_acknowledged_before_the_next_start(app, new_worker, clerk):
+def test_an_extra_attempt_runs_alone_and_is_acknowledged_before_the_next_start(app, new_worker, clerk):
     send(app, LATE, "ab")
-    set_deliveries_of_last_job(clerk, 1)
+    set_deliveries_of_last_job(clerk, 2)
+    job_id = keys(clerk, "queues/")[1][-20:]
+    clerk.put(f"celery/attempts/celery/{job_id}", "2")
     send(app, LATE, "cd")
     worker = new_worker(slots=4)
     worker.expect("a", waiting="bcd")
@@ -332,7 +417,7 @@ def test_a_last_attempt_runs_alone_and_is_acknowledged_before_the_next_start(app
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("name", "max_attempts"), [(EARLY, 2), (LATE, 1), (LATE, 3)])
+@pytest.mark.parametrize(("name", "max_attempts"), [(EARLY, 2), (LATE, 1), (LATE, 2), (LATE, 3)])
 def test_other_redeliveries_share_the_worker(app, new_worker, clerk, name, max_attempts):
     for task_id in "ab":
         send(app, name, task_id)
@@ -341,50 +426,17 @@ def test_other_redeliveries_share_the_worker(app, new_worker, clerk, name, max_a
 
 
 @pytest.mark.costly
-def test_a_last_attempt_joins_a_long_task_but_is_buried_only_for_a_crash_of_its_own(
-    app, new_worker, clerk, clock
-):
-    send(app, EARLY, "a")
-    send(app, LATE, "b")
-    set_deliveries_of_last_job(clerk, 1)
-    worker = new_worker(slots=2)
-    for clock.now in (0, DRAIN_SECONDS - 1):
-        worker.expect("a", waiting="b")
-    clock.now = DRAIN_SECONDS
-    worker.expect("ab")
-    worker.die()
-
-    send(app, EARLY, "c")
-    newest = keys(clerk, "queues/")[-1]
-    clerk.put(f"celery/queues/celery/jobs/{0:036}", clerk.get(newest))  # This moves it to the head.
-    clerk.delete(newest)
-    worker = new_worker(slots=2)
-    for clock.now in (100, 1000):
-        worker.expect("c", waiting="b")
-    worker.end("c")
-    worker.expect("cb")
-    worker.die()
-    new_worker().run_until(lambda: stats(app).buried == 1)
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize("slots", [1, 2])
-def test_others_join_a_long_last_attempt_which_then_gets_another_one(app, new_worker, clerk, clock, slots):
-    send(app, LATE, "a")
-    set_deliveries_of_last_job(clerk, 1)
-    send(app, LATE, "b")
-    worker = new_worker(slots)
-    for clock.now in (0, DRAIN_SECONDS - 1):
-        worker.expect("a", waiting="b")
-    clock.now = DRAIN_SECONDS
-    if slots > 1:
+def test_a_task_is_not_buried_for_the_crashes_of_its_neighbour(app, new_worker):
+    send(app, LATE, "ab")
+    for _ in range(2):
+        worker = new_worker(slots=2)
         worker.expect("ab")
         worker.die()
-        worker = new_worker(slots)
-    for clock.now in (100, 1000):
-        worker.expect("a", waiting="b")
+    worker = new_worker(slots=2)
+    worker.expect("a", waiting="b")
     worker.die()
-    new_worker().expect("b")
+    worker = new_worker(slots=2)
+    worker.expect("b")
     until(lambda: stats(app).buried == 1)
 
 

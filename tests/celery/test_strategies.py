@@ -29,7 +29,9 @@ class Worker:
             conninfo=connection,
             connection=connection,
             task_consumer=app.amqp.TaskConsumer(connection, on_message=self._receive),
-            pool=Mock(),
+            pool=SimpleNamespace(is_green=False, num_processes=10),
+            controller=None,
+            on_task_request=None,
             timer=Mock(),
         )
         self.step = WorkerStep(self.consumer)
@@ -141,11 +143,11 @@ def test_a_last_attempt_does_not_wait_for_itself_if_its_count_was_skipped(app, n
     assert worker.counts_at_delivery["a"] == 1
 
 
-def test_the_timer_wakes_the_dispatcher_too(new_worker):
+def test_the_timer_audits_the_dispatcher_too(new_worker):
     worker = new_worker(2)
-    worker.step._dispatcher.wake = Mock()
+    worker.step._dispatcher.audit = Mock()
     worker.expect("")
-    worker.step._dispatcher.wake.assert_called()
+    worker.step._dispatcher.audit.assert_called()
 
 
 @pytest.mark.costly

@@ -10,9 +10,10 @@ import pytest
 from celery import Celery, chord, signals
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.worker import state as worker_state
+from celery.worker.consumer.mingle import Mingle
 
 from shardkv import ShardClerk, Unavailable
-from shardkv.celery import TaskBuried, worker
+from shardkv.celery import TaskBuried, internals, worker
 from shardkv.celery.burials import Burials
 from shardkv.celery.worker import WorkerStep
 from tests.celery.application import runs
@@ -32,7 +33,9 @@ def consumer(app, connection):
         conninfo=app.connection(),
         connection=connection,
         task_consumer=app.amqp.TaskConsumer(connection),
-        pool=Mock(),
+        pool=SimpleNamespace(is_green=False, num_processes=1),
+        controller=None,
+        on_task_request=None,
         timer=Mock(),
         event_dispatcher=Mock(),
     )
@@ -57,7 +60,7 @@ def test_only_a_worker_with_this_broker_gets_the_step(app):
         for each in (app, other):
             signals.worker_init.send(Mock(app=each))
         assert app.steps["consumer"] == {WorkerStep} and not other.steps["consumer"]
-    assert "shardkv" in worker.Mingle.compatible_transports
+    assert "shardkv" in Mingle.compatible_transports
 
 
 def test_the_broker_must_know_another_name_of_the_event_exchange(app, consumer):
@@ -66,6 +69,34 @@ def test_the_broker_must_know_another_name_of_the_event_exchange(app, consumer):
         WorkerStep(consumer)
     consumer.conninfo = app.connection(transport_options={"event_exchange": "events"})
     WorkerStep(consumer)
+
+
+@pytest.mark.parametrize("library", internals.TESTED_VERSIONS, ids=lambda library: library.__name__)
+def test_a_worker_warns_of_an_untested_version(consumer, monkeypatch, caplog, library):
+    major, minor = internals.TESTED_VERSIONS[library]
+    monkeypatch.setattr(library, "__version__", f"{major}.{minor}.99")
+    WorkerStep(consumer)
+    assert not caplog.text
+    monkeypatch.setattr(library, "__version__", f"{major}.{minor + 1}.0rc1")
+    WorkerStep(consumer)
+    assert f"not tested with {library.__name__} {major}.{minor + 1}.0rc1" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["on_task_request", "should_stop", "on_success"])
+def test_a_worker_does_not_start_if_an_internal_name_is_missing(consumer, monkeypatch, name):
+    owners = {"on_task_request": consumer, "should_stop": worker_state, "on_success": internals.Request}
+    monkeypatch.delattr(owners[name], name)
+    with pytest.raises(ImproperlyConfigured, match=f"shardkv needs .*{name}, which Celery"):
+        WorkerStep(consumer)
+
+
+def test_a_worker_without_the_step_says_so(consumer, caplog):
+    consumer.steps = [WorkerStep(consumer)]
+    worker.check_step(consumer)
+    assert not caplog.text
+    consumer.steps = []
+    worker.check_step(consumer)
+    assert "runs without shardkv's step" in caplog.text
 
 
 def test_the_statistics_have_no_token(app, consumer, url):

@@ -69,6 +69,22 @@ CLIENTS = (
     *sorted(OUTSIDE_LAYERS),
     "bench/",
 )
+# Only this file may use more of Celery, kombu and billiard than the documented interfaces below.
+CELERY_INTERNALS = "shardkv/celery/internals.py"
+CELERY_INTERFACES = {
+    "celery": {"Task", "bootsteps", "exceptions", "states"},
+    "celery.backends.base": {"KeyValueStoreBackend"},
+    "celery.canvas": {"maybe_signature"},
+    "celery.exceptions": {"ImproperlyConfigured", "TaskRevokedError"},
+    "celery.result": {"GroupResult", "result_from_tuple"},
+    "celery.signals": {"worker_init", "worker_ready"},
+    "kombu": {"serialization", "uuid"},
+    "kombu.exceptions": {"EncodeError", "OperationalError"},
+    "kombu.transport": {"TRANSPORT_ALIASES", "virtual"},
+    "kombu.utils": {"json"},
+}
+# These attributes of their objects look public, but are not documented for extensions.
+CELERY_INTERNAL_ATTRIBUTES = {"Strategy", "conninfo", "execute_using_pool", "on_accepted", "on_task_request"}
 # The client must not depend on server code, so it may import only these files of Raft and the controller.
 CLIENT_MAY_IMPORT = {
     "raft/protocol/clock.py",
@@ -295,6 +311,19 @@ def celery_stays_apart(source: Source) -> Iterator[str]:
                 yield f"{found.module}.{found.name} is not public: import the clerk's names from shardkv"
 
 
+def celery_internals_stay_in_one_file(source: Source) -> Iterator[str]:
+    """A release of Celery may change its internals, so one file lists our assumptions, and checks them."""
+    if source.layer != "celery" or source.name == CELERY_INTERNALS:
+        return
+    for found in source.imports:
+        is_documented = found.name in CELERY_INTERFACES.get(found.module, ())
+        if found.top in ("billiard", "celery", "kombu") and not is_documented:
+            yield f"only {CELERY_INTERNALS} may import {found.module}.{found.name}"
+    for node in source.nodes:
+        if isinstance(node, ast.Attribute) and node.attr in CELERY_INTERNAL_ATTRIBUTES:
+            yield f"only {CELERY_INTERNALS} may use {ast.unparse(node)}"
+
+
 def commands_stay_apart(source: Source) -> Iterator[str]:
     """A module of commands is no library. Only `LazyGroup` loads it, so that commands start quickly."""
     for found in source.imports:
@@ -429,10 +458,7 @@ def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
         if isinstance(node, ast.Attribute) and re.match(r"_[a-z]", node.attr) and node.attr not in own:
             # Python's ssl reads certificates in no other way, and `os._exit` and `_replace` are public.
             is_from_ssl = dotted(node).startswith("ssl._ssl") or node.attr == "_msg_callback"
-            # Each of Celery's result backends calls this method of a result.
-            is_from_celery = node.attr == "_maybe_set_cache"
-            if source.name == "shardkv/celery/pools.py":  # Celery's pools have no public form of these.
-                is_from_celery = node.attr in ("_pool", "_write_to", "_cache", "_job")
+            is_from_celery = source.name == CELERY_INTERNALS
             if not is_from_ssl and not is_from_celery and node.attr not in ("_exit", "_replace"):
                 yield f"{ast.unparse(node)} is private to another file"
         if isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in PACKAGES:
@@ -496,6 +522,7 @@ def every_file_has_a_docstring(source: Source) -> Iterator[str]:
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     imports_respect_layers,
     celery_stays_apart,
+    celery_internals_stay_in_one_file,
     commands_stay_apart,
     files_lie_in_known_folders,
     dependencies_stay_confined,
