@@ -29,12 +29,12 @@ EARLY, LATE = "note", "gated"  # Only the second task has `acks_late`.
 class Worker:
     """A dispatcher with Celery's requests. It is also the consumer, and a pool that the test controls."""
 
-    def __init__(self, app, connection, slots, prefetch, queue_names):
+    def __init__(self, app, connection, slots, prefetch, queue_names, autoscaler):
         self.app, self.connection, self.num_processes = app, connection, slots
         self.clerk = connection.transport.store.clerk
         self.requests, self.started, self.callbacks, self.stored_at_start = {}, [], {}, {}
         self.result, self.is_green = None, False
-        self.pool, self.controller = self, SimpleNamespace(autoscaler=None)
+        self.pool, self.controller = self, SimpleNamespace(autoscaler=autoscaler)
         self.dispatcher = Dispatcher(self)
         self.tasks = connection.default_channel.task_queues
         self.dispatcher.connect(self.tasks)
@@ -91,9 +91,9 @@ class Worker:
 
 @pytest.fixture
 def new_worker(app):
-    def make(slots=1, max_attempts=2, prefetch=0, queue_names=("celery",)):
+    def make(slots=1, max_attempts=2, prefetch=0, queue_names=("celery",), autoscaler=None):
         connection = app.connection(transport_options={"claim_ttl": 600, "max_attempts": max_attempts})
-        return Worker(app, stack.enter_context(connection), slots, prefetch, queue_names)
+        return Worker(app, stack.enter_context(connection), slots, prefetch, queue_names, autoscaler)
 
     with ExitStack() as stack:
         yield make
@@ -174,7 +174,7 @@ def test_a_task_that_is_revoked_or_ends_without_a_callback_frees_its_slot(app, n
     worker = new_worker()
     thread = worker.result = ApplyResult(Future())
     worker.expect("b", waiting="cd")
-    greenlet = worker.result = Mock()
+    greenlet = worker.result = Mock(["link", "ready"])
     thread.f.set_exception(MemoryError())
     worker.expect("bc", waiting="d")
     greenlet.link.call_args.args[0](greenlet)
@@ -335,8 +335,7 @@ def test_the_queues_of_a_worker_share_its_idle_slots(app, new_worker, share_for)
 
 def test_a_worker_claims_tasks_for_the_slots_that_it_may_add(app, new_worker, share_for):
     share_for(10 * WAIT)
-    worker = new_worker(slots=0)
-    worker.dispatcher._pool._autoscaler = SimpleNamespace(max_concurrency=2)
+    worker = new_worker(slots=0, autoscaler=SimpleNamespace(max_concurrency=2))
     send(app, LATE, "abc")
     worker.expect("", waiting="ab")
 

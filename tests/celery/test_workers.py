@@ -160,7 +160,7 @@ def test_each_pool_runs_tasks_and_a_warm_shutdown_loses_and_repeats_none(site, p
     assert [result.get(WAIT) for result in prefetched] == tags
     until(lambda: site.is_empty(pool))
     assert [len(site.runs(tag)) for tag in (pool, *tags)] == [1, 1, 1, 1]
-    assert "Traceback" not in worker.log
+    assert "Traceback" not in worker.log and "compatible with shardkv" not in worker.log
 
 
 def test_a_cold_shutdown_releases_the_running_and_the_prefetched_tasks(site):

@@ -685,6 +685,21 @@ async def test_a_log_handler_that_raises_stops_no_renewals(world: World) -> None
 
 
 @in_small_world
+async def test_a_reinstated_job_has_its_old_place_and_all_its_attempts(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=600)
+    ids = [await queue.put(name) for name in "abc"]
+    first, second = await queue.take(2)
+    await queue.finish(first, second)
+    atomic = clerk.atomic()
+    await queue.reinstate(second, within=atomic)
+    assert await queue.size() == 1
+    await atomic.commit()
+    await queue.reinstate(first)
+    assert [(job.id, job.attempt) for job in await queue.take(3)] == [(job_id, 1) for job_id in ids]
+
+
+@in_small_world
 async def test_a_cancelled_release_goes_on(world: World) -> None:
     queue = world.clerk().queue("q", ttl=600)
     await queue.put("job")
