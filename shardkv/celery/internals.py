@@ -42,7 +42,7 @@ from kombu.transport import virtual
 Request: TypeAlias = CeleryRequest
 
 # The newest release series with which the tests have run.
-TESTED_VERSIONS = {celery: (5, 7), kombu: (5, 7), billiard: (4, 3)}
+TESTED_VERSIONS = {"celery": (5, 7), "kombu": (5, 7), "billiard": (4, 3)}
 RETRY_LOOP = "Connection.ensure.<locals>._ensured"
 
 # The names whose absence an import would not reveal. `Channel` and `Backend` override or call those of their
@@ -75,13 +75,15 @@ _passed_to_pools: Counter[str] = Counter()  # The requests of this process that 
 
 def check_worker(consumer: Any) -> None:
     """Warn of untested versions. Raises ImproperlyConfigured if a name that this module uses is missing."""
+    versions = {"celery": celery.__version__, "kombu": kombu.__version__, "billiard": billiard.__version__}
     for library, tested in TESTED_VERSIONS.items():
-        series = tuple(int(number) for number in re.findall(r"\d+", library.__version__)[:2])
+        version = versions[library]
+        series = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
         if series > tested:
             log.warning(
                 "shardkv is not tested with %s %s, but only up to %d.%d: upgrade shardkv, or pin that version",
-                library.__name__,
-                library.__version__,
+                library,
+                version,
                 *tested,
             )
     for owner, names in REQUIRED_NAMES.items():
@@ -94,9 +96,9 @@ def _require(owner: Any, names: str) -> None:
         try:
             attrgetter(name)(owner)
         except AttributeError:
-            owner_name = getattr(owner, "__name__", type(owner).__name__)
+            kind = owner if inspect.isclass(owner) or inspect.ismodule(owner) else type(owner)
             raise ImproperlyConfigured(
-                f"shardkv needs {owner_name}.{name}, which Celery {celery.__version__} with kombu "
+                f"shardkv needs the attribute {name} of {kind!r}, which Celery {celery.__version__} with kombu "
                 f"{kombu.__version__} and billiard {billiard.__version__} does not have: upgrade shardkv, or "
                 "install earlier versions of these packages"
             ) from None

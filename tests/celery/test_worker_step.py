@@ -71,22 +71,22 @@ def test_the_broker_must_know_another_name_of_the_event_exchange(app, consumer):
     WorkerStep(consumer)
 
 
-@pytest.mark.parametrize("library", internals.TESTED_VERSIONS, ids=lambda library: library.__name__)
+@pytest.mark.parametrize("library", internals.TESTED_VERSIONS)
 def test_a_worker_warns_of_an_untested_version(consumer, monkeypatch, caplog, library):
     major, minor = internals.TESTED_VERSIONS[library]
-    monkeypatch.setattr(library, "__version__", f"{major}.{minor}.99")
+    monkeypatch.setattr(f"{library}.__version__", f"{major}.{minor}.99")
     WorkerStep(consumer)
     assert not caplog.text
-    monkeypatch.setattr(library, "__version__", f"{major}.{minor + 1}.0rc1")
+    monkeypatch.setattr(f"{library}.__version__", f"{major}.{minor + 1}.0rc1")
     WorkerStep(consumer)
-    assert f"not tested with {library.__name__} {major}.{minor + 1}.0rc1" in caplog.text
+    assert f"not tested with {library} {major}.{minor + 1}.0rc1" in caplog.text
 
 
 @pytest.mark.parametrize("name", ["on_task_request", "should_stop", "on_success"])
 def test_a_worker_does_not_start_if_an_internal_name_is_missing(consumer, monkeypatch, name):
     owners = {"on_task_request": consumer, "should_stop": worker_state, "on_success": internals.Request}
     monkeypatch.delattr(owners[name], name)
-    with pytest.raises(ImproperlyConfigured, match=f"shardkv needs .*{name}, which Celery"):
+    with pytest.raises(ImproperlyConfigured, match=f"shardkv needs the attribute {name} of .*, which Celery"):
         WorkerStep(consumer)
 
 
