@@ -70,14 +70,16 @@ def test_every_call_of_a_blocking_queue(local_clerk) -> None:
         queue.take()
 
 
-def test_the_command_shows_the_queue_and_puts_jobs_back(local_clerk) -> None:
-    def shardkv(*arguments, status=0):
-        with mock.patch.dict(os.environ, SHARDKV_CONTROLLERS="c:1"):
-            result = run(mock.Mock(controllers=["c:1"]), "queue", "q", *arguments)
-        forget()
-        assert result.exit_code == status, result.output
-        return result.output
+def shardkv(*arguments, status=0):
+    """Run `shardkv queue q` against the group of `local_clerk`."""
+    with mock.patch.dict(os.environ, SHARDKV_CONTROLLERS="c:1"):
+        result = run(mock.Mock(controllers=["c:1"]), "queue", "q", *arguments)
+    forget()
+    assert result.exit_code == status, result.output
+    return result.output
 
+
+def test_the_command_shows_the_queue_and_puts_jobs_back(local_clerk) -> None:
     assert shardkv() == "0 waiting, 0 delayed, 0 running, 0 buried\n"
     queue = local_clerk.queue("q", max_attempts=1)
     ids = [queue.put(payload) for payload in ("a\tb\x1b", b"\xff", "third", "running", "waiting")]
@@ -99,6 +101,35 @@ def test_the_command_shows_the_queue_and_puts_jobs_back(local_clerk) -> None:
     assert shardkv("--put-back", ids[0]) == "1 job put back\n"
     assert json.loads(shardkv("--put-back", "all", "-o", "json")) == {"put_back": 2}
     assert [job.id for job in queue.take(16)] == [ids[4], *ids[:3]]
+
+
+def test_the_command_discards_only_buried_jobs_and_only_with_yes(local_clerk) -> None:
+    queue, other = (local_clerk.queue(name, max_attempts=1) for name in ("q", "q/dead"))
+    other.put("of another queue")
+    other.retry(*other.take())
+    ids = [queue.put(payload) for payload in ("a", "b", "c", "d", "running", "waiting")]
+    queue.put("delayed", delay=600)
+    *failed, running = queue.take(5)
+    for job in failed:
+        queue.retry(job)
+
+    assert (
+        shardkv("--discard", ids[0]) == "1 job would be discarded; to do that, repeat the command with --yes\n"
+    )
+    assert json.loads(shardkv("--discard", "all", "-o", "json")) == {"discarded": 4, "dry_run": True}
+    assert "--yes is only for --discard" in shardkv("--put-back", "all", "--yes", status=2)
+    for option in (["--buried"], ["--put-back", "all"]):
+        assert "cannot be combined" in shardkv("--discard", "all", "--yes", *option, status=2)
+    error = shardkv("--discard", ids[0], "--discard", running.id, "--yes", status=1)
+    assert f"has no buried job '{running.id}', so nothing was discarded" in error
+    assert queue.stats().buried == 4
+
+    assert shardkv("--discard", ids[0], "--discard", ids[2], "--yes") == "2 jobs discarded\n"
+    assert [job.id for job in queue.buried()] == [ids[1], ids[3]]
+    assert json.loads(shardkv("--discard", "all", "--yes", "-o", "json")) == {"discarded": 2, "dry_run": False}
+    assert shardkv("--discard", "all", "--yes") == "0 jobs discarded\n"
+    assert shardkv().startswith("1 waiting, 1 delayed, 1 running, 0 buried")
+    assert other.stats().buried == 1
 
 
 @pytest.mark.processes
@@ -213,3 +244,11 @@ def test_a_user_works_with_the_queues_within_its_prefix() -> None:
                 with pytest.raises(PermissionDenied):
                     denied()
             queue.finish(*queue.take(wait=0))
+
+            queue.put("buried")
+            queue.retry(*queue.take(wait=0))
+            for role, status, remaining in (("read-only", 1, 1), ("read-write", 0, 0)):
+                with mock.patch.dict(os.environ, SHARDKV_USER=role, SHARDKV_TOKEN=logins[role].token):
+                    result = run(cluster, "queue", "app/q", "--discard", "all", "--yes")
+                forget()
+                assert (result.exit_code, queue.stats().buried) == (status, remaining), result.output

@@ -1,7 +1,8 @@
-"""The command `queue`, which shows the state of a work queue, and puts its buried jobs back."""
+"""The command `queue`, which shows the state of a work queue, and puts back or discards buried jobs."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 
 import click
@@ -12,7 +13,7 @@ from shardkv.cli.common import handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, json_bytes, print_fields, print_json, print_result
-from shardkv.client import Queue
+from shardkv.client import BuriedJob, Queue
 from shardkv.wire.util.text import plural
 
 ALL_JOBS = "all"
@@ -23,21 +24,36 @@ ALL_JOBS = "all"
 @click.option("--buried", is_flag=True, help="List the id and the payload of each buried job.")
 @click.option(
     "--put-back",
-    "ids",
+    "put_back_ids",
     metavar="ID",
     multiple=True,
     help=f"Give this buried job all its attempts again. Repeat the option for several, or give `{ALL_JOBS}`.",
 )
+@click.option(
+    "--discard",
+    "discard_ids",
+    metavar="ID",
+    multiple=True,
+    help=f"Delete this buried job. Repeat the option for several, or give `{ALL_JOBS}`.",
+)
+@click.option("--yes", is_flag=True, help="Confirm --discard. Without it, the command only counts the jobs.")
 @escaped_option
 @controllers_option
 @timeout_option
 @output_option_with(
     "waiting, delayed, running, buried, oldest_age; with --buried, one line per job with id, payload; with "
-    "--put-back, put_back"
+    "--put-back, put_back; with --discard, discarded, dry_run"
 )
 @handle_errors
 def queue(
-    name: str, buried: bool, ids: tuple[str, ...], controllers: str | None, timeout: float, output: str
+    name: str,
+    buried: bool,
+    put_back_ids: tuple[str, ...],
+    discard_ids: tuple[str, ...],
+    yes: bool,
+    controllers: str | None,
+    timeout: float,
+    output: str,
 ) -> None:
     """Show the state of a work queue.
 
@@ -49,17 +65,26 @@ def queue(
       shardkv queue mail
       shardkv queue mail --buried
       shardkv queue mail --put-back all
+      shardkv queue mail --discard all --yes
     """
-    if buried and ids:
+    if buried and put_back_ids:
         raise click.UsageError("give either --buried or --put-back")
+    if discard_ids and (buried or put_back_ids):
+        raise click.UsageError("--discard cannot be combined with --buried or --put-back")
+    if yes and not discard_ids:
+        raise click.UsageError("--yes is only for --discard")
     queue_name = key_bytes(name)
     with open_clerk(controllers, timeout) as clerk:
         work_queue = clerk.queue(queue_name)
         if buried:
             _list_buried(work_queue, output)
-        elif ids:
-            moved = _put_back_all(work_queue) if ALL_JOBS in ids else _put_back(work_queue, name, set(ids))
+        elif put_back_ids:
+            jobs = _select(work_queue, name, set(put_back_ids), action="put back")
+            moved = sum(work_queue.put_back(job) for job in jobs)
             print_result(output, {"put_back": moved}, f"{plural(moved, 'job')} put back")
+        elif discard_ids:
+            jobs = _select(work_queue, name, set(discard_ids), action="discarded")
+            _discard(work_queue, jobs, yes, output)
         else:
             _show_stats(work_queue, output)
 
@@ -80,24 +105,34 @@ def _list_buried(work_queue: Queue[bytes], output: str) -> None:
             print_fields(job.id, format_bytes(job.payload))
 
 
-def _put_back(work_queue: Queue[bytes], name: str, ids: set[str]) -> int:
-    """Put back these jobs. Raises Failed, and changes nothing, if one of them is not buried."""
+def _discard(work_queue: Queue[bytes], jobs: Iterable[BuriedJob[bytes]], yes: bool, output: str) -> None:
+    if yes:
+        count = sum(work_queue.discard(job) for job in jobs)
+        line = f"{plural(count, 'job')} discarded"
+    else:
+        count = sum(1 for _ in jobs)
+        line = f"{plural(count, 'job')} would be discarded; to do that, repeat the command with --yes"
+    print_result(output, {"discarded": count, "dry_run": not yes}, line)
+
+
+def _select(work_queue: Queue[bytes], name: str, ids: set[str], action: str) -> Iterable[BuriedJob[bytes]]:
+    """Return the buried jobs that `ids` names. Raises Failed if one of them is not buried."""
+    if ALL_JOBS in ids:
+        return _each_buried_once(work_queue)
     jobs = [job for job in work_queue.buried() if job.id in ids]
     unknown = ids - {job.id for job in jobs}
     if unknown:
         raise Failed(
-            f"the queue {format_key(key_bytes(name))} has no buried job {min(unknown)!r}, so nothing was put "
-            "back: --buried lists the ids"
+            f"the queue {format_key(key_bytes(name))} has no buried job {min(unknown)!r}, so nothing was "
+            f"{action}: --buried lists the ids"
         )
-    return work_queue.put_back(*jobs)
+    return jobs
 
 
-def _put_back_all(work_queue: Queue[bytes]) -> int:
-    # A job that fails again is buried at the end of the list, where this loop would meet it once more.
+def _each_buried_once(work_queue: Queue[bytes]) -> Iterator[BuriedJob[bytes]]:
+    # A job that is put back and fails again is buried at the end of the list, where this loop meets it again.
     seen: set[str] = set()
-    moved = 0
     for job in work_queue.buried():
         if job.id not in seen:
             seen.add(job.id)
-            moved += work_queue.put_back(job)
-    return moved
+            yield job
