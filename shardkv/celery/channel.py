@@ -308,7 +308,10 @@ class Channel(virtual.Channel):
         self._tasks.settle(delivery_tag, Outcome.FINISH)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        self._tasks.settle(delivery_tag, Outcome.RETRY if requeue else Outcome.FINISH)
+        if requeue:
+            self._tasks.requeue(delivery_tag)
+        else:
+            self._tasks.settle(delivery_tag, Outcome.FINISH)
 
     def basic_recover(self, requeue: bool = False) -> None:
         raise NotImplementedError("shardkv does not support basic_recover: close the channel instead")

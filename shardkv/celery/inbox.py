@@ -33,6 +33,15 @@ class Inbox:
             self._tasks.extend(deliveries)
             self._announce()
 
+    def withdraw_task(self, delivery: Delivery) -> bool:
+        """Remove the delivery and return True, or return False if it has already been taken."""
+        with self._changed:
+            if delivery not in self._tasks:
+                return False
+            self._tasks.remove(delivery)
+            self._announce()
+            return True
+
     def put_broadcast(self, delivery: Delivery, timeout: float) -> bool:
         """Add the delivery and return True, or return False if the inbox stays full for `timeout` seconds."""
         with self._changed:

@@ -39,6 +39,12 @@ def task_id(envelope: Envelope) -> str | None:
     return str(found) if found else None
 
 
+def is_reply(envelope: Envelope) -> bool:
+    """Whether this is a reply, as from the backend `rpc://`. A task has both of these properties."""
+    properties = envelope["properties"]
+    return "correlation_id" in properties and "reply_to" not in properties
+
+
 def describe(envelope: Envelope) -> str:
     """Name the message for an error."""
     name = envelope["headers"].get("task")

@@ -32,7 +32,8 @@ from kombu.utils.uuid import uuid
 from shardkv import Atomic, ClerkClosed, Job, Queue, ShardKVError
 from shardkv.celery import messages
 from shardkv.celery.attempts import Isolation, read_attempts
-from shardkv.celery.inbox import Inbox
+from shardkv.celery.inbox import Delivery, Inbox
+from shardkv.celery.local_consumers import LocalConsumers, local_consumers
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import MAX_ATTEMPTS, TUNING, BrokerOptions
 from shardkv.celery.outbox import Outbox
@@ -53,6 +54,7 @@ class Consumer:
     callback: Callable[[Envelope], None]
     no_ack: bool
     stopped: threading.Event
+    local: LocalConsumers
 
 
 class TaskQueues:
@@ -65,7 +67,7 @@ class TaskQueues:
         self._prefetch = Prefetch()
         # The unacknowledged jobs by delivery tag. Each occupies one slot of `_prefetch`.
         self._held: dict[str, HeldJob] = {}
-        self._undelivered: set[str] = set()  # The tags of those that are still in the inbox.
+        self._undelivered: dict[str, Delivery] = {}  # Those that are still in the inbox, oldest first.
         self._outbox: Outbox[Settlement | Start] = Outbox(self._send)
         self._counts_starts = False
         # This hook sees a delivery whose attempt is not counted yet, and may take it over (`strategies.py`).
@@ -91,16 +93,52 @@ class TaskQueues:
     def get(self, name: str) -> Envelope | None:
         """Claim one message now, whatever the prefetch limit, or return None if there is none."""
         queue = self.queue(name)
-        while jobs := queue.take(1, wait=0):
-            self._prefetch.overdraw()
-            envelope = self._hold(HeldJob(name, queue, jobs[0]))
-            if envelope is not None:
-                return envelope
+        local = local_consumers(self._store, name)
+        with local.claiming:
+            for claimant in local.claimants:
+                if claimant.give_back_one(name):
+                    break
+            while jobs := queue.take(1, wait=0):
+                self._prefetch.overdraw()
+                envelope = self._hold(HeldJob(name, queue, jobs[0]))
+                if envelope is not None:
+                    return envelope
         return None
+
+    def give_back_one(self, name: str) -> bool:
+        """Release the queue's oldest undelivered message, and return whether there was one."""
+        for tag, delivery in self._undelivered.copy().items():
+            held = self._held.get(tag)
+            if held is not None and held.queue_name == name and self._inbox.withdraw_task(delivery):
+                del self._undelivered[tag]
+                self._release_now(tag, held)
+                return True
+        return False
+
+    def requeue(self, delivery_tag: str) -> None:
+        """Retry a task. A reply keeps its place instead, and no attempt counts.
+
+        Each poll of `rpc://` requeues a state such as STARTED. The next poll must find it again, and it must
+        neither be buried nor follow the task's final state.
+        """
+        held = self._held.get(delivery_tag)
+        envelope = None if held is None else messages.decode(held.job.payload)
+        if held is not None and envelope is not None and messages.is_reply(envelope):
+            self._release_now(delivery_tag, held)
+        else:
+            self.settle(delivery_tag, Outcome.RETRY)
+
+    def _release_now(self, delivery_tag: str, held: HeldJob) -> None:
+        try:
+            held.queue.release(held.job)
+        finally:
+            self.settle(delivery_tag, Outcome.RELEASE)  # The outbox repeats a release that has failed.
 
     def consume(self, name: str, callback: Callable[[Envelope], None], no_ack: bool) -> Callable[[], None]:
         """Start to pass the queue's messages to `callback`, through the inbox. Return a function that stops."""
-        consumer = Consumer(self.queue(name), callback, no_ack, threading.Event())
+        consumer = Consumer(
+            self.queue(name), callback, no_ack, threading.Event(), local_consumers(self._store, name)
+        )
         thread_name = f"shardkv-celery-{name}"
         threading.Thread(target=self._fetch, args=(name, consumer), name=thread_name, daemon=True).start()
         return partial(self._prefetch.stop, consumer.stopped)
@@ -164,7 +202,10 @@ class TaskQueues:
     def _fetch(self, name: str, consumer: Consumer) -> None:
         while slots := self._prefetch.acquire(consumer.stopped):
             try:
-                if not self._claim(name, consumer, slots):
+                with consumer.local.claiming:
+                    consumer.local.claimants.add(self)
+                    has_claimed = self._claim(name, consumer, slots)
+                if not has_claimed:
                     # An idle queue waits without slots, so that the other queues can use them.
                     consumer.queue.wait(self._options.claim_ttl)
             except ClerkClosed:  # The channel is closed, or the program is exiting.
@@ -191,8 +232,9 @@ class TaskQueues:
             for envelope in envelopes:
                 self.settle(envelope["properties"]["delivery_tag"], Outcome.RELEASE)
             raise
-        self._undelivered.update(envelope["properties"]["delivery_tag"] for envelope in envelopes)
+        tags = [envelope["properties"]["delivery_tag"] for envelope in envelopes]
         deliveries = [partial(self._leave_inbox, consumer, envelope, revoked) for envelope in envelopes]
+        self._undelivered.update(zip(tags, deliveries, strict=True))
         self._inbox.put_tasks(deliveries)
         return bool(jobs)
 
@@ -238,7 +280,7 @@ class TaskQueues:
         try:
             self._deliver(consumer, envelope, revoked)
         finally:
-            self._undelivered.discard(tag)
+            del self._undelivered[tag]
             self.check_backlog()
 
     def _deliver(self, consumer: Consumer, envelope: Envelope, revoked: set[str]) -> None:
