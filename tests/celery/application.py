@@ -37,6 +37,11 @@ def make_app(url: str, journal: Path, **settings: object) -> Celery:
             file.write(f"{tag} {time.time()}\n")
         return tag
 
+    @task()
+    def brief(tag, seconds):
+        note(tag)
+        time.sleep(seconds)
+
     def pass_gate(tag):
         """Note the run, and wait until the test notes TAG-open."""
         note(tag)
@@ -107,6 +112,13 @@ def make_app(url: str, journal: Path, **settings: object) -> Celery:
     def poison(tag):
         note(tag)
         os.kill(os.getpid(), signal.SIGKILL)
+
+    @task(acks_late=True, reject_on_worker_lost=True)
+    def poison_until_gate_opens(tag):
+        """Redis buries no task, so a test must be able to end the crashes."""
+        if not runs(journal, f"{tag}-open"):
+            brief(tag, 0.2)
+            os.kill(os.getpid(), signal.SIGKILL)
 
     @task(acks_late=True)
     def rejects(tag):

@@ -35,11 +35,12 @@ class ShardKV(ExitStack):
 
     may_crash_workers = False
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, claim_ttl=CLAIM_TTL):
         super().__init__()
         prefix = f"run-{next(_numbers)}/"
         self.url = f"shardkv://{cluster.controllers[0]}?prefix={prefix}&timeout={TIMEOUT}"
-        self.settings = {"broker_transport_options": {"claim_ttl": CLAIM_TTL}}
+        self.settings = {"broker_transport_options": {"claim_ttl": claim_ttl}}
+        self._claim_ttl = claim_ttl
         self._cluster = cluster
         self._clerk = self.enter_context(cluster.clerk(WAIT))
         self._queue = self._clerk.queue(f"{prefix}queues/{QUEUE}")
@@ -61,7 +62,7 @@ class ShardKV(ExitStack):
 
     def outlast_claims(self):
         """Wait until the claims that nobody renews have expired, by the group's own clock."""
-        self._clerk.put("canary", "", ttl=1.5 * CLAIM_TTL)
+        self._clerk.put("canary", "", ttl=1.5 * self._claim_ttl)
         until(lambda: self._clerk.get("canary") is None, poll_seconds=0.2)
 
     def return_held_tasks(self):

@@ -99,6 +99,15 @@ class Site:
     def runs(self, tag: str) -> list[float]:
         return runs(self._journal, tag)
 
+    def noted(self) -> set[str]:
+        """Return the tags in the journal."""
+        lines = self._journal.read_text().splitlines() if self._journal.exists() else []
+        return {line.split()[0] for line in lines}
+
+    def close_gate(self, tag: str) -> None:
+        """Only the gate "child", at which a pool's new children wait, is open until it is closed."""
+        self.app.tasks["note"](f"{tag}-close")
+
     def open_gate(self, tag: str) -> None:
         self.app.tasks["note"](f"{tag}-open")
 

@@ -2,11 +2,22 @@
 
 import json
 import os
+import time
 from pathlib import Path
 
-from tests.celery.application import make_app
+from celery import signals
 
-app = make_app(
-    os.environ["TEST_URL"], Path(os.environ["TEST_JOURNAL"]), **json.loads(os.environ["TEST_SETTINGS"])
-)
+from tests.celery.application import make_app, runs
+
+JOURNAL = Path(os.environ["TEST_JOURNAL"])
+
+app = make_app(os.environ["TEST_URL"], JOURNAL, **json.loads(os.environ["TEST_SETTINGS"]))
 app.set_default()
+
+
+@signals.worker_process_init.connect
+def delay_the_child(**_):
+    """Stand for a child that opens connections or loads a model before it can run a task."""
+    time.sleep(float(os.environ.get("TEST_CHILD_START_SECONDS", "0")))
+    if runs(JOURNAL, "child-close"):
+        app.tasks["gated"]("child")
