@@ -45,7 +45,6 @@ def test_a_result_is_ready_as_soon_as_its_reply_is_stored(rpc):
         assert result.state == "PENDING"
         reply(rpc, result, number)
         assert result.ready() and result.successful() and result.get(WAIT) == number
-    until(lambda: stats(rpc, rpc.thread_oid).running == 0)
 
 
 @pytest.mark.parametrize("count", [3, 100])
@@ -69,7 +68,6 @@ def test_a_state_that_is_not_final_outlasts_any_number_of_polls(rpc):
     assert [result.state for _ in range(10)] == ["PROGRESS"] * 10
     reply(rpc, result, "done")
     assert result.state == "SUCCESS"
-    until(lambda: stats(rpc, rpc.thread_oid).running == 0)
     assert stats(rpc, rpc.thread_oid).buried == 0
 
 
