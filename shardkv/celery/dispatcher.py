@@ -128,7 +128,11 @@ class Dispatcher:
         """Return how many further tasks could start without waiting for others. Any thread may call this."""
         if self._alone is not None:
             return 0
-        return pool.slots() + pool.growth() - len(self._waiting) - len(self._admitted)
+        # A task with an ETA passes Celery's timer even if it is due, and is in neither collection meanwhile.
+        delivered = self._tasks.delivered_tags()
+        submitted = {*self._waiting.copy(), *self._admitted.copy()}
+        in_transit = delivered - {request.message.delivery_tag for request in submitted}
+        return pool.slots() + pool.growth() - len(submitted) - len(in_transit)
 
     # ---- Step 1: waiting for a slot
 

@@ -198,6 +198,10 @@ class TaskQueues:
         """Claim further tasks now if the backlog has ended, or a slot has become idle."""
         self._prefetch.check_backlog()
 
+    def delivered_tags(self) -> set[str]:
+        """The tags of the unacknowledged messages that have left the inbox. Any thread may call this."""
+        return self._held.copy().keys() - self._undelivered.copy().keys()
+
     def held(self, delivery_tag: str) -> HeldJob | None:
         return self._held.get(delivery_tag)
 
