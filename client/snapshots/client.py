@@ -64,6 +64,10 @@ class SnapshotClient:
         # The replica of each group that served the last read after another one had failed.
         self._substitutes: dict[Gid, str] = {}
 
+    async def readable_ranges(self, timeout: float) -> KeyRanges:
+        """The keys that the clerk's user may read. No quota counts this call. Raises ShardKVError."""
+        return await SnapshotCoordinator(self._calls, await self._begin(timeout)).readable_ranges()
+
     async def take(
         self, ranges: KeyRanges | None, timeout: float, waits_for_upgrade: bool, pins: Sized | None
     ) -> SnapshotHandle:

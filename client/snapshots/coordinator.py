@@ -99,6 +99,16 @@ class SnapshotCoordinator:
             if not await retries.pause(failure.retry_after):
                 raise failure.as_timeout("no snapshot was taken")
 
+    async def readable_ranges(self) -> KeyRanges:
+        """The ranges that `take` would use without any, but with no snapshot. Raises ShardKVError."""
+        retries = self._calls.retries(self._deadline)
+        while True:
+            try:
+                return await self._scope()
+            except Retriable as failure:
+                if not await retries.pause(failure.retry_after):
+                    raise failure.as_timeout("no group reported the user's prefixes") from None
+
     def _abort(self) -> None:
         """Release what a failed attempt has left in the groups, in the background."""
         if self._involved and not self._calls.is_closed:

@@ -74,7 +74,7 @@ SNAPSHOT_ERROR_CODES = ERROR_CODES | {
 
 
 @contextmanager
-def _as_call_failed(codes: Mapping[type[ShardKVError], ErrorCode] = ERROR_CODES) -> Iterator[None]:
+def as_call_failed(codes: Mapping[type[ShardKVError], ErrorCode] = ERROR_CODES) -> Iterator[None]:
     """Convert a clerk's errors, and those caused by invalid arguments, to CallFailed."""
     try:
         yield
@@ -156,7 +156,7 @@ class Gateway:
     async def transact(self, body: Body, identity: WriteIdentity | None, timeout: float) -> tuple[int, bytes]:
         """Run a transaction for the current caller. Raises CallFailed."""
         caller = PRINCIPAL.get()
-        with _as_call_failed():
+        with as_call_failed():
             if not caller.can_forward:
                 raise PermissionDenied(NEEDS_TOKEN)
             session, seq, issued_ms, acked_below = identity or WriteIdentity(NO_SESSION, 0)
@@ -181,7 +181,7 @@ class Gateway:
 
     async def read_atomic(self, keys: list[bytes], timeout: float) -> dict[bytes, bytes | None]:
         """Read the values that the keys had at one moment, for the current caller. Raises CallFailed."""
-        with _as_call_failed(), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
+        with as_call_failed(), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
             try:
                 return await clerk.read_atomic(keys, timeout=_checked(timeout))
             except TransactionConflict as error:
@@ -189,7 +189,7 @@ class Gateway:
 
     async def compare(self, body: Body, timeout: float) -> tuple[int, bytes]:
         """Check the expectations of a body without writes, for the current caller. Raises CallFailed."""
-        with _as_call_failed(), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
+        with as_call_failed(), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
             try:
                 return await ClerkInternals(clerk).transact(body, _checked(timeout))
             except (OutcomeUnknown, TransactionConflict) as error:  # A commit without writes has checked them.
@@ -235,7 +235,7 @@ class Gateway:
     def _stream_clerk(self) -> Iterator[AsyncShardClerk]:
         """Use the current caller's clerk for as long as the caller reads a stream. Raises CallFailed."""
         login = _login_of(PRINCIPAL.get())
-        with _as_call_failed():
+        with as_call_failed():
             if not self._watches[login] and len(self._watches) >= self._max_watching_logins:
                 users = len(self._watches)
                 raise Busy(f"{users} users are already watching keys through this server: try another one")
@@ -258,7 +258,7 @@ class Gateway:
     @contextmanager
     def _snapshot_clerk(self) -> Iterator[ClerkInternals]:
         """Use the current caller's clerk for a call on a snapshot. Raises CallFailed."""
-        with _as_call_failed(SNAPSHOT_ERROR_CODES), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
+        with as_call_failed(SNAPSHOT_ERROR_CODES), self._pool.use(_login_of(PRINCIPAL.get())) as clerk:
             try:
                 yield ClerkInternals(clerk)
             except ValueError as error:  # The token is malformed, or a key lies outside the snapshot.

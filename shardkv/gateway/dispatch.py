@@ -15,6 +15,7 @@ that times out. Here the number belongs to the caller, who may still repeat it e
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -141,18 +142,19 @@ class _Frame:
 
 
 class Dispatcher:
-    """Executes the operations of the gRPC calls that reach one replica."""
+    """Executes the operations of the calls that reach one replica. A proxy has none, and forwards them all."""
 
     def __init__(
         self,
-        server: GroupServer,
+        server: GroupServer | None,
         forwarder: Forwarder,
         limits: Limits,
         rng: Random,
         admits_clients: Callable[[], bool],
     ) -> None:
         """`admits_clients` returns whether this replica may serve its group's keys yet (`AccessControl`)."""
-        self.server = server
+        self._server = server
+        self.has_replica = server is not None
         self.forwarder = forwarder
         self.limits = limits
         self.rng = rng
@@ -160,6 +162,15 @@ class Dispatcher:
         # Sessions that no call has borrowed, with their next numbers. One call at a time uses a session, so
         # each write acknowledges all earlier ones, and the session entries stay minimal.
         self._idle_sessions: list[WriteIdentity] = []
+
+    @property
+    def server(self) -> GroupServer:
+        assert self._server is not None, "a proxy has no replica"
+        return self._server
+
+    def now_ms(self) -> int:
+        """The time at which a write is issued. A group that finds it too old replies with its own."""
+        return self.server.now_ms() if self.has_replica else int(time.time() * 1000)
 
     async def read(self, call: Call, operations: Sequence[KeyOperation], is_stale: bool = False) -> None:
         """Execute reads. Each ends with a result or an error."""
@@ -194,9 +205,10 @@ class Dispatcher:
 
     def spans_groups(self, keys: Sequence[bytes]) -> bool:
         """Whether the keys are known to lie in several groups. It is a hint that saves a futile attempt."""
-        is_served = [self.server.machine.served_descriptor(key) is not None for key in keys]
-        if any(is_served):
-            return not all(is_served)
+        if self.has_replica:
+            is_served = [self.server.machine.served_descriptor(key) is not None for key in keys]
+            if any(is_served):
+                return not all(is_served)
         # None of the keys is in this replica's group, so only the cached shard map can tell.
         gids = set()
         for key in keys:
@@ -212,7 +224,6 @@ class _Execution:
 
     def __init__(self, dispatcher: Dispatcher, call: Call, method: str, identity: WriteIdentity) -> None:
         self._dispatcher = dispatcher
-        self._server = dispatcher.server
         self._forwarder = dispatcher.forwarder
         self._call = call
         self._method = method
@@ -220,11 +231,15 @@ class _Execution:
         # Unless the caller has stated when it issued its writes, they are issued now (`raft/sessions.py`).
         self._issued_ms = identity.issued_ms
         if not self._issued_ms and method == WRITE:
-            self._issued_ms = self._server.now_ms()
+            self._issued_ms = dispatcher.now_ms()
         self._reissued_for: set[tuple[int, int]] = set()  # The groups and shards that found it too old.
         # A replica that lags may route wrongly. So after its route has failed, one round follows the shard map.
         self._local_route_failed = False
         self._retry_after = 0.0  # The longest wait that a replica has requested in this round.
+
+    @property
+    def _server(self) -> GroupServer:
+        return self._dispatcher.server
 
     async def run(self, operations: Sequence[KeyOperation]) -> None:
         """Send rounds until each operation has a result or an error."""
@@ -261,7 +276,7 @@ class _Execution:
 
     def _is_probably_partitioned(self) -> bool:
         is_overdue = asyncio.get_running_loop().time() >= self._call.leaderless_deadline
-        return is_overdue and self._server.replica.is_stalled
+        return is_overdue and self._dispatcher.has_replica and self._server.replica.is_stalled
 
     # ---- Routing
 
@@ -269,7 +284,7 @@ class _Execution:
         """Form this round's frames. Operations without a route, or without space in their frame, wait."""
         own = None if self._local_route_failed else self._own_group_target()
         self._local_route_failed = False
-        machine = self._server.machine
+        machine = self._server.machine if self._dispatcher.has_replica else None
         max_bytes = self._dispatcher.limits.frame_bytes // 8
         routed: dict[Target, _Frame] = {}
         for operation in operations:  # Hot path: runs per operation.
@@ -277,7 +292,7 @@ class _Execution:
             # The key of a backward scan is the exclusive end of its range.
             is_end = operation.kind == RANGE_BACK
             descriptor = None
-            if own is not None:
+            if own is not None and machine is not None:
                 descriptor = machine.ownership.find_below(key) if is_end else machine.served_descriptor(key)
             if own is not None and descriptor is not None:
                 shard = descriptor.shard
@@ -285,10 +300,11 @@ class _Execution:
             else:
                 location = self._forwarder.locate(key, is_end)
                 if location is None:
-                    operation.error = operation.error or CallFailed(ErrorCode.LATE, NO_ROUTE)
+                    self._on_no_route(operation)
                     continue
                 shard, gid = location
-                target = Target(gid, is_local=gid == machine.gid and not self._call.principal.can_forward)
+                is_own_group = machine is not None and gid == machine.gid
+                target = Target(gid, is_local=is_own_group and not self._call.principal.can_forward)
             frame = routed.get(target)
             if frame is None:
                 frame = _Frame()
@@ -304,8 +320,17 @@ class _Execution:
             frame.size += size
         return routed
 
+    def _on_no_route(self, operation: KeyOperation) -> None:
+        # A proxy loads the shard map with the caller's login, so a denial concerns the caller.
+        if self._forwarder.denial and not self._dispatcher.has_replica:
+            operation.fail(CallFailed(ErrorCode.DENIED, self._forwarder.denial))
+        else:
+            operation.error = operation.error or CallFailed(ErrorCode.LATE, NO_ROUTE)
+
     def _own_group_target(self) -> Target | None:
         """The target for the keys that this replica's group serves, or None if this replica cannot tell."""
+        if not self._dispatcher.has_replica:
+            return None
         replica = self._server.replica
         gid = self._server.machine.gid
         try:

@@ -60,6 +60,7 @@ class Forwarder:
         self._loading: asyncio.Task[None] | None = None
         self._statuses: dict[int, tuple[float, asyncio.Task[Statuses]]] = {}  # With the time of the request.
         self._readers: dict[int, ReplicaSelector] = {}  # These choose the replica for each group's reads.
+        self.denial = ""  # Why the controllers have just refused to send the shard map, if they have.
         self._common_level = 0  # A feature level that every replica has reported supporting.
 
     @cached_property
@@ -100,8 +101,10 @@ class Forwarder:
     async def _load(self) -> None:
         try:
             await self._router.load(LOAD_SECONDS)
-        except (AccessDenied, BadQuery, ControllerUnavailable):
+        except (AccessDenied, BadQuery, ControllerUnavailable) as error:
+            self.denial = str(error) if isinstance(error, AccessDenied) else ""
             await asyncio.sleep(STATUS_SECONDS)  # A call that still needs the map starts the next attempt.
+            self.denial = ""
 
     # ---- Frames
 

@@ -214,13 +214,18 @@ async def _abort_with(context: Any, path: str, error: Exception, request: Any = 
     """End a call that has failed. `request` is None if it was not read."""
     if isinstance(error, grpc.aio.BaseError):
         raise error  # The call has already ended.
+    await abort(context, failure_of(path, error, request, is_repetition(context)))
+
+
+def failure_of(path: str, error: Exception, request: Any, is_repeated: bool) -> CallFailed:
+    """What the caller is told about an error. `is_repeated` means that gRPC has sent the call before."""
     if not isinstance(error, CallFailed):
         log.error("the gRPC call %s failed unexpectedly", path, exc_info=error)
         error = CallFailed(ErrorCode.INTERNAL, "the call failed unexpectedly: see the server's log")
     permission = GRPC_PERMISSIONS.get(path) if request is None else permission_for(path, request)
     if permission in (Permission.WRITE, Permission.ADMIN):
-        error = error.for_whole_write(has_identity(request), is_repetition(context))
-    await abort(context, error)
+        return error.for_whole_write(has_identity(request), is_repeated)
+    return error
 
 
 def _rejecting(path: str, error: CallFailed) -> Any:

@@ -44,12 +44,12 @@ class _Connection:
 
 
 class OpenCalls:
-    """Counts the calls of all gRPC servers of a process."""
+    """Counts the calls of all gRPC servers of a process, or those of an HTTP proxy."""
 
-    def __init__(self) -> None:
+    def __init__(self, streams_per_owner: int | None = None) -> None:
         self._connections = WeakValueDictionary[str, _Connection]()  # A connection's calls keep it alive.
         self._calls = FairSlots(2 * LIMITS.calls_per_owner)
-        self._streams = FairSlots(2 * LIMITS.calls_per_owner)
+        self._streams = FairSlots(2 * (streams_per_owner or LIMITS.calls_per_owner))
         self._stream_timeouts: set[asyncio.Timeout] = set()
         self._stopping_since = inf
         self._last_ended_at = -inf  # The last activity since the process began to stop.
@@ -57,7 +57,7 @@ class OpenCalls:
     async def enter(self, peer: str, owner: str, is_stream: bool) -> None:
         """Count the current task's call until the task ends. Raises CallFailed.
 
-        grpcio runs each call in a task, which ends when the reply is sent.
+        grpcio and aiohttp run each call in a task, which ends when the reply is sent.
         """
         connection = self._connections.get(peer) or self._connections.setdefault(peer, _Connection())
         if is_stream and connection.streams >= LIMITS.streams_per_connection:

@@ -46,10 +46,10 @@ MAX_LIST_BYTES = 1 << 20
 
 
 class KVService(pb_grpc.KVServicer):
-    """Implements the `KV` service on one replica. Its calls on one key are generated from `METHODS`."""
+    """Implements the `KV` service at a replica or a proxy. Its calls on one key come from `METHODS`."""
 
     def __init__(
-        self, server: GroupServer, gateway: Gateway, admits_clients: Callable[[], bool] = lambda: True
+        self, server: GroupServer | None, gateway: Gateway, admits_clients: Callable[[], bool] = lambda: True
     ) -> None:
         self._gateway = gateway
         self._dispatcher = Dispatcher(server, gateway.forwarder, gateway.limits, gateway.rng, admits_clients)
@@ -58,7 +58,7 @@ class KVService(pb_grpc.KVServicer):
 
     async def Hold(self, request: pb.HoldRequest, context: Any) -> pb.HoldReply:
         argument = pack_hold(request.ttl_ms, TAKES_OVER if request.registers else NUMBERED, request.text)
-        done = await self._write(context, KeyOperation(HOLD, request.key, argument), request)
+        done = await self.write_one(context, KeyOperation(HOLD, request.key, argument), request)
         return pb.HoldReply(fence=number_in(done) if done.status == Status.OK else 0)
 
     async def Renew(self, request: pb.RenewRequest, context: Any) -> pb.RenewReply:
@@ -66,7 +66,7 @@ class KVService(pb_grpc.KVServicer):
             released = await self._release(request, context)
             return pb.RenewReply(held=released, released=released)
         operation = KeyOperation(RENEW, request.key, pack_renew(request.fence, request.ttl_ms))
-        done = await self._write(context, operation, request)
+        done = await self.write_one(context, operation, request)
         return pb.RenewReply(held=done.status == Status.OK)
 
     async def Release(self, request: pb.ReleaseRequest, context: Any) -> pb.ReleaseReply:
@@ -74,7 +74,7 @@ class KVService(pb_grpc.KVServicer):
 
     async def _release(self, request: pb.ReleaseRequest | pb.RenewRequest, context: Any) -> bool:
         operation = KeyOperation(RELEASE, request.key, pack_release(request.fence))
-        done = await self._write(context, operation, request)
+        done = await self.write_one(context, operation, request)
         return done.status == Status.OK
 
     # ---- Several keys
@@ -92,7 +92,7 @@ class KVService(pb_grpc.KVServicer):
     async def DeleteRange(self, request: pb.DeleteRangeRequest, context: Any) -> pb.DeleteRangeReply:
         operation = KeyOperation(DELETE_RANGE, request.start, frames.pack_range(request.end, request.limit))
         try:
-            done = await self._write(context, operation, request)
+            done = await self.write_one(context, operation, request)
             finished, cursor, count = frames.unpack_tally(done.result)
         except frames.MalformedFrame:  # The recorded reply belongs to another write.
             raise CallFailed.from_status(Status.ABANDONED) from None
@@ -100,13 +100,14 @@ class KVService(pb_grpc.KVServicer):
 
     async def Count(self, request: pb.CountRequest, context: Any) -> pb.CountReply:
         operation = KeyOperation(RANGE, request.start, frames.pack_range(request.end, 0, frames.COUNT))
-        done = await self._read(context, operation)
+        done = await self.read_one(context, operation)
         finished, cursor, count = frames.unpack_tally(done.result)
         return pb.CountReply(count=count, more=not finished, next=cursor)
 
     async def Scan(self, request: pb.ScanRequest, context: Any) -> pb.ScanReply:
         # While this group has no versions, another one may run a release that cannot read entries.
-        has_entries = not request.keys_only and self._dispatcher.server.machine.has_versions
+        has_versions = not self._dispatcher.has_replica or self._dispatcher.server.machine.has_versions
+        has_entries = has_versions and not request.keys_only
         flags = 0
         if request.keys_only:
             flags = frames.KEYS_ONLY
@@ -119,7 +120,7 @@ class KVService(pb_grpc.KVServicer):
         else:
             argument = frames.pack_range(request.end, request.limit, flags)
             operation = KeyOperation(RANGE, request.start, argument)
-        done = await self._read(context, operation)
+        done = await self.read_one(context, operation)
         finished, cursor, pairs = frames.unpack_page(done.result)
         items = [
             _item_with_version(key, data) if has_entries else pb.Item(key=key, value=data)
@@ -128,11 +129,11 @@ class KVService(pb_grpc.KVServicer):
         return pb.ScanReply(items=items, more=not finished, next=cursor)
 
     async def List(self, request: pb.ListRequest, context: Any) -> pb.ListReply:
-        async def read(pages: ListPager) -> bytes:
-            done = await self._read(context, KeyOperation(*pages.request()))
+        async def read_page(pages: ListPager) -> bytes:
+            done = await self.read_one(context, KeyOperation(*pages.request()))
             return done.result
 
-        return await _list(request, read)
+        return await _list(request, read_page)
 
     async def Watch(self, request: pb.WatchRequest, context: Any) -> AsyncIterator[pb.WatchReply]:
         heartbeat_ms = request.heartbeat_ms
@@ -248,11 +249,11 @@ class KVService(pb_grpc.KVServicer):
 
     # ---- Executing one operation
 
-    async def _write(self, context: Any, operation: KeyOperation, request: Any) -> KeyOperation:
+    async def write_one(self, context: Any, operation: KeyOperation, request: Any) -> KeyOperation:
         await self._dispatcher.write(_call_of(context), [operation], _identity_of(request))
         return operation.check()
 
-    async def _read(self, context: Any, operation: KeyOperation, is_stale: bool = False) -> KeyOperation:
+    async def read_one(self, context: Any, operation: KeyOperation, is_stale: bool = False) -> KeyOperation:
         await self._dispatcher.read(_call_of(context), [operation], is_stale)
         return operation.check()
 
@@ -266,10 +267,10 @@ def _add_single_key_call(name: str, method: Method) -> None:
     async def call(self: KVService, request: Any, context: Any) -> Any:
         operation = encode(request)
         if is_write:
-            done = await self._write(context, operation, request)
+            done = await self.write_one(context, operation, request)
         else:
             is_stale = getattr(request, "stale", False)  # Only a get has this field.
-            done = await self._read(context, operation, is_stale)
+            done = await self.read_one(context, operation, is_stale)
         return reply_type(**decode(done))
 
     setattr(KVService, call_name, call)

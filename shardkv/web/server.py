@@ -418,7 +418,7 @@ def check_origin(method: str, headers: Mapping[str, str], host_names: Collection
     if method not in ("GET", "HEAD"):
         return Rejection(405, "this page is read-only")
     host = headers.get("Host", "")
-    if not _is_our_host(host, host_names):
+    if not is_our_host(host, host_names):
         return Rejection(
             421,
             f"this page is not served for the host {host[:100]!r}: use its address, or start the node or "
@@ -432,7 +432,8 @@ def check_origin(method: str, headers: Mapping[str, str], host_names: Collection
     return None
 
 
-def _is_our_host(host: str, host_names: Collection[str]) -> bool:
+def is_our_host(host: str, host_names: Collection[str]) -> bool:
+    """Whether a Host header has an IP address, localhost or one of `host_names`, which no site can rebind."""
     if host.startswith("["):  # An IPv6 address is in brackets, because it has colons itself.
         name, _, _ = host.removeprefix("[").partition("]")
     else:
