@@ -2,13 +2,14 @@
 
 Each clerk uses its client's login, so the groups themselves enforce the permissions, prefixes and quotas of
 each user. The proxy is stateless: it keeps nothing on disk, and any number of proxies may serve the same
-cluster.
+cluster. The HTTP proxy (`shardkv/http/`) builds on the same `Proxy`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import resource
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
@@ -41,46 +42,35 @@ CACHE_SECONDS = 1.0  # How long the result of a login check is reused. The group
 CHECK_SECONDS = 1.0  # How long a login check waits for the controllers before it tries a group.
 
 
-class RedisProxy:
-    """Listens for Redis clients, authenticates them, and provides their clerks."""
+class Proxy(ABC):
+    """What the Redis proxy and the HTTP proxy share: a listener, the check of logins, and a clerk for each."""
 
     def __init__(
-        self,
-        controllers: Sequence[str],
-        timeout: float,
-        prefix: str = PREFIX,
-        certificates: TlsFiles | None = None,
+        self, controllers: Sequence[str], timeout: float, certificates: TlsFiles | None, probe_key: bytes
     ) -> None:
-        """`timeout` is in seconds per operation. Every key begins with `prefix`, then the database's number."""
+        """`timeout` is in seconds per operation. Without controllers, a login check reads `probe_key`."""
         self._controllers = ControllerAddresses(controllers)  # Shared by the clerks of all logins.
-        self._timeout, self._prefix = timeout, prefix.encode()
+        self._timeout, self._probe_key = timeout, probe_key
         self._follow_task: asyncio.Task[None] | None = None
         self._certificates = certificates
         self._founding = FoundingId()  # A later login must not get a clerk of another cluster.
         self._loop = asyncio.get_running_loop()
         self._pool = ClerkPool(self._create_clerk)
-        self._connection_ids = count(1)
         self._anonymous_check: asyncio.Task[bool] | None = None
         self._anonymous_checked_at = 0.0
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         limit = 1 << 20 if limit == resource.RLIM_INFINITY else limit
-        self._acceptor = Acceptor(
-            "redis",
-            lambda inbound: Connection(self, inbound, next(self._connection_ids)),
-            unauthenticated=limit // 4,
-            clients=limit // 2,
-            idle_seconds=IDLE_SECONDS,
-            # Pools connect long before their first command, and people type slowly.
-            hello_seconds=IDLE_SECONDS,
-            head_bytes=1,
-        )
-        self.statistics = Statistics(max_clients=limit // 2)
+        self.max_clients = limit // 2
+        self._acceptor = self._create_acceptor(unauthenticated=limit // 4, clients=self.max_clients)
+
+    @abstractmethod
+    def _create_acceptor(self, unauthenticated: int, clients: int) -> Acceptor:
+        """The listener, with these limits of connections before and after their login."""
 
     async def open(self, host: str, port: int) -> None:
         """Raises OSError if the address cannot be used."""
         context = self._certificates.browser_contexts() if self._certificates is not None else None
         await self._acceptor.open(host, port, context)
-        self.statistics.port = self.port
         self._follow_task = self._loop.create_task(self._follow_controllers())
 
     async def _follow_controllers(self) -> None:
@@ -88,7 +78,7 @@ class RedisProxy:
 
         With access control the proxy has no login of its own, so its users' clerks refresh the list.
         """
-        dialer = TcpDialer(tls=self._certificates, founding=self._founding)
+        dialer = self._create_dialer(None)
         try:
             with suppress(AccessDenied):
                 await ControllerClient(self._controllers, dialer, Random()).follow_addresses(retry_denied=False)
@@ -108,10 +98,7 @@ class RedisProxy:
             await asyncio.wait([self._follow_task])
         await self._pool.close()
 
-    # ---- The interface for sessions (`SessionHost`)
-
-    def prefix_of(self, database: int) -> KeyPrefix:
-        return KeyPrefix(self._prefix, database)
+    # ---- Logins and their clerks
 
     def acquire_clerk(self, login: Login | None) -> ProxyClerk:
         """The clerk of a login, or the anonymous one for None. The caller must release it."""
@@ -124,8 +111,10 @@ class RedisProxy:
             self._pool.evict(login)
 
     def _create_clerk(self, login: Login | None) -> ProxyClerk:
-        dialer = TcpDialer(tls=self._certificates, login=login, founding=self._founding)
-        return ProxyClerk(self._controllers, self._timeout, dialer=dialer)
+        return ProxyClerk(self._controllers, self._timeout, dialer=self._create_dialer(login))
+
+    def _create_dialer(self, login: Login | None) -> TcpDialer:
+        return TcpDialer(tls=self._certificates, login=login, founding=self._founding)
 
     async def allows_anonymous(self) -> bool:
         """Whether the cluster admits clients without a login. If it does not reply, assume that it does."""
@@ -179,9 +168,45 @@ class RedisProxy:
         except (BadQuery, ControllerUnavailable):
             pass  # The groups keep serving without the controllers.
         try:
-            await clerk.get(self.prefix_of(0), timeout=deadline - self._loop.time())
+            await clerk.get(self._probe_key, timeout=deadline - self._loop.time())
         except PermissionDenied as error:  # A valid user may be denied this particular key.
             return login is not None and reason_of(error) is not Reason.WRONG_LOGIN
         except ShardKVError as error:
             log.warning("cannot verify a client's login, because the cluster does not reply: %s", error)
         return True
+
+
+class RedisProxy(Proxy):
+    """Listens for Redis clients, and hosts their sessions (`SessionHost`)."""
+
+    def __init__(
+        self,
+        controllers: Sequence[str],
+        timeout: float,
+        prefix: str = PREFIX,
+        certificates: TlsFiles | None = None,
+    ) -> None:
+        """`timeout` is in seconds per operation. Every key begins with `prefix`, then the database's number."""
+        self._prefix = prefix.encode()
+        self._connection_ids = count(1)
+        super().__init__(controllers, timeout, certificates, probe_key=self.prefix_of(0))
+        self.statistics = Statistics(max_clients=self.max_clients)
+
+    def _create_acceptor(self, unauthenticated: int, clients: int) -> Acceptor:
+        return Acceptor(
+            "redis",
+            lambda inbound: Connection(self, inbound, next(self._connection_ids)),
+            unauthenticated=unauthenticated,
+            clients=clients,
+            idle_seconds=IDLE_SECONDS,
+            # Pools connect long before their first command, and people type slowly.
+            hello_seconds=IDLE_SECONDS,
+            head_bytes=1,
+        )
+
+    async def open(self, host: str, port: int) -> None:
+        await super().open(host, port)
+        self.statistics.port = self.port
+
+    def prefix_of(self, database: int) -> KeyPrefix:
+        return KeyPrefix(self._prefix, database)

@@ -1,4 +1,4 @@
-"""The TLS files of a Redis proxy, which is a server to Redis clients, and a client of the cluster."""
+"""The TLS files of a Redis or HTTP proxy, which is a server to its own clients, and a client of the cluster."""
 
 from __future__ import annotations
 
