@@ -430,7 +430,7 @@ else:
 
         def _prepare(self, live: _LiveCluster, has_clerk: bool) -> None:
             """Export the cluster, and delete its keys unless that needs certificates or a group is down."""
-            from shardkv.process.local_cluster import REDIS_PROXY
+            from shardkv.process.local_cluster import PROXIES
 
             self._export(live, has_clerk)
             if not live.is_isolated or (self._shared_fixtures and not has_clerk):
@@ -439,7 +439,7 @@ else:
             state = live.cluster.cluster()
             margins = Counter[int]()  # By group, the number of running replicas minus that of the others.
             for process in state.members:
-                if process.role != REDIS_PROXY:
+                if process.role not in PROXIES:
                     margins[process.gid] += 1 if process.running else -1
             if not state.tls and min(margins.values()) > 0:
                 live.cluster.clear()

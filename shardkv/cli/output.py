@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import json
 import sys
 import unicodedata
@@ -13,6 +12,8 @@ from io import TextIOWrapper
 from typing import TYPE_CHECKING
 
 import click
+
+from shardkv.wire.util.key_text import json_bytes as json_bytes  # Release 0.10 had it here.
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -128,11 +129,3 @@ def format_boundary(data: bytes) -> str:
     if len(data) <= MAX_BOUNDARY_BYTES:
         return format_bytes(data)
     return f"{format_bytes(data[:MAX_BOUNDARY_BYTES])}… ({len(data)} bytes)"
-
-
-def json_bytes(data: bytes) -> object:
-    """Return bytes in their JSON form: a string if they are UTF-8, else {"base64": …}."""
-    try:
-        return data.decode("utf-8")
-    except UnicodeDecodeError:
-        return {"base64": base64.b64encode(data).decode()}

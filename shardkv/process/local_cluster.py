@@ -21,13 +21,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
+from typing import NamedTuple
 
 from shardkv.process.child import STOP_SECONDS, exit_reason, serve_command, spawn
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.secret_file import MANIFEST, SECRET, fresh_secret, write_secrets
 from shardkv.raft.file_permissions import make_directory
 from shardkv.shardctrler.balance.state import DRY_RUN
-from shardkv.wire.util.address import split_address
+from shardkv.wire.util.address import HTTP_PORT, split_address
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_file
 from shardkv.wire.util.platform import MachineLock, command_line, find_processes
@@ -39,7 +40,21 @@ MANIFEST_ADVICE = (
 )
 
 
-REDIS_PROXY = "redis"  # The role of the Redis proxy, which is not a replica.
+REDIS_PROXY, HTTP_PROXY = "redis", "http"  # The roles of the proxies, which are not replicas.
+
+
+class ProxyKind(NamedTuple):
+    """How to name and reach the proxies of one role."""
+
+    protocol: str
+    default_port: int
+    path: str
+
+    def url(self, address: str, has_tls: bool) -> str:
+        return f"{self.protocol.lower()}{'s' if has_tls else ''}://{address}{self.path}"
+
+
+PROXIES = {REDIS_PROXY: ProxyKind("Redis", 6379, "/0"), HTTP_PROXY: ProxyKind("HTTP", HTTP_PORT, "")}
 
 
 class ClusterError(Exception):
@@ -57,9 +72,9 @@ class Process:
     """
 
     role: str
-    """Either "controller", "group" or "redis"."""
+    """Either "controller", "group", "redis" or "http"."""
     gid: int
-    """The number of its group, or 0 for a controller or the Redis proxy."""
+    """The number of its group, or 0 for a controller or a proxy."""
     index: int
     address: str
     """Its address, as host:port."""
@@ -95,7 +110,7 @@ class Process:
             return arguments is not None  # A process that is exiting still has its files and its port.
         if self.started_as:
             return arguments == [argument.encode() for argument in self.started_as]
-        own = split_address(self.address)[1] if self.role == REDIS_PROXY else self.data
+        own = split_address(self.address)[1] if self.role in PROXIES else self.data
         return str(own).encode() in arguments or any(
             each.data == self.data for each in find_serve_processes([self.pid])
         )
@@ -263,7 +278,7 @@ class Cluster:
         """Give a metrics port, from `port` upwards, to each replica that has none, for its next start."""
         unused = _unused_addresses(port, {process.metrics for process in self.processes})
         for process in self.processes:
-            if not process.metrics and process.role != REDIS_PROXY:
+            if not process.metrics and process.role not in PROXIES:
                 process.metrics = next(unused)
 
     def plan_web(self, port: int) -> None:
@@ -275,19 +290,21 @@ class Cluster:
 
     def plan_redis(self, port: int) -> None:
         """Add a Redis proxy at this port to the plan. Raises ClusterError if one is running at another port."""
+        self.plan_proxy(REDIS_PROXY, port)
+
+    def plan_proxy(self, role: str, port: int) -> None:
+        """Like `plan_redis`, for the role "redis" or "http"."""
         address = f"127.0.0.1:{port}"
-        for proxy in [process for process in self.processes if process.role == REDIS_PROXY]:
+        for proxy in [process for process in self.processes if process.role == role]:
             if proxy.address == address:
                 return
             if proxy.running:
                 raise ClusterError(
-                    f"Redis clients are served at {proxy.address}: stop the cluster before you choose another "
-                    "port"
+                    f"{PROXIES[role].protocol} clients are served at {proxy.address}: stop the cluster before "
+                    "you choose another port"
                 )
             self.processes.remove(proxy)
-        self.processes.append(
-            Process(REDIS_PROXY, 0, 0, address, 0, str((self.directory / REDIS_PROXY).resolve()))
-        )
+        self.processes.append(Process(role, 0, 0, address, 0, str((self.directory / role).resolve())))
 
     # ---- Starting and stopping
 
@@ -297,7 +314,7 @@ class Cluster:
             return process.started_as
         command = serve_command(process.role)
         tls = [option for name, path in self.tls.items() for option in (f"--tls-{name}", path)]
-        if process.role == REDIS_PROXY:
+        if process.role in PROXIES:
             port = str(split_address(process.address)[1])
             return [*command, "--port", port, "--controllers", ",".join(self.addresses("controller", 0)), *tls]
         # --peers lists the initial members, even if some have been replaced since, because it must never change
@@ -622,9 +639,14 @@ def find_restarted(cluster: Cluster) -> None:
 
 def redis_proxy_urls(controllers: Iterable[str]) -> list[str]:
     """The URLs of the Redis proxies on this machine that use these controllers, however they were started."""
+    return proxy_urls(REDIS_PROXY, controllers)
+
+
+def proxy_urls(role: str, controllers: Iterable[str]) -> list[str]:
+    """Like `redis_proxy_urls`, for the role "redis" or "http"."""
     found = []
     for each in find_serve_processes():
-        if each.arguments[each.arguments.index("serve") :][1:2] != (REDIS_PROXY,):
+        if each.arguments[each.arguments.index("serve") :][1:2] != (role,):
             continue
         here = Cluster(Path(each.directory))
         # Options that were not given default to those of the cluster in its working directory.
@@ -636,12 +658,11 @@ def redis_proxy_urls(controllers: Iterable[str]) -> list[str]:
         )
         if not set(addresses).isdisjoint(controllers):
             is_secured = each.option("tls-cert") or each.variables.get("SHARDKV_TLS_CERT") or here.tls
-            scheme = "rediss" if is_secured else "redis"
             host = each.option("host") or "127.0.0.1"
             if ":" in host:  # A URL has an IPv6 address in brackets.
                 host = f"[{host}]"
-            port = each.option("port") or "6379"
-            found.append(f"{scheme}://{host}:{port}/0")
+            port = each.option("port") or PROXIES[role].default_port
+            found.append(PROXIES[role].url(f"{host}:{port}", bool(is_secured)))
     return sorted(found)
 
 

@@ -11,6 +11,8 @@ import time
 from collections.abc import Collection, Sequence
 
 from shardkv.process.local_cluster import (
+    HTTP_PROXY,
+    PROXIES,
     REDIS_PROXY,
     Cluster,
     ClusterError,
@@ -33,6 +35,7 @@ def extend_plan(
     metrics_port: int | None,
     web_port: int | None,
     redis_port: int | None,
+    http_port: int | None = None,
 ) -> None:
     """Add the missing processes to the plan, and create the cluster's directory and secret.
 
@@ -45,10 +48,13 @@ def extend_plan(
     if web_port is not None:
         cluster.plan_web(web_port)
     if redis_port is not None:
-        cluster.plan_redis(redis_port)
+        cluster.plan_proxy(REDIS_PROXY, redis_port)
+    if http_port is not None:
+        cluster.plan_proxy(HTTP_PROXY, http_port)
     new = [process for process in cluster.processes if process not in existing]
-    check_free(process.address for process in new if process.role != REDIS_PROXY)
-    check_free((process.address for process in new if process.role == REDIS_PROXY), option="--redis-port")
+    check_free(process.address for process in new if process.role not in PROXIES)
+    for role in PROXIES:
+        check_free((process.address for process in new if process.role == role), option=f"--{role}-port")
     check_free((process.metrics for process in new), option="--metrics-port")
     check_free((process.web for process in new), option="--web-port")
     make_directory(data)

@@ -19,6 +19,7 @@ from pathlib import Path
 from textwrap import dedent
 
 from shardkv.process.local_cluster import Cluster, free_port_base
+from shardkv.wire.util.address import HTTP_PORT
 from tests import nursery
 from tests.check.sources import ROOT
 
@@ -93,7 +94,11 @@ class Shell:
     def type(self, command: str, shown: list[str] | None = None) -> None:
         """Run the command, and check its exit status and its output."""
         assert self._bash.stdin and self._bash.stdout
-        script, shown = PORT.sub(self._free_port, command), shown or []
+        # The HTTP proxy's port is mapped to the last one of the second range.
+        script = PORT.sub(self._free_port, command).replace(
+            str(HTTP_PORT), str(self._port + 2 * PORTS_PER_RANGE - 1)
+        )
+        shown = shown or []
         self._bash.stdin.write(
             "failed=0; trap 'failed=1' ERR\n"
             f"{{ {script}\n}} </dev/null >{shlex.quote(str(self._output))} 2>&1\n"

@@ -31,6 +31,7 @@ PRINTS_NONE = {
     ("serve", "controller"),
     ("serve", "group"),
     ("serve", "redis"),
+    ("serve", "http"),
     ("node",),
     ("watch",),
     ("lock",),

@@ -48,6 +48,7 @@ SERVERS = {
     ("serve", "controller"),
     ("serve", "group"),
     ("serve", "redis"),
+    ("serve", "http"),
     ("node",),
 }
 FOREGROUND = {("up",)}  # This starts processes.

@@ -82,7 +82,11 @@ WITHOUT_TIMEOUT = {
 OPTIONS = {
     " ".join(path): {each for p in command.params for each in p.opts} for path, command in COMMANDS.items()
 }
-TIMED = sorted(name for name, options in OPTIONS.items() if "--timeout" in options and name != "serve redis")
+TIMED = sorted(
+    name
+    for name, options in OPTIONS.items()
+    if "--timeout" in options and name not in ("serve redis", "serve http")
+)
 
 
 def test_a_command_has_a_timeout_unless_it_is_listed() -> None:

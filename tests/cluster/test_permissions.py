@@ -21,6 +21,7 @@ from contextlib import asynccontextmanager
 from enum import Enum
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
@@ -46,6 +47,7 @@ from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.service import KVService
+from shardkv.http.proxy import HttpProxy
 from shardkv.resp import dispatch
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands import scripts
@@ -55,6 +57,7 @@ from shardkv.state import commands
 from shardkv.wire.calls import GRPC_PERMISSIONS, Permission, ok_reply
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.kv.snapshots import Action, SnapshotReply, SnapshotRequest
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier
 from tests.cases import cases
@@ -62,6 +65,7 @@ from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.cluster.grpc_world import FrontEnd, RpcFailure
 from tests.doubles import replica_double
+from tests.http.clients import ConnectClient
 
 
 class Placeholder(Enum):
@@ -409,6 +413,8 @@ class AuthorizingDialer:
         if refusal is not None:
             return refusal
         admitted = self.site.access.admit(self.caller, method, payload)
+        if method == "kv.snapshot" and (request := SnapshotRequest.unpack(admitted)).action is Action.SCOPE:
+            return ok_reply(SnapshotReply(ranges=request.ranges).pack())  # The groups here lack snapshots.
         group = self.site.groups.get(address, self.site.groups["g:1"])
         return await group.call(address, method, admitted, timeout)
 
@@ -502,6 +508,34 @@ async def by_grpc(site, user, name, fields):
         return PermissionDenied(str(error)) if error.code == "PERMISSION_DENIED" else LookupError(str(error))
 
 
+async def by_http(client, name, fields):
+    try:
+        return await client.call(name, getattr(pb, f"{name}Request")(**fields))
+    except LookupError as error:
+        (document,) = error.args
+        assert not document["may_be_applied"], document
+        return PermissionDenied(document["message"]) if document["reason"] == "denied" else error
+
+
+@asynccontextmanager
+async def open_http_proxy(site, user, codec):
+    """A client of a real HTTP proxy, whose clerks reach the groups in-process."""
+
+    def dialer(login, **_):
+        return AuthorizingDialer(site, login.name if login else "stranger")
+
+    with patch("shardkv.resp.proxy.TcpDialer", dialer):
+        proxy = HttpProxy(["c:1"], 5)
+        await proxy.open("127.0.0.1", 0)
+        try:
+            async with ConnectClient(
+                proxy.port, codec, "" if user == "stranger" else f"{user}:{user}"
+            ) as client:
+                yield client
+        finally:
+            await proxy.close()
+
+
 async def by_command(name, *arguments):
     forget()
     line, script = [name, "--controllers", "c:1", "--timeout", "5"], None
@@ -546,6 +580,9 @@ async def open_api(site, user, api):
     match api:
         case "gRPC":
             yield partial(by_grpc, site, user)
+        case "HTTP json" | "HTTP proto":
+            async with open_http_proxy(site, user, api.removeprefix("HTTP ")) as client:
+                yield partial(by_http, client)
         case "command":
             yield by_command
         case "Redis":
@@ -564,6 +601,8 @@ async def open_api(site, user, api):
 
 # ---- The table of calls
 
+HTTP_APIS = ("HTTP json", "HTTP proto")
+
 
 # After a prefix that ends in \xff, only ranges need special care.
 @pytest.mark.costly
@@ -571,16 +610,18 @@ async def open_api(site, user, api):
 @pytest.mark.parametrize(
     ("prefix", "above"), cases([(b"app/", b"app0"), (b"a\xff", b"b"), (b"\xff", b"")], fast=1)
 )
-@pytest.mark.parametrize("api", cases(["async clerk", "gRPC", "Redis", "clerk", "command"], fast=2))
+@pytest.mark.parametrize("api", cases(["async clerk", "gRPC", "Redis", "clerk", "command", *HTTP_APIS], fast=2))
 def test_users_may_use_their_keys_and_no_others(api, prefix, above, monkeypatch):
     site = Site(prefix)
-    calls = {"gRPC": GRPC, "command": COMMAND, "Redis": REDIS}.get(api, CLERK)
+    calls = {"gRPC": GRPC, "command": COMMAND, "Redis": REDIS}.get(api, GRPC if api in HTTP_APIS else CLERK)
     refusals = {}
 
     async def scenario():
         async with AsyncShardClerk(["c:1"], dialer=AuthorizingDialer(site, "root")) as boss:
             await boss.put(THERE, HIDDEN)
         for user in reversed(USERS):  # The admin comes last, because it changes everything.
+            if user == "certified" and api in HTTP_APIS:
+                continue  # The proxy requests no certificates.
             monkeypatch.setattr(signal, "signal", lambda *_: None)  # `lock` forwards signals.
             monkeypatch.setattr(
                 blocking_clerk, "TcpDialer", lambda user=user, **_: AuthorizingDialer(site, user)

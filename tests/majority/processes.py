@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 import socket
-from contextlib import suppress
+from contextlib import closing, suppress
+from http.client import HTTPConnection
 
 from tests.majority.cells import WORKS, Condition, Refusal, Row
 from tests.majority.cluster import CommandFailed, ErrorReply
@@ -24,7 +25,7 @@ MAY_NOT_CHECK = Refusal(REJECTED, "{faulty} does not reply", option="--force")
 MAY_BE_LOCKED_OUT = Refusal(REJECTED, "{faulty} does not answer", option="--force")
 NO_RENEWAL = Refusal(REJECTED, "was not renewed: {faulty} does not answer", "[Ss]tart")
 OLD_SECRET_WORKS = Refusal(REJECTED, f"is (changed|deleted), but .*{NO_RENEWAL.cause}", is_partial=True)
-NO_MAP_FOR_REDIS = Refusal(ErrorReply, "controller")
+NO_MAP_FOR_PROXY = Refusal(ErrorReply, "controller")
 
 JOINING = "--id 9 --join 127.0.0.1:{free_port} --secret-file data/secret"
 
@@ -60,6 +61,26 @@ def serve_redis(cluster: LocalProcesses) -> None:
             raise ErrorReply(first_line.decode())
         connection.sendall(b"GET k\r\n")
         assert replies.read(len(value)) == value
+
+
+def serve_http(cluster: LocalProcesses) -> None:
+    def connect() -> HTTPConnection | None:
+        with suppress(ConnectionRefusedError):
+            connection = HTTPConnection("127.0.0.1", cluster.free_port, timeout=60)
+            connection.connect()
+            return connection
+
+    with (
+        cluster.serving(
+            "serve http --port {free_port} --controllers {controllers} --timeout 4", is_client=True
+        ),
+        closing(cluster.until(connect)) as connection,
+    ):
+        connection.request("PUT", "/v1/kv/k", cluster.value)
+        if error := connection.getresponse().read():
+            raise ErrorReply(error.decode())
+        connection.request("GET", "/v1/kv/k")
+        assert connection.getresponse().read() == cluster.value
 
 
 def add_node(cluster: RealNodes) -> None:
@@ -119,7 +140,8 @@ ROWS = [
     command("lock nightly -- true", WITH_CONTROLLERS, TLS),
     command("bench --ops 20 --keys 20 --clients 2 --processes 1 --warm-up 0", WITH_CONTROLLERS, TLS),
     Row("node", add_node, ALWAYS, TLS),
-    Row("serve redis", serve_redis, ALWAYS._replace(no_controllers=NO_MAP_FOR_REDIS), LOCAL),
+    Row("serve redis", serve_redis, ALWAYS._replace(no_controllers=NO_MAP_FOR_PROXY), LOCAL),
+    Row("serve http", serve_http, ALWAYS._replace(no_controllers=NO_MAP_FOR_PROXY), LOCAL),
     command("admin access renew-secret", with_every_machine(NO_RENEWAL), LOCAL),
     command(
         "admin user set first --role read-only",

@@ -133,8 +133,8 @@ class Holder:
             if not user:
                 return ""
             return (
-                f"is a certificate of the user {user!r}, whose permissions every Redis client would have: "
-                "give one that has no permissions, from `shardkv certs DIR --redis`"
+                f"is a certificate of the user {user!r}, whose permissions every client would have: "
+                "give one that has no permissions, from `shardkv certs DIR --redis` or `--http`"
             )
 
         return cls((), identity_problem, is_member=False)

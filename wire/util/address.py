@@ -19,6 +19,8 @@ _LONG_HOST_NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)+")
 # The credentials in a URL. A single slash matches too, for a URL that was normalized as a path.
 _URL_CREDENTIALS = re.compile(r"""(:/{1,2})[^\s'"/@\[]+(:[^\s'"]*)?@""")
 
+HTTP_PORT = 7480  # The default port of the HTTP proxy.
+
 
 def split_address(address: str) -> tuple[str, int]:
     """Return the host, without IPv6 brackets, and the port. Raises ValueError, which omits any credentials."""

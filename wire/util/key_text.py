@@ -6,6 +6,7 @@ every byte. So with the option `--escaped`, a backslash in a key begins an escap
 
 from __future__ import annotations
 
+import base64
 import re
 
 ESCAPED_OPTION = "--escaped"
@@ -55,3 +56,11 @@ def range_arguments(start: bytes, end: bytes, separator: str = " ") -> str:
     words = texts if is_escaped else [start.decode(), end.decode()]
     quoted = separator.join("'" + word.replace("'", "'\"'\"'") + "'" for word in words)
     return f"{quoted} {ESCAPED_OPTION}" if is_escaped else quoted
+
+
+def json_bytes(data: bytes) -> object:
+    """Return bytes in their JSON form: a string if they are UTF-8, else {"base64": …}."""
+    try:
+        return data.decode("utf-8")
+    except UnicodeDecodeError:
+        return {"base64": base64.b64encode(data).decode()}

@@ -704,29 +704,32 @@ def _print_map_summary(config: Config) -> None:
     click.echo(f"`shardkv admin query {config.num} | less` lists every shard")
 
 
-def _redis_proxies(addresses: Iterable[str]) -> list[str]:
-    """Return the addresses of this machine's Redis proxies. There are none without the server's packages."""
+PROXY_PROTOCOLS = {"redis": "Redis", "http": "HTTP"}  # By the role of the process.
+
+
+def _local_proxies(role: str, addresses: Iterable[str]) -> list[str]:
+    """Return the URLs of this machine's proxies of a role. There are none without the server's packages."""
     try:
-        from shardkv.process.local_cluster import redis_proxy_urls
+        from shardkv.process.local_cluster import proxy_urls
     except ModuleNotFoundError:
         return []
-    return redis_proxy_urls(addresses)
+    return proxy_urls(role, addresses)
 
 
 @admin.command()
 @controllers_option
 @timeout_option
 @output_option_with(
-    "config_num, controllers, groups, left, node_reports, nodes, notes, planner, problems, redis, serving, "
-    "shards, throttled (serving: how many of the shards are served; left: the groups that have left, each "
-    "with can_stop)"
+    "config_num, controllers, groups, http, left, node_reports, nodes, notes, planner, problems, redis, "
+    "serving, shards, throttled (serving: how many of the shards are served; left: the groups that have left, "
+    "each with can_stop)"
 )
 @handle_errors
 def status(controllers: str | None, timeout: float, output: str) -> None:
     """Show the processes, the leaders and the moving shards.
 
     A group that has left is shown for as long as it is needed, and for a day after it left if it is running.
-    Redis proxies (`serve redis`) are shown only if they run on this machine.
+    Proxies (`serve redis`, `serve http`) are shown only if they run on this machine.
 
     If the controllers are down, any node shows what is alive and what to do, and the exit status is 3.
 
@@ -748,7 +751,7 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
         raise Failed(f"{overview.failure}\n! {reason}", UNREACHABLE)
 
     overview, departed = with_session(controllers, run)
-    proxies = _redis_proxies(overview.controllers)
+    proxies = {role: _local_proxies(role, overview.controllers) for role in PROXY_PROTOCOLS}
     # The controllers' own errors would only name single attempts, and those of old nodes advise `init`.
     failure = f"the controllers did not serve the map within {timeout:g} s" if overview.failure else ""
     if output == "json":
@@ -757,7 +760,7 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
         error = {"kind": kind, "message": failure, "status": UNREACHABLE}
         result = {"ok": False, "error": error} if failure else {}
         throttled = [entry.as_json() for entry in throttled_users(overview)]
-        print_json(result | status_json(overview) | {"redis": proxies, "left": left, "throttled": throttled})
+        print_json(result | status_json(overview) | proxies | {"left": left, "throttled": throttled})
     else:
         _print_status(overview, departed, proxies, controllers)
     if failure:
@@ -765,7 +768,7 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
 
 
 def _print_status(
-    overview: Overview, departed: list[DepartedGroup], proxies: list[str], controllers: str | None
+    overview: Overview, departed: list[DepartedGroup], proxies: dict[str, list[str]], controllers: str | None
 ) -> None:
     groups = [(f"group {gid}", replicas) for gid, replicas in sorted(overview.groups.items())]
     groups += [(f"group {group.gid} (left)", group.replicas) for group in departed]
@@ -785,8 +788,9 @@ def _print_status(
         print_table(("node", "state", "replicas"), report_rows(overview.reports))
     if is_compact:  # Above the tables, the headline would scroll off the screen.
         click.echo(headline(overview))
-    if proxies:
-        print_line(f"Redis clients: {' '.join(proxies)}")
+    for role, urls in proxies.items():
+        if urls:
+            print_line(f"{PROXY_PROTOCOLS[role]} clients: {' '.join(urls)}")
     for line in fold_lines(overview, describe_migrations(overview), is_piped):
         print_line(line)
     _print_departed(departed, controllers)

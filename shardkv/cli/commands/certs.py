@@ -92,6 +92,7 @@ def _renew_authority(authority: Authority, ca_days: int | None) -> None:
     is_flag=True,
     help="Create a certificate for a Redis proxy, by default redis.pem. It has no permissions of its own.",
 )
+@click.option("--http", is_flag=True, help="Create such a certificate for an HTTP proxy, by default http.pem.")
 @click.option(
     "--name",
     callback=_check_file_name,
@@ -120,6 +121,7 @@ def certs(
     hosts: tuple[str, ...],
     client: bool,
     redis: bool,
+    http: bool,
     name: str,
     cluster: str,
     group: int | None,
@@ -143,8 +145,8 @@ def certs(
 
     Renewing invalidates nothing. DIRECTORY/issued keeps a copy of each certificate for `shardkv admin revoke`.
 
-    A node's certificate, and any other without --group, --client or --redis, is valid for every process of
-    the cluster: anyone with its key can pose as any of them.
+    A node's certificate, and any other without --group, --client, --redis or --http, is valid for every
+    process of the cluster: anyone with its key can pose as any of them.
 
     \b
     Examples:
@@ -158,8 +160,9 @@ def certs(
         raise Failed(f"certs needs the package cryptography: {install_advice('certs')}") from None
     if nodes and (client or group is not None or name != "node"):
         raise click.UsageError("--node cannot be combined with --client, --name or --group")
-    if redis and (nodes or client or group is not None):
-        raise click.UsageError("--redis cannot be combined with --node, --client or --group")
+    proxy = "redis" if redis else "http" if http else ""
+    if proxy and (nodes or client or group is not None):
+        raise click.UsageError(f"--{proxy} cannot be combined with --node, --client or --group")
     if replica is not None and group is None:
         raise click.UsageError("--replica needs --group")
     node_name = NodeName(cluster, group, replica)
@@ -179,8 +182,8 @@ def certs(
             return
         if client:
             authority.for_user(name, directory / name)
-        elif redis:
-            name = "redis" if name == "node" else name
+        elif proxy:
+            name = proxy if name == "node" else name
             authority.for_redis_proxy(hosts, directory / name)
         else:
             authority.for_process(node_name, hosts, directory / name)
@@ -189,7 +192,7 @@ def certs(
     # A name without a host suggests that a user's certificate was meant.
     source = click.get_current_context().get_parameter_source
     is_only_named = source("name") is not ParameterSource.DEFAULT and source("hosts") is ParameterSource.DEFAULT
-    if is_only_named and not client and not redis and group is None:
+    if is_only_named and not client and not proxy and group is None:
         warn(
             f"shardkv: {directory / name}.pem is valid for every process of the cluster, so give it to no "
             "user. For a user's certificate, repeat the command with --client"

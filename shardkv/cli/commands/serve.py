@@ -1,10 +1,12 @@
-"""The commands that run one process in the foreground: `serve controller`, `serve group` and `serve redis`."""
+"""The commands that run one process in the foreground: a controller, a group's replica or a proxy."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +46,8 @@ from shardkv.resp import PREFIX
 from shardkv.shardctrler.balance.state import DRY_RUN, MODES
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.resolver import is_loopback
-from shardkv.wire.util.address import bare_host, single_address, split_addresses
+from shardkv.wire.util.address import HTTP_PORT, bare_host, single_address, split_addresses
+from shardkv.wire.util.extras import install_advice
 
 
 @click.group(context_settings={"auto_envvar_prefix": "SHARDKV"})
@@ -273,6 +276,21 @@ def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, cache_mb: i
     )
 
 
+_proxy_host_option = click.option(
+    "--host",
+    default="127.0.0.1",
+    callback=_parse_host,
+    show_default=True,
+    help="Address to listen on. Without TLS, tokens and data travel unencrypted.",
+)
+_proxy_controllers_option = click.option(
+    "--controllers",
+    envvar="SHARDKV_CONTROLLERS",
+    metavar="HOST:PORT,…",
+    help="Addresses of the controllers. By default ./data/cluster.json names them.",
+)
+
+
 @serve.command()
 @click.option(
     "--port",
@@ -283,19 +301,8 @@ def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, cache_mb: i
     allow_from_autoenv=False,
     help="Port to listen on.",
 )
-@click.option(
-    "--host",
-    default="127.0.0.1",
-    callback=_parse_host,
-    show_default=True,
-    help="Address to listen on. Without TLS, tokens and data travel unencrypted.",
-)
-@click.option(
-    "--controllers",
-    envvar="SHARDKV_CONTROLLERS",
-    metavar="HOST:PORT,…",
-    help="Addresses of the controllers. By default ./data/cluster.json names them.",
-)
+@_proxy_host_option
+@_proxy_controllers_option
 @click.option(
     "--prefix",
     type=PrintableText(),
@@ -338,23 +345,79 @@ def redis(port: int, host: str, controllers: str | None, prefix: str, timeout: f
     from shardkv.resp.run import CannotOpen, run
 
     tls = find_tls()
-
-    def announce(port: int) -> None:
-        at = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        click.echo(f"Redis clients are served at {at}", err=output == "json")
-        if is_loopback(host):
-            return
-        if tls is None:
-            click.echo(
-                f"! {at} is open to other machines WITHOUT TLS, so anyone on the network path can read tokens "
-                "and data: start it with --tls-cert, --tls-key and --tls-ca",
-                err=True,
-            )
-        click.echo(
-            f"! anyone who reaches {at} can read and change everything while access control is off: "
-            "`shardkv admin access enable` switches it on",
-            err=True,
-        )
-
+    announce = partial(_announce_proxy, "Redis", host, tls is not None, output)
     with convert_errors(CannotOpen, Failed):
         run(find_controllers(controllers), host, port, timeout, prefix, tls, announce)
+
+
+@serve.command()
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=HTTP_PORT,
+    show_default=True,
+    # Kubernetes sets SHARDKV_HTTP_PORT to a URL if there is a service named `shardkv-http`.
+    allow_from_autoenv=False,
+    help="Port to listen on.",
+)
+@_proxy_host_option
+@_proxy_controllers_option
+@click.option(
+    "--allow-host",
+    "host_names",
+    type=PrintableText(),
+    multiple=True,
+    metavar="NAME",
+    help="Host name under which clients reach the proxy without TLS, besides localhost. Repeat it for several.",
+)
+@click.option(
+    "--timeout",
+    type=Seconds(),
+    default=10.0,
+    show_default=True,
+    help="Timeout in seconds of each request that has no header Connect-Timeout-Ms.",
+)
+@tls_options
+@output_option
+@handle_errors
+def http(
+    port: int, host: str, controllers: str | None, host_names: tuple[str, ...], timeout: float, output: str
+) -> None:
+    """Run the HTTP proxy, so that HTTP clients can use the cluster.
+
+    It serves keys at /v1/kv/KEY, and every method of the gRPC service KV by the Connect protocol. The routes
+    are described at /v1/openapi.json.
+
+    \b
+    Example, beside an application:
+      shardkv serve http --port 7480 --controllers c1:7400,c2:7400,c3:7400
+    """
+    if find_spec("aiohttp") is None:
+        raise Failed(f"the HTTP proxy needs the package aiohttp: {install_advice('web')}")
+    from shardkv.http.proxy import HttpProxy
+    from shardkv.resp.run import CannotOpen, run_proxy
+
+    tls = find_tls()
+    create = partial(HttpProxy, find_controllers(controllers), timeout, (host, *host_names))
+    announce = partial(_announce_proxy, "HTTP", host, tls is not None, output)
+    with convert_errors(CannotOpen, Failed):
+        run_proxy(create, host, port, tls, announce)
+
+
+def _announce_proxy(protocol: str, host: str, has_tls: bool, output: str, port: int) -> None:
+    """Print a proxy's address, and warn if other machines can reach it."""
+    at = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    click.echo(f"{protocol} clients are served at {at}", err=output == "json")
+    if is_loopback(host):
+        return
+    if not has_tls:
+        click.echo(
+            f"! {at} is open to other machines WITHOUT TLS, so anyone on the network path can read tokens "
+            "and data: start it with --tls-cert, --tls-key and --tls-ca",
+            err=True,
+        )
+    click.echo(
+        f"! anyone who reaches {at} can read and change everything while access control is off: "
+        "`shardkv admin access enable` switches it on",
+        err=True,
+    )

@@ -51,7 +51,7 @@ from shardkv.observe.diagnosis import problems
 from shardkv.observe.overview import Overview
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.local_cluster import (
-    REDIS_PROXY,
+    PROXIES,
     Cluster,
     ClusterError,
     Interrupted,
@@ -170,6 +170,9 @@ data_option = click.option(
 @click.option(
     "--redis-port", type=click.IntRange(1024, 65000), help="Port for Redis clients (`shardkv serve redis`)."
 )
+@click.option(
+    "--http-port", type=click.IntRange(1024, 65000), help="Port for HTTP clients (`shardkv serve http`)."
+)
 @click.option("--ephemeral", is_flag=True, help="Keep all data in memory until the cluster stops.")
 @click.option(
     "--read-lease/--no-read-lease",
@@ -186,8 +189,8 @@ data_option = click.option(
     help="Return once the cluster serves every key. `shardkv down` stops the cluster.",
 )
 @output_option_with(
-    "config_num, controllers, data, first_put_get_ms, groups, moves, ok, processes, redis, shards, splits, "
-    "started, web"
+    "config_num, controllers, data, first_put_get_ms, groups, http, moves, ok, processes, redis, shards, "
+    "splits, started, web"
 )
 @handle_errors
 def up(
@@ -201,6 +204,7 @@ def up(
     metrics_port: int | None,
     web_port: int | None,
     redis_port: int | None,
+    http_port: int | None,
     ephemeral: bool,
     read_lease: bool | None,
     detach: bool,
@@ -230,6 +234,7 @@ def up(
             metrics_port,
             web_port,
             redis_port,
+            http_port,
             ephemeral,
             read_lease,
         )
@@ -237,7 +242,7 @@ def up(
             running = {process.gid for process in cluster.members if process.running}
             _note_departed(cluster, [gid for gid in cluster.gids() if gid not in running])
         down = [process for process in cluster.members if not process.running]
-        new = [process for process in down if not process.has_data and process.role != REDIS_PROXY]
+        new = [process for process in down if not process.has_data and process.role not in PROXIES]
         admitted = set[int]()  # The groups that have joined during this start, and so may own shards.
         try:
             started = cluster.start_all()
@@ -414,6 +419,7 @@ def _prepare(
     metrics_port: int | None,
     web_port: int | None,
     redis_port: int | None,
+    http_port: int | None,
     ephemeral: bool,
     read_lease: bool | None,
 ) -> Cluster:
@@ -424,8 +430,9 @@ def _prepare(
     for package in sorted(SERVER_PACKAGES):
         if find_spec(package) is None:
             raise ModuleNotFoundError(f"no package {package}", name=package)
-    if web_port is not None and find_spec("aiohttp") is None:
-        raise Failed(f"--web-port needs the package aiohttp: {install_advice('web')}")
+    for option, value in (("--web-port", web_port), ("--http-port", http_port)):
+        if value is not None and find_spec("aiohttp") is None:
+            raise Failed(f"{option} needs the package aiohttp: {install_advice('web')}")
     if (data / MANIFEST).exists():
         cluster = Cluster.load(data)
         check_versions(cluster)
@@ -457,7 +464,7 @@ def _prepare(
             f"{groups} groups of {replicas} and {controllers} controllers are {requested:,} processes: "
             f"on one machine, a cluster has at most {MAX_PROCESSES}"
         )
-    extend_plan(cluster, controllers, groups, replicas, port, metrics_port, web_port, redis_port)
+    extend_plan(cluster, controllers, groups, replicas, port, metrics_port, web_port, redis_port, http_port)
     use_tls(cluster.tls)
     if cluster.secret_file.exists():
         use_secret(cluster.secret_file)
@@ -634,9 +641,9 @@ def _print_cluster(cluster: Cluster, overview: Overview) -> None:
     web_urls = _web_urls(cluster)
     if web_urls:
         click.echo(f"web page: {' '.join(web_urls)}")
-    redis_urls = _redis_urls(cluster)
-    if redis_urls:
-        click.echo(f"Redis clients: {' '.join(redis_urls)}")
+    for role, urls in _proxy_urls(cluster).items():
+        if urls:
+            click.echo(f"{PROXIES[role].protocol} clients: {' '.join(urls)}")
     serving, total = overview.served_counts()
     summary = f"all {total} shards are assigned and serve" if total > 1 else "1 shard is assigned and serves"
     if serving < total:
@@ -664,7 +671,7 @@ def _cluster_json(
         "config_num": overview.config.num,
         "shards": len(overview.config.by_id),
         "web": _web_urls(cluster),
-        "redis": _redis_urls(cluster),
+        **_proxy_urls(cluster),
         "first_put_get_ms": round(took_ms, 3),
     }
 
@@ -674,6 +681,9 @@ def _web_urls(cluster: Cluster) -> list[str]:
     return [f"{scheme}://{process.web}/" for process in cluster.processes if process.web]
 
 
-def _redis_urls(cluster: Cluster) -> list[str]:
-    scheme = "rediss" if cluster.tls else "redis"
-    return [f"{scheme}://{address}/0" for address in cluster.addresses(REDIS_PROXY, 0)]
+def _proxy_urls(cluster: Cluster) -> dict[str, list[str]]:
+    """The URLs of the cluster's proxies, by role."""
+    return {
+        role: [kind.url(address, bool(cluster.tls)) for address in cluster.addresses(role, 0)]
+        for role, kind in PROXIES.items()
+    }

@@ -1,0 +1,109 @@
+"""The HTTP proxy's clerk for one login, with the gRPC service `KV` that acts for that login.
+
+The proxy has no login of its own, so nothing is shared between logins, not even the shard map. The removal of a
+user therefore affects no other user.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.access.unary import BATCH_READS, has_identity, operations_of
+from shardkv.client.errors import ShardKVError
+from shardkv.client.internal import ClerkInternals
+from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
+from shardkv.client.requests import check_key, check_value
+from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
+from shardkv.gateway.dispatch import OPTIONS, Call, KeyOperation
+from shardkv.gateway.principal import PRINCIPAL
+from shardkv.gateway.service import KVService
+from shardkv.resp.clerk import ProxyClerk
+from shardkv.wire.calls import Dialer
+from shardkv.wire.kv.frames import DELETE, FIRST_KEY, GET, PUT, TTL
+
+
+class HttpClerk(ProxyClerk):
+    """A clerk whose `service` shares its connections, which count toward the user's quota."""
+
+    def __init__(self, controllers: Sequence[str], timeout: float, dialer: Dialer) -> None:
+        super().__init__(controllers, timeout, dialer=dialer)
+        internals = ClerkInternals(self)
+        internals.clerk_core.disable_write_order()
+        self.known_limits = internals.limits  # The clerk updates them when it learns the servers' limits.
+        self._gateway = Gateway(controllers, internals.limits, lambda _: BorrowedDialer(dialer))
+        self.service = ProxyService(self._gateway, internals)
+
+    def prefetch_map(self) -> None:
+        """Let the service load its shard map now, so that its first call does not need the controllers."""
+        self._gateway.forwarder.locate(FIRST_KEY)
+
+    async def close(self) -> None:
+        await self._gateway.close()
+        await super().close()
+
+
+class ProxyService(KVService):
+    """The service `KV` without a replica. The groups check the permissions and quotas of what it sends."""
+
+    def __init__(self, gateway: Gateway, clerk: ClerkInternals) -> None:
+        super().__init__(None, gateway)
+        self._clerk = clerk
+
+    # The dispatcher sends a frame for each call. The most common calls go through the clerk instead, which puts
+    # those of all connections into one frame. It numbers writes itself, so it cannot send one with an identity.
+
+    async def read_one(self, context: Any, operation: KeyOperation, is_stale: bool = False) -> KeyOperation:
+        if is_stale or operation.kind not in (GET, TTL):
+            return await super().read_one(context, operation, is_stale)
+        return await self._submit(context, operation, READ_TRAFFIC)
+
+    async def write_one(self, context: Any, operation: KeyOperation, request: Any) -> KeyOperation:
+        if operation.kind not in (PUT, DELETE) or has_identity(request):
+            return await super().write_one(context, operation, request)
+        return await self._submit(context, operation, WRITE_TRAFFIC)
+
+    async def _submit(self, context: Any, operation: KeyOperation, traffic_class: int) -> KeyOperation:
+        # Hot path: runs per request.
+        clerk, key, value = self._clerk, operation.key, operation.value
+        try:
+            check_key(key, clerk.limits)
+            check_value(value, clerk.limits)
+            reply = clerk.submit(operation.kind, key, value, traffic_class, _seconds_for(context))
+            operation.status, operation.result = await reply
+        except ShardKVError:
+            with as_call_failed(SNAPSHOT_ERROR_CODES):
+                raise
+        return operation
+
+    async def Batch(self, request: pb.BatchRequest, context: Any) -> pb.BatchReply:
+        if any(each.WhichOneof("what") not in BATCH_READS for each in request.operations):
+            await self._reject_forbidden_keys(request, context)
+        return await super().Batch(request, context)
+
+    async def Txn(self, request: pb.TxnRequest, context: Any) -> pb.TxnReply:
+        await self._reject_forbidden_keys(request, context)
+        return await super().Txn(request, context)
+
+    async def _reject_forbidden_keys(self, request: pb.BatchRequest | pb.TxnRequest, context: Any) -> None:
+        """Raise CallFailed if the user may not use all keys of a request.
+
+        A replica checks a whole gRPC request first, but of a frame it executes every operation that is allowed.
+        A batch would then be partly applied, and a transaction might report a failed expectation instead. So
+        the proxy asks a group for the user's ranges. It then reads a key outside them, so that the denial and
+        its line in the audit log come from the key's group.
+        """
+        keys = [key for _, key, _ in operations_of(request) if key]
+        if PRINCIPAL.get().login is None or len(set(keys)) < 2:
+            return  # The groups allow or deny such a request as a whole.
+        with as_call_failed(SNAPSHOT_ERROR_CODES):
+            allowed = await self._clerk.clerk_core.snapshots.readable_ranges(_seconds_for(context))
+        for key in keys:
+            if allowed.span_of(key) is None:
+                await self.read_one(context, KeyOperation(TTL, key))
+
+
+def _seconds_for(context: Any) -> float:
+    """The time for a step of a call, which leaves the same margin for the error's way back as in gRPC."""
+    return max(Call.begin(PRINCIPAL.get(), context.time_remaining()).remaining, OPTIONS.backoff_seconds[0])

@@ -1,0 +1,160 @@
+"""One HTTP/1.1 connection: aiohttp's protocol, with the listener's limits and its last request's login."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from shardkv.gateway.principal import Principal
+from shardkv.http.clerk import HttpClerk
+from shardkv.http.errors import error_document, error_headers, invalid
+from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.util.tasks import cancel
+
+
+@dataclass(frozen=True, slots=True)
+class HttpLimits:
+    """The limits of a connection. docs/http.md states them."""
+
+    line_bytes: int = 64 << 10  # The request line, which may have a percent-encoded key or a watch's token.
+    body_seconds: float = 30.0  # A request's body must arrive within this time.
+    unread_seconds: float = 30.0  # A client that leaves our send buffer full for this long is disconnected.
+    idle_seconds: float = 600.0  # This exceeds the usual timeouts of clients' pools, so that they close first.
+
+
+LIMITS = HttpLimits()
+JSON = "application/json"
+# Every response has these, so that a browser neither renders nor runs a stored value, nor lends it to a page.
+SECURITY_HEADERS = {
+    "X-Content-Type-Options": "nosniff",
+    "Content-Security-Policy": "default-src 'none'; sandbox",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Cache-Control": "no-store",
+}
+
+
+def json_line(document: object) -> bytes:
+    return json.dumps(document).encode() + b"\n"
+
+
+def response(
+    status: int, body: bytes | None = None, content_type: str = JSON, headers: dict[str, str] | None = None
+) -> Any:
+    all_headers = SECURITY_HEADERS | (headers or {})
+    if body is not None:
+        all_headers["Content-Type"] = content_type
+    return web.Response(status=status, body=body, headers=all_headers)
+
+
+@dataclass(frozen=True, slots=True)
+class Session:
+    """A verified login. The groups still check each operation, so it grants nothing by itself."""
+
+    authorization: list[str]  # The values of the header that had the login.
+    principal: Principal
+    clerk: HttpClerk
+
+
+class ConnectionHost(Protocol):
+    """What a connection needs of the proxy."""
+
+    connections: set[Connection]
+
+    def release_clerk(self, clerk: HttpClerk) -> None: ...
+
+
+class Connection(web.RequestHandler):  # type: ignore[misc]
+    """Serves the requests of one client, one at a time."""
+
+    def __init__(self, host: ConnectionHost, server: Any, inbound: Inbound) -> None:
+        super().__init__(
+            server,
+            loop=asyncio.get_running_loop(),
+            access_log=None,
+            max_line_size=LIMITS.line_bytes,
+            keepalive_timeout=LIMITS.idle_seconds,
+            auto_decompress=False,  # A small compressed body could otherwise fill the memory.
+        )
+        self._host = host
+        self.inbound = inbound
+        self.session: Session | None = None
+        self.is_serving = False  # Whether a request has begun, and its response is not complete.
+        self._received_bytes = 0  # The bytes that have arrived since the last request ended.
+        self._unread_timer: asyncio.TimerHandle | None = None
+        # Neither a slow login check nor a quiet watch may count as the client's silence.
+        inbound.extend_deadline = lambda: self.is_serving
+        inbound.recheck = self._touch_if_serving
+
+    def _touch_if_serving(self) -> None:
+        self.inbound.touched |= self.is_serving
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether closing the connection now would lose a response."""
+        return self.is_serving or self._unsent_bytes() > 0
+
+    def set_session(self, session: Session | None) -> None:
+        if self.session is not None:
+            self._host.release_clerk(self.session.clerk)
+        self.session = session
+
+    def begin_request(self) -> None:
+        self.is_serving = self.inbound.touched = True
+
+    def end_request(self) -> None:
+        self.is_serving = False
+        self._received_bytes = 0
+        self._report_memory()
+
+    def _unsent_bytes(self) -> int:
+        return 0 if self.transport is None else self.transport.get_write_buffer_size()
+
+    def _report_memory(self) -> None:
+        """Tell the listener, which closes the largest connections if all together use too much memory."""
+        if self.transport is not None:
+            self.inbound.set_buffered_bytes(self._received_bytes + self._unsent_bytes())
+
+    # ---- The events of asyncio and aiohttp
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.inbound.transport = transport
+        self._host.connections.add(self)
+        super().connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._received_bytes += len(data)
+        self._report_memory()
+        super().data_received(data)
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._unread_timer = asyncio.get_running_loop().call_later(LIMITS.unread_seconds, self.inbound.abort)
+        self._report_memory()
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        cancel(self._unread_timer)
+        self._report_memory()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        super().connection_lost(error)  # This cancels the request that is being served.
+        cancel(self._unread_timer)
+        self._host.connections.discard(self)
+        self.inbound.on_closed()
+        self.set_session(None)
+
+    def handle_error(
+        self, request: Any, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> Any:
+        """Reject a request that aiohttp cannot parse, in JSON like any other."""
+        if not isinstance(exc, HttpProcessingError):
+            return super().handle_error(request, status, exc, message)
+        error = invalid(f"the request is not valid HTTP/1.1, or its head is too long: {message}")
+        rejection = response(status, json_line(error_document(error)), headers=error_headers(error))
+        rejection.force_close()
+        return rejection

@@ -1,0 +1,174 @@
+"""One request and its response. To the service `KV`, it takes the place of grpcio's context."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any
+
+from aiohttp import HttpVersion11, web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from shardkv import kv_pb2
+from shardkv.access.unary import has_identity, permission_for
+from shardkv.client.errors import ShardKVError
+from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.interceptor import failure_of
+from shardkv.http.clerk import HttpClerk
+from shardkv.http.connection import LIMITS, SECURITY_HEADERS, Connection, json_line, response
+from shardkv.http.errors import (
+    HttpError,
+    deadline_exceeded,
+    error_document,
+    error_headers,
+    http_status_of,
+    invalid,
+)
+from shardkv.http.targets import parse_number
+from shardkv.wire.calls import Permission
+from shardkv.wire.kv.frames import NO_SESSION
+
+SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
+SERVICE_PATH = f"/{SERVICE.full_name}/"
+MAX_TIMEOUT_MS = 10**10 - 1  # The Connect protocol allows ten digits.
+MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadline.
+
+
+class Exchange:
+    """Reads a request, calls the service for it, and writes the response. Its methods raise CallFailed."""
+
+    def __init__(self, request: Any, timeout: float) -> None:
+        """`timeout` is in seconds, for each call of the service, unless the request has a timeout itself."""
+        self._request, self._timeout = request, timeout
+        self.connection: Connection = request.protocol
+        self.method: str = request.method
+        self.headers = request.headers
+        self.path, _, self.query = request.raw_path.partition("?")
+        self.stream: Any = None  # The response, once it has begun as a stream.
+        self._deadline = 0.0  # That of the current call, by the event loop's clock.
+        self._has_sent_write = False
+
+    # ---- The request
+
+    def header(self, name: str) -> str | None:
+        """The value of a header. Several lines count as one list (RFC 9110, 5.3), so that none is ignored."""
+        return ", ".join(self.headers.getall(name)) if name in self.headers else None
+
+    @property
+    def requested_timeout(self) -> float | None:
+        text = self.header("Connect-Timeout-Ms")
+        return None if text is None else parse_number(text, "Connect-Timeout-Ms", 1, MAX_TIMEOUT_MS) / 1000
+
+    @property
+    def clerk(self) -> HttpClerk:
+        assert self.connection.session is not None, "the request has not logged in"
+        return self.connection.session.clerk
+
+    async def max_value_bytes(self) -> int:
+        """The servers' limit for a value. It is requested again before it rejects a body."""
+        limits = self.clerk.known_limits
+        if (self._request.content_length or 0) > limits.value_bytes:
+            with suppress(ShardKVError):  # The last known limit applies while no group replies.
+                await self.clerk.limits()
+        return limits.value_bytes
+
+    async def read_body(self, max_bytes: int) -> bytes:
+        """Read the body. One that declares too large a size is rejected before the client sends it."""
+        request = self._request
+        self.check_not_compressed("Content-Encoding")
+        if (request.content_length or 0) > max_bytes:
+            raise _too_large(max_bytes)
+        if request.version >= HttpVersion11 and self.headers.get("Expect", "").lower() == "100-continue":
+            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        try:
+            if request.content.is_eof():  # It has all arrived, which saves the cost of a timer.
+                return await self._read_chunks(max_bytes)
+            async with asyncio.timeout(LIMITS.body_seconds):
+                return await self._read_chunks(max_bytes)
+        except TimeoutError:
+            raise deadline_exceeded(f"the body did not arrive within {LIMITS.body_seconds:g} s") from None
+        except (HttpProcessingError, web.RequestPayloadError) as error:
+            raise invalid(f"the body is malformed: {error}") from None
+
+    async def _read_chunks(self, max_bytes: int) -> bytes:
+        body = bytearray()
+        while chunk := await self._request.content.readany():
+            body += chunk
+            if len(body) > max_bytes:
+                raise _too_large(max_bytes)
+        return bytes(body)
+
+    def check_not_compressed(self, header: str) -> None:
+        if (self.header(header) or "identity").lower() != "identity":
+            raise CallFailed(ErrorCode.UNIMPLEMENTED, f"the only supported {header} is identity")
+
+    # ---- Calls of the service
+
+    async def call(self, method: str, request: Any) -> Any:
+        """Call a unary method of `KV`, and return its reply."""
+        path = SERVICE_PATH + method
+        self._deadline = asyncio.get_running_loop().time() + (self.requested_timeout or self._timeout)
+        if permission_for(path, request) is Permission.WRITE:
+            self._set_identity(method, request)
+            self._has_sent_write = True
+        try:
+            return await getattr(self.clerk.service, method)(request, self)
+        except Exception as error:
+            raise failure_of(path, error, request, is_repeated=False) from None
+
+    def call_stream(self, method: str, request: Any) -> AsyncGenerator[Any]:
+        """Call a method of `KV` that streams its replies."""
+        return getattr(self.clerk.service, method)(request, self)
+
+    def _set_identity(self, method: str, request: Any) -> None:
+        """Derive a write's identity from the header Idempotency-Key, if there is one.
+
+        The session depends on the whole request, so a key that is used again never makes a different write be
+        skipped. The groups keep each user's sessions apart. Proxies of all releases must derive the same one.
+        """
+        key = self.header("Idempotency-Key")
+        if key is None:
+            return
+        if not key or has_identity(request):
+            raise invalid("Idempotency-Key must not be empty, and cannot be combined with `identity`")
+        request.ClearField("identity")
+        digest = blake2b(digest_size=len(NO_SESSION), person=b"shardkv http")
+        digest.update(f"{method}\n{key}\n".encode(errors="surrogateescape"))  # Neither has a line break.
+        digest.update(request.SerializeToString(deterministic=True))
+        request.identity.session = digest.digest()
+        request.identity.seq = 1
+
+    def time_remaining(self) -> float:
+        return max(self._deadline - asyncio.get_running_loop().time(), MIN_SECONDS)
+
+    def invocation_metadata(self) -> tuple[()]:
+        return ()
+
+    # ---- The response
+
+    async def begin_stream(self, content_type: str) -> None:
+        """Send the head of a streamed response, unless that was done before."""
+        if self.stream is None:
+            # Without the second header, nginx holds events back until its buffer is full.
+            headers = {"Content-Type": content_type, "X-Accel-Buffering": "no"}
+            self.stream = web.StreamResponse(headers=SECURITY_HEADERS | headers)
+            await self.stream.prepare(self._request)
+
+    async def fail(self, error: CallFailed) -> Any:
+        """The response for an error. In a stream that has begun, the error is the last line."""
+        document = error_document(error, self._has_sent_write)
+        if self.stream is not None:
+            # The response stays incomplete, so that no client takes a part of a listing for the whole.
+            await self.stream.write(json_line({"error": document}))
+            self.connection.force_close()
+            return self.stream
+        status = http_status_of(error)
+        if error.code is ErrorCode.TOO_LARGE and not self.path.startswith(SERVICE_PATH):
+            status = 413
+        return response(status, json_line(document), headers=error_headers(error))
+
+
+def _too_large(max_bytes: int) -> CallFailed:
+    return HttpError(413, ErrorCode.TOO_LARGE, f"the body may have at most {max_bytes} bytes")

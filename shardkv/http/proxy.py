@@ -1,0 +1,238 @@
+"""The server of the HTTP proxy: it admits each request, and passes it to its route.
+
+The listener, TLS and the check of logins are those of the Redis proxy. The limits of open calls, and their end
+when the process stops, are those of gRPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import lru_cache, partial
+from importlib.resources import files
+from math import inf
+from typing import Any, NamedTuple
+
+from aiohttp import web
+
+from shardkv.access.unary import UNREADABLE_LOGIN, login_in
+from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.open_calls import LIMITS as CALL_LIMITS
+from shardkv.gateway.open_calls import OpenCalls
+from shardkv.gateway.principal import PRINCIPAL, Principal
+from shardkv.gateway.server import DRAIN_POLL_SECONDS, DRAIN_SECONDS, QUIET_SECONDS
+from shardkv.http.clerk import HttpClerk
+from shardkv.http.connect import ConnectMethod
+from shardkv.http.connection import LIMITS, Connection, Session, json_line, response
+from shardkv.http.errors import HttpError, unauthenticated
+from shardkv.http.exchange import SERVICE, SERVICE_PATH, Exchange
+from shardkv.http.keys import KEYS_PATH, serve_key
+from shardkv.http.metrics import ProxyMetrics
+from shardkv.http.ranges import serve_ls, serve_scan, serve_watch
+from shardkv.http.targets import Query
+from shardkv.resp.proxy import Proxy
+from shardkv.web.server import is_our_host
+from shardkv.wire.calls import WRONG_LOGIN
+from shardkv.wire.rpc.acceptor import Acceptor
+from shardkv.wire.security.auth import AuthState, Login
+from shardkv.wire.security.tls import TlsFiles
+
+log = logging.getLogger(__name__)
+
+PROBE_KEY = b"http"  # A login check reads this key while the controllers are down. Any key would do.
+CACHED_HOSTS = 64  # Parsing a Host header costs as much as a tenth of a request, so the results are cached.
+CLIENT_CLOSED = 499  # nginx's status for a request whose client has gone.
+LOGIN_HINT = "send the header `Authorization: Bearer NAME:TOKEN`, once and in exactly this form"
+NO_SUCH_ROUTE = f"there is no such route: use {KEYS_PATH}KEY or {SERVICE_PATH}METHOD, or see /v1/openapi.json"
+
+
+class Route(NamedTuple):
+    """How the requests for a path are served. `name` is its label in metrics."""
+
+    name: str
+    serve: Callable[[Exchange], Awaitable[Any]]
+    methods: tuple[str, ...] = ("GET",)
+    needs_login: bool = True
+    is_stream: bool = False  # Whether it counts as a watch, which may last indefinitely.
+    fail: Callable[[Exchange, CallFailed], Awaitable[Any]] = Exchange.fail
+
+
+KEY_ROUTE = Route("kv", serve_key, ("GET", "HEAD", "PUT", "DELETE"))
+
+
+class HttpProxy(Proxy):
+    """Listens for HTTP clients, and serves their requests with their own logins."""
+
+    def __init__(
+        self,
+        controllers: Sequence[str],
+        timeout: float,
+        host_names: Collection[str] = (),
+        certificates: TlsFiles | None = None,
+    ) -> None:
+        """`timeout` is in seconds per request. `host_names` are accepted besides IP addresses and localhost."""
+        super().__init__(controllers, timeout, certificates, PROBE_KEY)
+        self.connections: set[Connection] = set()
+        self._server = web.Server(self._handle, handler_cancellation=True)
+        self._is_our_host = lru_cache(CACHED_HOSTS)(partial(is_our_host, host_names=host_names))
+        # Each watch has a connection. They must leave some for other requests, or those would evict them.
+        self._calls = OpenCalls(streams_per_owner=min(self.max_clients // 2, CALL_LIMITS.calls_per_owner))
+        self._metrics = ProxyMetrics(self.connections, self._acceptor.turned_away)
+        self._openapi = files("shardkv.http").joinpath("openapi.json").read_bytes()
+        self._drain_deadline = inf
+        self.routes = {
+            KEYS_PATH: KEY_ROUTE,
+            "/v1/scan": Route("scan", serve_scan),
+            "/v1/ls": Route("ls", serve_ls),
+            "/v1/watch": Route("watch", serve_watch, is_stream=True),
+            "/v1/openapi.json": Route("openapi", self._serve_openapi, needs_login=False),
+            "/health": Route("health", self._serve_health, ("GET", "HEAD"), needs_login=False),
+            "/metrics": Route("metrics", self._serve_metrics),
+        }
+        for descriptor in SERVICE.methods:
+            method = ConnectMethod(descriptor)
+            route = Route(
+                descriptor.name, method.serve, ("POST",), is_stream=method.is_stream, fail=method.fail
+            )
+            self.routes[SERVICE_PATH + descriptor.name] = route
+
+    def _create_acceptor(self, unauthenticated: int, clients: int) -> Acceptor:
+        return Acceptor(
+            "http",
+            lambda inbound: Connection(self, self._server, inbound),
+            unauthenticated=unauthenticated,
+            clients=clients,
+            idle_seconds=LIMITS.idle_seconds,
+        )
+
+    def _create_clerk(self, login: Login | None) -> HttpClerk:
+        return HttpClerk(self._controllers, self._timeout, self._create_dialer(login))
+
+    @property
+    def _is_draining(self) -> bool:
+        return self._drain_deadline < inf
+
+    async def close(self) -> None:
+        """Finish the open requests and end the watches, for at most `DRAIN_SECONDS`, and then close."""
+        self._drain_deadline = self._loop.time() + DRAIN_SECONDS
+        self._acceptor.stop_accepting()
+        self._calls.begin_stop()
+        while self.connections and self._loop.time() < self._drain_deadline:
+            # A client cannot know that its idle connection is about to close, and may just be sending on it.
+            if self._calls.idle_seconds >= QUIET_SECONDS and not any(each.is_busy for each in self.connections):
+                break
+            await asyncio.sleep(DRAIN_POLL_SECONDS)
+        await super().close()
+
+    # ---- Requests
+
+    async def _handle(self, request: Any) -> Any:  # Hot path: runs per request.
+        started_at = self._loop.time()
+        exchange = Exchange(request, self._timeout)
+        route = KEY_ROUTE if exchange.path.startswith(KEYS_PATH) else self.routes.get(exchange.path)
+        exchange.connection.begin_request()
+        try:
+            reply = await self._respond(exchange, route)
+        except ConnectionError:
+            return response(CLIENT_CLOSED) if exchange.stream is None else exchange.stream  # It is not sent.
+        finally:
+            exchange.connection.end_request()
+        # After a rejection, a client that waits for "100 Continue" never sends the rest of its request.
+        if self._is_draining or not request.content.is_eof():
+            reply.force_close()
+        seconds = None if route is not None and route.is_stream else self._loop.time() - started_at
+        self._metrics.record("unknown" if route is None else route.name, reply.status, seconds)
+        return reply
+
+    async def _respond(self, exchange: Exchange, route: Route | None) -> Any:
+        try:
+            self._check_not_from_web_page(exchange)
+            if route is None:
+                code = ErrorCode.UNIMPLEMENTED
+                raise HttpError(501 if exchange.path.startswith(SERVICE_PATH) else 404, code, NO_SUCH_ROUTE)
+            return await self._serve(exchange, route)
+        except CallFailed as error:
+            failure = error
+        except ConnectionError:
+            raise
+        except Exception:
+            log.exception("an HTTP request failed unexpectedly")
+            failure = CallFailed(ErrorCode.INTERNAL, "the request failed unexpectedly: see the proxy's log")
+        return await (Exchange.fail if route is None else route.fail)(exchange, failure)
+
+    async def _serve(self, exchange: Exchange, route: Route) -> Any:
+        if exchange.method not in route.methods:
+            allowed = ", ".join(route.methods)
+            raise HttpError(405, ErrorCode.UNIMPLEMENTED, f"this route takes only {allowed}", Allow=allowed)
+        if not route.needs_login:
+            return await route.serve(exchange)
+        inbound = exchange.connection.inbound
+        PRINCIPAL.set(await self._authenticate(exchange))
+        await self._calls.enter(inbound.address, inbound.owner, route.is_stream)
+        if not route.is_stream:
+            return await route.serve(exchange)
+        self._metrics.watches += 1
+        try:
+            async with self._calls.until_stop():
+                return await route.serve(exchange)
+        finally:
+            self._metrics.watches -= 1
+
+    def _check_not_from_web_page(self, exchange: Exchange) -> None:
+        """Raise CallFailed for a request that a web page may have made its visitor's browser send.
+
+        A browser sends `Origin` with every request but a GET or a HEAD, and no page of ours exists. It lets a
+        page read the response to a GET only if the page has the same origin, which a site achieves by pointing
+        its own name at our address (DNS rebinding). The name in `Host` reveals that. With TLS, the browser
+        rejects our certificate for that name instead.
+        """
+        headers = exchange.headers
+        # The value "none" means that the user has typed the URL.
+        if "Origin" in headers or headers.get("Sec-Fetch-Site", "none") != "none":
+            raise CallFailed(ErrorCode.DENIED, "web pages may not use this proxy")
+        host = headers.get("Host")
+        if host is not None and self._certificates is None and not self._is_our_host(host):
+            text = f"the proxy is not served for the host {host[:100]!r}: start it with --allow-host NAME"
+            raise CallFailed(ErrorCode.DENIED, text)
+
+    async def _authenticate(self, exchange: Exchange) -> Principal:
+        """Verify the request's login, unless the connection's last request had the same. Raises CallFailed."""
+        connection = exchange.connection
+        authorization = exchange.headers.getall("Authorization", [])
+        if connection.session is not None and connection.session.authorization == authorization:
+            return connection.session.principal
+        login = login_in([("authorization", value) for value in authorization])
+        if login is None and await self.allows_anonymous():
+            clerk = self.acquire_clerk(None)
+        elif login is None or login is UNREADABLE_LOGIN:
+            raise unauthenticated(f"the request has no valid login: {LOGIN_HINT}")
+        else:
+            name, token = (text.encode(errors="surrogateescape") for text in (login.name, login.token))
+            if (accepted := await self.log_in(name, token)) is None:
+                raise unauthenticated(WRONG_LOGIN)
+            clerk = accepted
+        assert isinstance(clerk, HttpClerk)
+        clerk.prefetch_map()
+        user = "" if login is None else login.name
+        principal = Principal(user, login, recheck=self._calls.check_not_overdue)
+        connection.set_session(Session(authorization, principal, clerk))
+        connection.inbound.set_auth_state(AuthState.KNOWN, user)
+        return principal
+
+    # ---- The proxy's own routes
+
+    async def _serve_health(self, exchange: Exchange) -> Any:
+        """It does not depend on the cluster, whose outage must not make a supervisor restart every proxy."""
+        Query(exchange.query)
+        if self._is_draining:
+            raise CallFailed(ErrorCode.LATE, "this proxy is stopping: use another one")
+        return response(200, json_line({"ok": True}))
+
+    async def _serve_metrics(self, exchange: Exchange) -> Any:
+        Query(exchange.query)
+        return response(200, *self._metrics.render(exchange.headers.get("Accept", "")))
+
+    async def _serve_openapi(self, exchange: Exchange) -> Any:
+        Query(exchange.query)
+        return response(200, self._openapi)
