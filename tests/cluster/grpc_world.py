@@ -29,7 +29,7 @@ from tests.sim.world import World
 
 HERE, THERE = b"\x01", b"\xf0"  # One key is in group 1, and the other in group 2.
 SESSION = b"caller of gRPC.."
-MAX_ATTEMPTS = 5  # The attempts of the retry policy in examples/grpc_node/client.js.
+MAX_ATTEMPTS = 5  # The attempts of the retry policy in examples/grpc_node/connect.js.
 
 
 class RpcFailure(Exception):

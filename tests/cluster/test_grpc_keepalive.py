@@ -34,9 +34,11 @@ async def connected():
 
 
 def test_the_node_example_has_the_settings_of_the_guide():
-    example = (ROOT / "examples" / "grpc_node" / "client.js").read_text()
+    directory = ROOT / "examples" / "grpc_node"
+    settings = dict(re.findall(r'"(grpc\.[\w.]+)": (\d+)', (directory / "connect.js").read_text()))
+    (timeout,) = re.findall(r"pingTimeoutMs: (\d+)", (directory / "client.js").read_text())
     for_all_languages = {name: value for name, value in ROWS if not name.startswith("grpc.http2.")}
-    assert dict(re.findall(r'"(grpc\.[\w.]+)": (\d+)', example)) == for_all_languages != {}
+    assert settings | {"grpc.keepalive_timeout_ms": timeout} == for_all_languages
 
 
 def test_a_server_accepts_the_pings_on_an_idle_connection_and_during_a_quiet_watch():
