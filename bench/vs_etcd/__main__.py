@@ -6,7 +6,8 @@ puts all keys once, and then runs the workloads. A store that is not installed i
 rounds of all stores take eight minutes. With `--results FILE`, the rounds that earlier runs wrote to that file
 are included.
 
-A last table compares shardkv with etcd under load from many Python processes (`python_clients.py`).
+Two more tables compare shardkv with etcd: under load from many Python processes (`python_clients.py`), and over
+gRPC and HTTP from a native client (`native_clients.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from pathlib import Path
 
 from bench.command import Command, absolute_path, positive, seconds
 from bench.live import LiveCluster
-from bench.vs_etcd import python_clients, table
+from bench.vs_etcd import native_clients, python_clients, table
 from bench.vs_etcd.cluster import GO, Cluster
 from bench.vs_etcd.stores import OTHERS, Etcd
 from shardkv.load.workload import DEFAULT_RUN_NAME
@@ -85,6 +86,15 @@ def installed(stores: Sequence[type[Cluster]]) -> list[type[Cluster]]:
     return found
 
 
+def compare_native_clients(rounds: int, seconds: float) -> None:
+    """Print the table of gRPC and HTTP, or what is missing for it."""
+    if missing := " ".join(native_clients.missing_packages()):
+        print(f"without the native client's table. On Debian: apt-get install {missing}", file=sys.stderr)
+        return
+    figures = [native_clients.run_round(seconds) for _ in range(rounds)]
+    print("\n" + "\n".join(native_clients.table(figures)))
+
+
 def main() -> None:
     parser = Command(__doc__)
     parser.add_argument("--rounds", type=positive, default=3)
@@ -108,9 +118,8 @@ def main() -> None:
     )
     options = parser.parse()
     if options.missing:
-        print(
-            *dict.fromkeys(package for store in OTHERS if store.missing() for package in (GO, *store.packages))
-        )
+        packages = [package for store in OTHERS if store.missing() for package in (GO, *store.packages)]
+        print(*dict.fromkeys(packages + native_clients.missing_packages()))
         return
     stores = installed(options.stores)
     if Etcd in stores:
@@ -140,6 +149,8 @@ def main() -> None:
     if Etcd in stores:
         python_rounds = [python_clients.run_round(options.seconds) for _ in range(options.rounds)]
         print("\n" + "\n".join(python_clients.table(python_rounds)))
+    if Etcd in options.stores:
+        compare_native_clients(options.rounds, options.seconds)
 
 
 if __name__ == "__main__":
