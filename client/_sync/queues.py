@@ -22,7 +22,7 @@ from shardkv.client._sync.keys import Keys
 from shardkv.client.blocking_transactions import Atomic
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
-from shardkv.client.errors import BadRequest, ClerkClosed, TransactionConflict
+from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict
 from shardkv.client.generics import ValueT
 from shardkv.client.namespaces import Translator, Writer, WriterView, writer_behind
 from shardkv.client.queues import claims, inventory
@@ -266,10 +266,16 @@ class Queue(Generic[ValueT]):
         writes. That can happen after OutcomeUnknown, and if a call without `atomic` has more than 51 jobs.
         """
         by_claim = claims_of(jobs, self._keys.jobs)
-        if atomic is not None:
-            self._finish_with(_atomic_behind(atomic), by_claim, timeout)
-            return
-        lost = self._end_claims(list(by_claim), claims.finish_writes, timeout)
+        lost: list[JobClaim] = []
+        try:
+            if atomic is None:
+                lost = self._end_claims(list(by_claim), claims.finish_writes, timeout)
+            else:
+                self._finish_with(_atomic_behind(atomic), by_claim, timeout)
+        except OutcomeUnknown:
+            claims.allow_reinstating(by_claim)
+            raise
+        claims.allow_reinstating(by_claim.keys() - lost)
         if lost:
             raise claim_lost_error([by_claim[claim] for claim in lost])
 
@@ -306,12 +312,18 @@ class Queue(Generic[ValueT]):
     ) -> None:
         """Undo `finish` for a job whose work has not begun. It returns to its old place, with all its attempts.
 
-        The writes that went with `finish` stay. `within` is as for `put`. If you repeat the call after
-        OutcomeUnknown, the job may run twice.
+        The writes that went with `finish` stay. `within` is as for `put`. Raises ValueError unless `finish` has
+        removed this job or raised OutcomeUnknown. The job may run twice if you call this after OutcomeUnknown
+        from either method, or again after committing `within`.
         """
         (claim,) = claims_of([job], self._keys.jobs)
+        if not claim.can_reinstate:
+            raise ValueError(
+                f"job {job.id} cannot be reinstated: this worker has not finished it, or has undone that"
+            )
         if within is None:
             self._clerk.put(claim.job, stored_payload_of(job), timeout=timeout)
+            claim.can_reinstate = False
         else:
             writer_behind(within).put(claim.job, stored_payload_of(job))
         self._workers.rewind()

@@ -18,7 +18,7 @@ from typing import Any, Generic, Self, TypeVar, overload
 
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
-from shardkv.client.errors import BadRequest, ClerkClosed, TransactionConflict
+from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict
 from shardkv.client.generics import ValueT
 from shardkv.client.keys import AsyncKeys
 from shardkv.client.namespaces import Translator, Writer, WriterView, writer_behind
@@ -264,10 +264,16 @@ class AsyncQueue(Generic[ValueT]):
         writes. That can happen after OutcomeUnknown, and if a call without `atomic` has more than 51 jobs.
         """
         by_claim = claims_of(jobs, self._keys.jobs)
-        if atomic is not None:
-            await self._finish_with(_atomic_behind(atomic), by_claim, timeout)
-            return
-        lost = await self._end_claims(list(by_claim), claims.finish_writes, timeout)
+        lost: list[JobClaim] = []
+        try:
+            if atomic is None:
+                lost = await self._end_claims(list(by_claim), claims.finish_writes, timeout)
+            else:
+                await self._finish_with(_atomic_behind(atomic), by_claim, timeout)
+        except OutcomeUnknown:
+            claims.allow_reinstating(by_claim)
+            raise
+        claims.allow_reinstating(by_claim.keys() - lost)
         if lost:
             raise claim_lost_error([by_claim[claim] for claim in lost])
 
@@ -304,12 +310,18 @@ class AsyncQueue(Generic[ValueT]):
     ) -> None:
         """Undo `finish` for a job whose work has not begun. It returns to its old place, with all its attempts.
 
-        The writes that went with `finish` stay. `within` is as for `put`. If you repeat the call after
-        OutcomeUnknown, the job may run twice.
+        The writes that went with `finish` stay. `within` is as for `put`. Raises ValueError unless `finish` has
+        removed this job or raised OutcomeUnknown. The job may run twice if you call this after OutcomeUnknown
+        from either method, or again after committing `within`.
         """
         (claim,) = claims_of([job], self._keys.jobs)
+        if not claim.can_reinstate:
+            raise ValueError(
+                f"job {job.id} cannot be reinstated: this worker has not finished it, or has undone that"
+            )
         if within is None:
             await self._clerk.put(claim.job, stored_payload_of(job), timeout=timeout)
+            claim.can_reinstate = False
         else:
             writer_behind(within).put(claim.job, stored_payload_of(job))
         self._workers.rewind()

@@ -73,6 +73,7 @@ class JobClaim:
     # A weak reference to the program's `Job` (`jobs.py`). It is None until the queue's `take` returns that.
     job_object: ref[Any] | None = None
     has_ended: bool = False  # Any thread may set this. The claim is not renewed afterwards.
+    can_reinstate: bool = False  # Whether this worker has finished the job, or may have, and not undone that.
     valid_until: float = -inf  # Until then, the claim's key cannot have expired.
     renew_at: float = inf  # It is `inf` while the claim is unconfirmed, and during a renewal.
     time_limit: float = inf  # At this time, the job has run for the queue's `max_duration`.
@@ -201,6 +202,11 @@ def forget_claims(claims: Iterable[JobClaim]) -> None:
         by_keep_alive.setdefault(claim.keep_alive, []).append(claim)
     for keep_alive, ended in by_keep_alive.items():
         keep_alive.forget_soon(ended)
+
+
+def allow_reinstating(claims: Iterable[JobClaim]) -> None:
+    for claim in claims:
+        claim.can_reinstate = True
 
 
 async def find_lost(

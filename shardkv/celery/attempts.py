@@ -6,9 +6,9 @@ says little about any one of them. Therefore a worker keeps its own count of a j
 - The first delivery counts whether or not the task starts. So a task that succeeds at once costs no write.
 - A later delivery counts only if the task starts. Just before that, the worker writes the number of failures
   that the job will have if the worker dies. A release restores the earlier number.
-- If the worker dies during the last attempt, another task may be the cause. So the task gets one extra attempt,
-  which runs alone in its worker (`dispatcher.py`). A rejection, or the death of a child process, is the task's
-  own failure, and earns no extra attempt.
+- If the worker dies during a last attempt that has shared it with another task, that one may be the cause. So
+  the task gets one extra attempt, which runs alone in its worker (`dispatcher.py`). A rejection, or the death
+  of a child process, is the task's own failure, and earns no extra attempt.
 
 So with 5 as `max_attempts`, a job with 5 failures runs alone, and one with 6 is buried. With 1, even the first
 delivery counts only if the task starts, and there is no extra attempt.

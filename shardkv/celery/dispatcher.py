@@ -28,6 +28,7 @@ from typing import Any
 from celery.exceptions import TaskRevokedError
 
 from shardkv.celery import internals
+from shardkv.celery.attempts import Attempts
 from shardkv.celery.internals import Request, Run, is_stopping
 from shardkv.celery.options import TUNING
 from shardkv.celery.queues import TaskQueues
@@ -48,6 +49,7 @@ class Dispatcher:
         self._admitted: set[Request] = set()  # Each occupies one slot of the pool.
         self._runs: dict[Request, Run] = {}  # The admitted requests that the pool has got.
         self._alone: Request | None = None  # While this request is admitted, no other one is.
+        self._can_share = False  # Whether that request is a running last attempt that `_share_pool` may act on.
         # The ids of the latest tasks that `audit` has given back. They keep their turn if they return here.
         self._withdrawn: deque[str] = deque(maxlen=TUNING.max_batch)
         self._is_stopped = False
@@ -66,6 +68,7 @@ class Dispatcher:
         self._tasks = tasks
         self._is_stopped = False
         self._waiting.clear()
+        self._end_isolation(self._alone)  # Its job was released, so a crash no longer counts against it.
         for request in list(self._admitted):
             if not internals.is_active(request):
                 self._free_slot(request)
@@ -126,18 +129,23 @@ class Dispatcher:
 
     def _idle_slots(self, pool: internals.Pool) -> float:
         """Return how many further tasks could start without waiting for others. Any thread may call this."""
-        if self._alone is not None:
+        alone = self._alone
+        if alone is not None and self._must_run_alone(alone):
             return 0
         return pool.slots() + pool.growth() - len(self._waiting) - len(self._admitted)
 
     # ---- Step 1: waiting for a slot
 
     def _admit_waiting(self) -> None:
-        while self._waiting and not is_stopping() and self._alone is None and self._has_free_slot():
+        while self._waiting and not is_stopping() and self._has_free_slot():
+            if self._alone is not None:
+                self._share_pool(self._alone)
+                return
             request = self._waiting[0]
-            if self._must_run_alone(request):
-                if self._admitted:
-                    return
+            if self._admitted and self._must_run_alone(request):
+                return
+            attempts = self._attempts_of(request)
+            if not self._admitted and attempts is not None and attempts.is_last_of_several:
                 self._alone = request
             self._admitted.add(request)  # This comes first, so that `_idle_slots` never misses the request.
             self._waiting.popleft()
@@ -150,11 +158,35 @@ class Dispatcher:
     def _has_free_slot(self) -> bool:
         return len(self._admitted) < self._pool.slots()
 
-    def _must_run_alone(self, request: Request) -> bool:
+    def _attempts_of(self, request: Request) -> Attempts | None:
+        """Return the stored count, if the request's start would add to it."""
         held = self._tasks.held(request.message.delivery_tag)
-        if held is None or held.attempts is None or not held.job.held or not request.task.acks_late:
-            return False
-        return held.attempts.must_run_alone
+        if held is None or not held.job.held or not request.task.acks_late:
+            return None
+        return held.attempts
+
+    def _must_run_alone(self, request: Request) -> bool:
+        attempts = self._attempts_of(request)
+        return attempts is not None and attempts.must_run_alone
+
+    def _share_pool(self, request: Request) -> None:
+        """Let other tasks join a last attempt, once its stored count says that a crash does not bury it."""
+        tasks = self._tasks
+        held = tasks.held(request.message.delivery_tag)
+        if held is None or not self._can_share:
+            return
+        self._can_share = False
+
+        def on_counted() -> None:
+            self._end_isolation(request)
+            self._admit_waiting()
+
+        tasks.start(Start(held, acks_late=True, is_alone=False, on_done=partial(tasks.call_soon, on_counted)))
+
+    def _end_isolation(self, request: Request | None) -> None:
+        if request is self._alone:
+            self._alone = None
+            self._can_share = False
 
     # ---- Step 2: committing
 
@@ -184,11 +216,14 @@ class Dispatcher:
         if is_stopping() or request not in self._admitted:
             return  # `stop` gives the task back.
         self._must_flush = False
-        if start.is_allowed:
-            self._run(request)
-        else:
+        if not start.is_allowed:
             self._drop(request)
             self._admit_waiting()
+            return
+        if start.is_alone and not self._must_run_alone(request):
+            self._can_share = True
+            self.wake()
+        self._run(request)
 
     def _drop(self, request: Request) -> None:
         log.warning("task %s is not started now, because this worker's claim on it has expired", request.id)
@@ -254,5 +289,4 @@ class Dispatcher:
     def _free_slot(self, request: Request) -> None:
         self._admitted.discard(request)
         self._runs.pop(request, None)
-        if request is self._alone:
-            self._alone = None
+        self._end_isolation(request)

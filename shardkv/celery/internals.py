@@ -48,15 +48,19 @@ RETRY_LOOP = "Connection.ensure.<locals>._ensured"
 # The names whose absence an import would not reveal. `Channel` and `Backend` override or call those of their
 # base classes, as kombu's own transports and Celery's own backends do.
 REQUIRED_NAMES = {
-    worker_state: "active_requests requests reserved_requests revoked should_stop should_terminate total_count",
+    worker_state: "active_requests requests reserved_requests revoked should_stop should_terminate",
     task_state: "get_current_worker_task",
     strategy: "proto1_to_proto2",
-    functional: "_regen",
     Mingle: "compatible_transports",
     CeleryRequest: "execute_using_pool on_accepted on_failure on_success",
     celery.Task: "Strategy",
-    AsyncResult: "_maybe_set_cache",
     virtual.Channel: "_inplace_augment_message _lookup _purge _put _size",
+}
+# A worker can run without these, because only `bypassing_tasks` and the result backend use them.
+OPTIONAL_NAMES = {
+    worker_state: "total_count",
+    functional: "_regen",
+    AsyncResult: "_maybe_set_cache",
     KeyValueStoreBackend: "_ensure_not_eager _get_result_meta _store_result",
 }
 CONSUMER_NAMES = "conninfo on_task_request"
@@ -74,7 +78,7 @@ _passed_to_pools: Counter[str] = Counter()  # The requests of this process that 
 
 
 def check_worker(consumer: Any) -> None:
-    """Warn of untested versions. Raises ImproperlyConfigured if a name that this module uses is missing."""
+    """Log untested versions and missing names. Raises ImproperlyConfigured if a required name is missing."""
     versions = {"celery": celery.__version__, "kombu": kombu.__version__, "billiard": billiard.__version__}
     for library, tested in TESTED_VERSIONS.items():
         version = versions[library]
@@ -89,6 +93,11 @@ def check_worker(consumer: Any) -> None:
     for owner, names in REQUIRED_NAMES.items():
         _require(owner, names)
     _require(consumer, CONSUMER_NAMES)
+    for owner, names in OPTIONAL_NAMES.items():
+        try:
+            _require(owner, names)
+        except ImproperlyConfigured as error:
+            log.error("%s", error)
 
 
 def _require(owner: Any, names: str) -> None:
@@ -135,7 +144,8 @@ def bypassing_tasks(registry: Mapping[str, Any]) -> set[str]:
 
     Assumes that `total_count` counts the starts in this process by task.
     """
-    surplus = Counter(dict(worker_state.total_count)) - _passed_to_pools
+    starts = dict(getattr(worker_state, "total_count", {}))
+    surplus = Counter(starts) - _passed_to_pools
     return {name for name in surplus if name in registry and not has_own_strategy(registry[name])}
 
 
@@ -394,8 +404,11 @@ def adapt_pool(consumer: Any, on_child_up: Callable[[], None], on_unreceived: Ca
     pool = consumer.pool
     autoscaler = getattr(consumer.controller, "autoscaler", None)
     if isinstance(pool, prefork.TaskPool) and consumer.hub is not None:
-        _require(pool, "_pool")
-        return PreforkPool(pool, autoscaler, on_child_up, on_unreceived)
+        try:
+            _require(pool, "_pool")
+            return PreforkPool(pool, autoscaler, on_child_up, on_unreceived)
+        except ImproperlyConfigured as error:
+            log.error("this worker cannot see its children, so a shutdown can lose or repeat tasks: %s", error)
     _require(pool, "_pool.size" if pool.is_green else "num_processes")
     return Pool(pool, autoscaler)
 

@@ -40,7 +40,9 @@ def task_id(envelope: Envelope) -> str | None:
 
 
 def is_reply(envelope: Envelope) -> bool:
-    """Whether this is a reply, as from the backend `rpc://`. A task has both of these properties."""
+    """Whether this is a reply, as from the backend `rpc://`. Celery gives each task a `reply_to`."""
+    if "task" in envelope["headers"]:  # Other producers may omit `reply_to`.
+        return False
     properties = envelope["properties"]
     return "correlation_id" in properties and "reply_to" not in properties
 

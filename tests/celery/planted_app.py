@@ -7,6 +7,7 @@ from pathlib import Path
 from celery import signals
 from celery.worker import request, strategy
 
+from shardkv.celery import internals
 from tests.celery.application import runs
 from tests.celery.worker_app import app
 
@@ -32,6 +33,10 @@ def slow_exits():
         app.tasks["gated"]("exit")
 
 
+def rate_limit():
+    app.tasks["note"].rate_limit = "1/h"
+
+
 def missed_callback():
     """Celery takes the callback from the request's class."""
 
@@ -55,6 +60,11 @@ def bypass():
         return default(task, app, consumer, **options)
 
     strategy.default = bypassing
+
+
+def renamed_in_pool():
+    """The pool no longer has one of its private attributes."""
+    internals.PREFORK_NAMES += " _renamed"
 
 
 globals()[os.environ["PLANTED"]]()

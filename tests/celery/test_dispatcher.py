@@ -15,6 +15,7 @@ from celery.worker.request import Request
 
 from shardkv import Job, OutcomeUnknown, Queue, SessionExpired, ShardClerk, Unavailable
 from shardkv.celery import internals, queues
+from shardkv.celery.attempts import Attempts
 from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.options import TUNING
 from tests.celery.helpers import keys, stats
@@ -385,8 +386,7 @@ def test_a_task_that_bypasses_the_dispatcher_is_reported_once(app, new_worker, c
 def test_tasks_that_kill_workers_are_buried_without_those_that_wait(app, new_worker, clerk, max_attempts):
     send(app, LATE, "abc")
     # The first delivery of the second task counts although it has only waited, unless it is the only one.
-    extra = 0 if max_attempts == 1 else 1
-    for killer, waiting, deaths in [("a", "bc", max_attempts + extra), ("b", "c", max_attempts)]:
+    for killer, waiting, deaths in [("a", "bc", max_attempts), ("b", "c", max(max_attempts - 1, 1))]:
         for _ in range(deaths):
             worker = new_worker(max_attempts=max_attempts)
             worker.expect(killer, waiting)
@@ -437,6 +437,40 @@ def test_a_task_is_not_buried_for_the_crashes_of_its_neighbour(app, new_worker):
     worker = new_worker(slots=2)
     worker.expect("b")
     until(lambda: stats(app).buried == 1)
+
+
+@pytest.mark.parametrize("has_neighbour", [False, True])
+def test_a_crash_earns_an_extra_attempt_only_beside_another_task(
+    app, new_worker, clerk, share_for, has_neighbour
+):
+    share_for(10 * WAIT)
+    send(app, LATE, "a")
+    set_deliveries_of_last_job(clerk, 1)
+    worker = new_worker(slots=2)
+    worker.expect("a")
+    if has_neighbour:
+        send(app, LATE, "b")
+        worker.expect("ab")
+    worker.die()
+    if has_neighbour:
+        new_worker().expect("a")
+    else:
+        send(app, LATE, "c")
+        new_worker().expect("c")
+        until(lambda: stats(app).buried == 1)
+
+
+def test_a_task_joins_a_last_attempt_only_once_a_crash_would_not_bury_that(app, new_worker, clerk, fail):
+    send(app, LATE, "a")
+    set_deliveries_of_last_job(clerk, 1)
+    worker = new_worker(slots=2)
+    worker.expect("a")
+    (key,) = keys(clerk, "attempts/")
+    assert clerk.get(key) == b"3"
+    failures = fail(Attempts, "count_start", Unavailable("down"), times=3)
+    send(app, LATE, "b")
+    worker.expect("ab")
+    assert len(failures) == 3 and clerk.get(key) == b"2"
 
 
 def test_a_shutdown_does_not_use_up_a_last_attempt(app, new_worker, clerk):

@@ -71,6 +71,19 @@ def test_a_state_that_is_not_final_outlasts_any_number_of_polls(rpc):
     assert stats(rpc, rpc.thread_oid).buried == 0
 
 
+def test_a_task_without_a_reply_address_is_still_buried(app, connection):
+    """Celery's description of its protocol shows such a message, so other producers send them."""
+    connection.Producer().publish(
+        [[], {}, {}], routing_key="celery", headers={"task": "add", "id": "a"}, correlation_id="a"
+    )
+    receiver = Receiver(connection, "celery")
+    receiver.next().requeue()
+    second = receiver.next()
+    assert second.delivery_info["redelivered"]
+    second.requeue()
+    until(lambda: stats(app).buried == 1)
+
+
 def test_polls_and_a_consumer_get_each_message_once_and_in_order(connection):
     with connection.SimpleQueue("numbers") as queue:
         for number in range(6):

@@ -98,3 +98,20 @@ def test_a_worker_notices_that_tasks_bypass_its_dispatcher(site):
     worker = start_worker(site, "bypass", "--pool=solo")
     assert site.task("add", 1, 2).delay().get(WAIT) == 3
     until(lambda: "Celery has started task add without a check of its claim" in worker.log)
+
+
+def test_a_worker_reports_a_changed_pool_and_still_runs_tasks(site):
+    worker = start_worker(site, "renamed_in_pool", "-c1")
+    assert site.task("add", 1, 2).delay().get(WAIT) == 3
+    assert "shardkv needs the attribute _renamed" in worker.log
+
+
+def test_a_rate_limit_holds_and_a_warm_shutdown_returns_the_tasks_that_wait_for_it(site):
+    worker = start_worker(site, "rate_limit", "-c2")
+    for tag in "abc":
+        site.task("note", tag).delay()
+    assert site.task("add", 1, 2).delay().get(WAIT) == 3
+    until(lambda: site.runs("a"))
+    worker.popen.terminate()
+    assert worker.popen.wait(WAIT) == 0
+    assert site.stats("main").waiting == 2 and not site.runs("b") + site.runs("c")

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 from celery import Celery, chord, signals
 from celery.exceptions import ChordError, ImproperlyConfigured
+from celery.result import AsyncResult
 from celery.worker import state as worker_state
 from celery.worker.consumer.mingle import Mingle
 
@@ -88,6 +89,16 @@ def test_a_worker_does_not_start_if_an_internal_name_is_missing(consumer, monkey
     monkeypatch.delattr(owners[name], name)
     with pytest.raises(ImproperlyConfigured, match=f"shardkv needs the attribute {name} of .*, which Celery"):
         WorkerStep(consumer)
+
+
+@pytest.mark.parametrize("name", ["total_count", "_maybe_set_cache"])
+def test_a_worker_only_reports_a_missing_name_that_it_may_not_need(consumer, monkeypatch, caplog, name):
+    monkeypatch.delattr({"total_count": worker_state, "_maybe_set_cache": AsyncResult}[name], name)
+    step = WorkerStep(consumer)
+    step.start(consumer)
+    step._dispatcher.audit()
+    step.stop(consumer)
+    assert f"shardkv needs the attribute {name} of" in caplog.text
 
 
 def test_a_worker_without_the_step_says_so(consumer, caplog):

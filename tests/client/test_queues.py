@@ -700,6 +700,26 @@ async def test_a_reinstated_job_has_its_old_place_and_all_its_attempts(world: Wo
 
 
 @in_small_world
+async def test_only_a_job_that_this_worker_has_finished_is_reinstated(world: World) -> None:
+    queue = world.clerk().queue("q", ttl=600)
+    for name in "abcd":
+        await queue.put(name)
+    held, retried, lost, reinstated = await queue.take(4)
+    await queue.retry(retried)
+    await queue.release(lost)
+    await queue.finish(reinstated)
+    await queue.reinstate(reinstated)
+    await queue.finish(*await queue.take(3))
+    with pytest.raises(ClaimLost):
+        await queue.finish(lost)
+    for job in (held, retried, lost, reinstated):
+        with pytest.raises(ValueError, match=f"job {job.id} cannot be reinstated"):
+            await queue.reinstate(job)
+    await queue.finish(held)
+    assert await queue.take(wait=0) == []
+
+
+@in_small_world
 async def test_a_cancelled_release_goes_on(world: World) -> None:
     queue = world.clerk().queue("q", ttl=600)
     await queue.put("job")
