@@ -16,6 +16,7 @@ from kombu import Exchange
 from shardkv.celery.inbox import Inbox
 from shardkv.celery.options import TUNING
 from shardkv.celery.outbox import Outbox
+from shardkv.celery.prefetch import Prefetch
 from tests.celery.helpers import keys
 from tests.celery.site import WAIT
 from tests.waiting import until
@@ -70,6 +71,17 @@ def test_a_hurried_outbox_waits_for_its_batch_as_long_as_the_last_one_took(
         until(lambda: len(batches) == 2)
         wait.assert_called_once_with(send_seconds)
     assert batches[1] == (["second", "third"] if waits else ["second"])
+
+
+def test_a_free_slot_is_left_to_the_queue_that_has_waited_longest():
+    prefetch, later = Prefetch(), threading.Event()
+    prefetch._waiters[threading.Event()] = 0
+    with ThreadPoolExecutor(1) as executor:
+        acquired = executor.submit(prefetch.acquire, later)
+        until(lambda: prefetch._ready or acquired.done())
+        with prefetch._changed:  # The thread gives this lock up only to wait, or after it has taken slots.
+            prefetch.stop(later)
+    assert acquired.result() == 0
 
 
 def test_an_outbox_still_sends_after_the_main_thread_has_ended(fail):

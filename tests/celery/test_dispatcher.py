@@ -290,6 +290,33 @@ def test_a_shutdown_gives_back_the_waiting_tasks_while_others_still_run(app, new
     new_worker(slots=2).expect("bc")
 
 
+def test_a_task_that_is_revoked_while_it_waits_does_not_return_to_its_queue(app, new_worker):
+    send(app, EARLY, "ab")
+    worker = new_worker(slots=0)
+    worker.expect("", waiting="ab")
+    worker_state.revoked.add("a")
+    worker.num_processes = 1
+    worker.expect("b")
+    worker.accept("b")
+    worker.connection.close()
+    assert stats(app).waiting == 0
+
+
+@pytest.mark.parametrize("name", [EARLY, LATE])
+def test_only_the_tasks_for_which_no_child_is_left_are_withdrawn(app, new_worker, name):
+    send(app, name, "abc")
+    worker = new_worker(slots=2)
+    worker.expect("ab", waiting="c")
+    withdraw = worker.dispatcher._pool.withdraw = Mock(return_value=True)
+    worker.dispatcher.audit()
+    withdraw.assert_not_called()
+    worker.num_processes = 1
+    worker.dispatcher.audit()
+    worker.run_until(lambda: len(worker.dispatcher._waiting) == 2)
+    worker.expect("ab", waiting="bc")
+    withdraw.assert_called_once()
+
+
 def test_a_reconnection_keeps_only_the_slots_of_running_tasks(app, new_worker):
     send(app, LATE, "abc")
     worker = new_worker(slots=2)
