@@ -23,6 +23,7 @@ from shardkv.wire.security.auth import Login
 from tests.cli.commands import forget
 from tests.cli.test_documented_commands import NEEDS_NODES, described, fields
 from tests.compat.releases import code_of, run_with
+from tests.nursery import REAL_POPEN
 from tests.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -91,7 +92,9 @@ def test_nodes_with_a_secret(tmp_path_factory):
         def start(n):
             options = f"--config node.toml --port {first + n * PORTS} --data data-{n} --secret-file secret-{n}"
             variables = os.environ | {"SHARDKV_NODE_ADDRESS": "127.0.0.1", "SHARDKV_NODE_ZONE": f"zone-{n}"}
-            node = stack.enter_context(subprocess.Popen([*SHARDKV, "node", *options.split()], env=variables))
+            # The first node's memory is measured, and a fork of the nursery has imported every command.
+            popen = REAL_POPEN if n == 0 else subprocess.Popen
+            node = stack.enter_context(popen([*SHARDKV, "node", *options.split()], env=variables))
             stack.callback(node.kill)
             return node
 
