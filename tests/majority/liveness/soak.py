@@ -15,7 +15,6 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from itertools import product
 from random import Random
 from unittest import mock
@@ -257,8 +256,9 @@ def run_seed(
         await run.world.close()
         return run.counts
 
-    # A command chooses its first controller at random, which must not differ in a replay.
-    command_rng = mock.patch("shardkv.admin.session.Random", partial(Random, seed))
+    # Each command chooses its session and its first controller at random, which must not differ in a replay.
+    seeds = Random(seed)
+    command_rng = mock.patch("shardkv.admin.session.Random", side_effect=lambda: Random(seeds.random()))
     with loop.logging_disabled(), command_rng:
         return loop.run(main())
 
