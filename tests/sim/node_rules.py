@@ -18,6 +18,7 @@ from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.wire.calls import Code
 from tests.sim.loop import world_time
 from tests.sim.node_machine import host_of
+from tests.sim.processes import CONTROLLER
 
 State = pb.Assignment
 RUNS = (State.MEMBER, State.JOINING, State.UNDECIDED)
@@ -57,6 +58,7 @@ class NodeRules:
         self._down_seconds = Counter()  # For how long each replica was cut off from its leader, in total.
         self._down_at = {}  # When that was last so.
         self._majority_at = defaultdict(float)  # When each group last had a leader.
+        self._controller_outage = -inf, -inf  # The last long period in which the controllers had no leader.
         self._up_at = defaultdict(float)  # When each machine was last running.
         self._mounted_at = defaultdict(float)  # When each node's path last led to the disk that it has locked.
         self._had_space_at = defaultdict(lambda: -inf)  # When each node last sent a heartbeat and had space.
@@ -218,8 +220,7 @@ class NodeRules:
             return
         source = table.replicas.get(replica.replaces)
         self.moves.append((now, replica.gid, source.node if source else 0, replica.node, replica.reason))
-        # The commit of this step proves that the controllers have one, even before the next sample.
-        has_majority = not replica.gid or now - self._majority_at[replica.gid] < SLACK_SECONDS
+        has_majority = self._earliest_proposal(now) - self._majority_at[replica.gid] < SLACK_SECONDS
         check(5, has_majority, f"group {replica.gid} has no majority")
         if "unreachable" in replica.reason:
             down = self._down_seconds[replica.replaces]
@@ -318,6 +319,11 @@ class NodeRules:
 
     # ---- Periodic checks
 
+    def _earliest_proposal(self, now):
+        """When a step that is committed now may have been proposed. It may have waited through an outage."""
+        began_at, ended_at = self._controller_outage
+        return began_at if now - ended_at < SLACK_SECONDS else min(now, self._majority_at[CONTROLLER])
+
     def is_working(self, number):
         return world_time() - self._working_at[number] < 0.5
 
@@ -345,6 +351,8 @@ class NodeRules:
         self._observe_all()
         running = {each.replica: each for each in world.processes.values() if each.server is not None}
         leaders = {each.gid: each for each in running.values() if each.raft.is_leader}
+        if CONTROLLER in leaders and now - self._majority_at[CONTROLLER] > SLACK_SECONDS:
+            self._controller_outage = self._majority_at[CONTROLLER], now
         self._majority_at.update(dict.fromkeys(leaders, now))
         for number, gid in self.gids.items():
             process, leader = running.get(number), leaders.get(gid)
