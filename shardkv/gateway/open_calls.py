@@ -55,10 +55,7 @@ class OpenCalls:
         self._last_ended_at = -inf  # The last activity since the process began to stop.
 
     async def enter(self, peer: str, owner: str, is_stream: bool) -> None:
-        """Count the current task's call until the task ends. Raises CallFailed.
-
-        grpcio and aiohttp run each call in a task, which ends when the reply is sent.
-        """
+        """Like `admit`, for a connection that carries many calls at once and so has limits of its own."""
         connection = self._connections.get(peer) or self._connections.setdefault(peer, _Connection())
         if is_stream and connection.streams >= LIMITS.streams_per_connection:
             text = f"this connection already has {connection.streams} watches: close some, or open another one"
@@ -67,24 +64,31 @@ class OpenCalls:
             connection.streams += 1
         else:
             await connection.turns.acquire()
-        slots = self._streams if is_stream else self._calls
-        is_admitted = slots.try_acquire(owner)
 
         def leave(task: asyncio.Task[object]) -> None:
-            if is_admitted:
-                slots.release(owner)
             if is_stream:
                 connection.streams -= 1
             else:
                 connection.turns.release()
-            self._last_ended_at = task.get_loop().time()
 
-        task = asyncio.current_task()
-        assert task is not None
-        task.add_done_callback(leave)
-        if not is_admitted:
+        _current_task().add_done_callback(leave)
+        self.admit(owner, is_stream)
+
+    def admit(self, owner: str, is_stream: bool) -> None:
+        """Count the current task's call until the task ends. Raises CallFailed.
+
+        grpcio and aiohttp run each call in a task, which ends when the reply is sent.
+        """
+        slots = self._streams if is_stream else self._calls
+        if not slots.try_acquire(owner):
             text = f"this process is busy with {slots.used} {'watches' if is_stream else 'calls'}"
             raise CallFailed.busy(text, LIMITS.retry_seconds)
+
+        def leave(task: asyncio.Task[object]) -> None:
+            slots.release(owner)
+            self._last_ended_at = task.get_loop().time()
+
+        _current_task().add_done_callback(leave)
 
     # ---- Stopping
 
@@ -119,3 +123,9 @@ class OpenCalls:
             raise CallFailed(ErrorCode.LATE, "this process is stopping: watch again at another one") from None
         finally:
             self._stream_timeouts.remove(timeout)
+
+
+def _current_task() -> asyncio.Task[object]:
+    task = asyncio.current_task()
+    assert task is not None
+    return task

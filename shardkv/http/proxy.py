@@ -167,9 +167,8 @@ class HttpProxy(Proxy):
             raise HttpError(405, ErrorCode.UNIMPLEMENTED, f"this route takes only {allowed}", Allow=allowed)
         if not route.needs_login:
             return await route.serve(exchange)
-        inbound = exchange.connection.inbound
         PRINCIPAL.set(await self._authenticate(exchange))
-        await self._calls.enter(inbound.address, inbound.owner, route.is_stream)
+        self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
         if not route.is_stream:
             return await route.serve(exchange)
         self._metrics.watches += 1
