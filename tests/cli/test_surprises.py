@@ -32,6 +32,12 @@ def test_a_certificate_with_only_a_name_gets_a_warning(tmp_path) -> None:
     assert not warning("")
 
 
+def test_one_certificate_is_not_created_for_two_proxies(tmp_path) -> None:
+    result = CliRunner().invoke(main, ["certs", str(tmp_path), "--redis", "--http"])
+    assert result.exit_code == 2 and "once for each proxy" in result.stderr
+    assert not any(tmp_path.iterdir())
+
+
 @pytest.mark.parametrize(
     ("prefixes", "is_dropped"), [(["a/", "c/"], True), (["a/", "b"], False), ([""], False)]
 )

@@ -160,6 +160,8 @@ def certs(
         raise Failed(f"certs needs the package cryptography: {install_advice('certs')}") from None
     if nodes and (client or group is not None or name != "node"):
         raise click.UsageError("--node cannot be combined with --client, --name or --group")
+    if redis and http:
+        raise click.UsageError("--redis cannot be combined with --http: run the command once for each proxy")
     proxy = "redis" if redis else "http" if http else ""
     if proxy and (nodes or client or group is not None):
         raise click.UsageError(f"--{proxy} cannot be combined with --node, --client or --group")
