@@ -42,7 +42,7 @@ from shardkv.gateway.dispatch import WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.forwarding import Forwarder
 from shardkv.gateway.local_dialer import CertificateLogin
-from shardkv.gateway.logins import ANONYMOUS, MIN_LOGINS, LoginPool
+from shardkv.gateway.logins import ANONYMOUS, MIN_LOGINS, LoginPool, SingleClient
 from shardkv.gateway.principal import NEEDS_TOKEN, PRINCIPAL, Principal
 from shardkv.gateway.snapshots import GatewaySnapshots
 from shardkv.shardctrler.shared_map import SharedMap
@@ -138,9 +138,10 @@ class Gateway:
         dialer_of: Callable[[Login | None], Dialer],
         rng: Random | None = None,
         max_logins: int = MIN_LOGINS,
+        clerk: AsyncShardClerk | None = None,
     ) -> None:
         """`dialer_of` creates a dialer for a login, which may be a `CertificateLogin`. For None, it creates one
-        that authenticates as no user.
+        that authenticates as no user. If all callers have the same login, `clerk` may be their clerk.
         """
         self._controllers = controllers
         self.limits = limits
@@ -149,7 +150,7 @@ class Gateway:
         self.forwarder = Forwarder(controllers, dialer_of, self.rng, max_logins)
         self.snapshots = GatewaySnapshots(self._snapshot_clerk)
         self._map = SharedMap()  # Every user may see all that routing needs.
-        self._pool = LoginPool(self._create_clerk, max_logins)
+        self._pool = LoginPool(self._create_clerk, max_logins) if clerk is None else SingleClient(clerk)
         self._max_watching_logins = max_logins // 2  # The other clerks remain for transactions and snapshots.
         self._watches = Counter[Login]()  # The number of running watches per login.
 

@@ -63,3 +63,19 @@ class LoginPool(Generic[C]):
     async def close(self) -> None:
         cancel(*self._idle_timers.values())
         await self._pool.close()
+
+
+class SingleClient(Generic[C]):
+    """Takes the place of a pool where all calls have the same login. The client's owner closes it."""
+
+    def __init__(self, client: C) -> None:
+        self._client = client
+
+    def peek(self, login: Login) -> C:
+        return self._client
+
+    @contextmanager
+    def use(self, login: Login) -> Iterator[C]:
+        yield self._client
+
+    async def close(self) -> None: ...

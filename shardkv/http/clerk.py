@@ -32,7 +32,7 @@ class HttpClerk(ProxyClerk):
         internals = ClerkInternals(self)
         internals.clerk_core.disable_write_order()
         self.known_limits = internals.limits  # The clerk updates them when it learns the servers' limits.
-        self._gateway = Gateway(controllers, internals.limits, lambda _: BorrowedDialer(dialer))
+        self._gateway = Gateway(controllers, internals.limits, lambda _: BorrowedDialer(dialer), clerk=self)
         self.service = ProxyService(self._gateway, internals)
 
     def prefetch_map(self) -> None:
@@ -94,7 +94,7 @@ class ProxyService(KVService):
         the proxy asks a group for the user's ranges. It then reads a key outside them, so that the denial and
         its line in the audit log come from the key's group.
         """
-        keys = [key for _, key, _ in operations_of(request) if key]
+        keys = [key for _, key, _ in operations_of(request)]
         if PRINCIPAL.get().login is None or len(set(keys)) < 2:
             return  # The groups allow or deny such a request as a whole.
         with as_call_failed(SNAPSHOT_ERROR_CODES):
