@@ -19,8 +19,9 @@ from shardkv.gateway.server import MAX_REQUEST_BYTES
 from shardkv.http.connection import json_line, response
 from shardkv.http.errors import HttpError, deadline_exceeded, error_document, error_headers, invalid
 from shardkv.http.exchange import Exchange
-from shardkv.http.proto_json import from_json, to_json
+from shardkv.http.proto_json import from_json, is_repeated, to_json
 from shardkv.http.targets import Query
+from shardkv.wire.kv.transactions import MAX_KEYS
 
 ENVELOPE = struct.Struct(">BI")  # Each message of a stream follows its flags and its length.
 END_OF_STREAM = 2  # The flag of the last message, which has the stream's outcome in JSON.
@@ -45,6 +46,7 @@ class ConnectMethod:
     def __init__(self, descriptor: Any) -> None:
         self._name: str = descriptor.name
         self._request_type = getattr(kv_pb2, descriptor.input_type.name)
+        self._list_fields = [field.name for field in descriptor.input_type.fields if is_repeated(field)]
         self.is_stream: bool = descriptor.server_streaming
         # A browser sends none of these content types to another site without that site's consent.
         stem = "application/connect+" if self.is_stream else "application/"
@@ -94,9 +96,17 @@ class ConnectMethod:
             if envelope != ENVELOPE.pack(0, len(data)):
                 raise invalid("the body must be one message, after a zero byte and its length in four bytes")
         try:
-            return codec.decode(self._request_type, data)
+            request = codec.decode(self._request_type, data)
         except (DecodeError, ValueError) as error:
             raise invalid(f"the body is not a valid {self._name}Request: {error}") from None
+        self._check_lengths(request)
+        return request
+
+    def _check_lengths(self, request: Any) -> None:
+        """Reject a list that no method accepts, because iterating over millions of elements takes seconds."""
+        for name in self._list_fields:
+            if len(getattr(request, name)) > MAX_KEYS:
+                raise CallFailed(ErrorCode.TOO_LARGE, f"`{name}` has more than {MAX_KEYS} elements")
 
 
 def _content_type_of(exchange: Exchange) -> str:

@@ -9,7 +9,13 @@ from typing import Any
 
 from google.protobuf import json_format
 
+from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.wire.kv.transactions import MAX_KEYS
+
 URL_SAFE_TO_STANDARD = str.maketrans("-_", "+/")
+# Parsing runs in Python, and blocks all other requests. This leaves room for the largest transaction, even if
+# each write names all of its fields.
+MAX_FIELDS = 9 * MAX_KEYS
 
 
 def to_json(message: Any) -> bytes:
@@ -18,7 +24,12 @@ def to_json(message: Any) -> bytes:
 
 
 def from_json(message_type: Any, data: bytes) -> Any:
-    """Parse a message. Raises ValueError, also for an unknown or repeated field, and for invalid base64."""
+    """Parse a message. Raises CallFailed if it has too many fields, and otherwise ValueError if it is invalid.
+
+    That includes unknown or repeated fields, and invalid base64.
+    """
+    if data.count(b",") >= MAX_FIELDS:  # No valid string of a request has a comma.
+        raise CallFailed(ErrorCode.TOO_LARGE, f"a request may have at most {MAX_FIELDS} fields and elements")
     try:
         document = json.loads(data, object_pairs_hook=_object_of)
         _check_message(document, message_type.DESCRIPTOR)
@@ -48,11 +59,16 @@ def _check_message(document: Any, descriptor: Any) -> None:
         if field.name in seen:
             raise ValueError(f"`{field.name}` is given under both of its names")
         seen.add(field.name)
-        for element in value if isinstance(value, list) else [value]:
+        for element in value if is_repeated(field) and isinstance(value, list) else [value]:
             if field.message_type is not None:
                 _check_message(element, field.message_type)
             elif field.type == field.TYPE_BYTES and not _is_base64(element):
                 raise ValueError(f"`{name}` must be base64: for keys and values as they are, use /v1/kv/KEY")
+
+
+def is_repeated(field: Any) -> bool:
+    """Whether a field is a list. Older versions of protobuf have only `label`, which newer ones deprecate."""
+    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
 @cache

@@ -83,7 +83,8 @@ def test_other_text_is_never_taken_for_base64(text):
     [
         *(b"", b"[]", b"null", b"\xff", b"[" * 100_000, b'{"key": 5}', b'{"key": ["YQ=="]}', b'{"ttl": 1}'),
         *(b'{"key": "YQ", "key": "Yg"}', b'{"ttlMs": 1, "ttl_ms": 2}', b'{"ttlMs": -1}', b'{"ttlMs": 1e999}'),
-        *(b'{"identity": 1}', b'{"identity": [{}]}', b'{"identity": {"session": "?"}}', b'{"\\ud800": 1}'),
+        *(b'{"identity": 1}', b'{"identity": []}'),
+        *(b'{"identity": [{}]}', b'{"identity": {"session": "?"}}', b'{"\\ud800": 1}'),
     ],
     ids=lambda body: repr(body[:30]),
 )
