@@ -62,7 +62,6 @@ from shardkv.wire.kv.frames import (
     WITH_TTL,
     Limits,
     Status,
-    after_prefix,
 )
 from shardkv.wire.kv.transactions import (
     MAX_PART_BYTES,
@@ -452,14 +451,10 @@ class RangeRead:
         self._reverse = reverse
         # The bounds of what is still to be read.
         self._start = start[:key_bytes]
-        self._end = self._round_up(end)
+        self._end = frames.round_up_bound(end, key_bytes)
         self._is_widened = (self._start, self._end) != self._wanted
         self._finished = bool(end) and start >= end
         self.pairs: list[Pair] = []
-
-    def _round_up(self, end: bytes) -> bytes:
-        """Return the lowest bound from `end` on that is not longer than a key. Empty means unbounded."""
-        return end if len(end) <= self._key_bytes else after_prefix(end[: self._key_bytes])
 
     def next_request(self) -> Request | None:
         remaining = SCAN_PAGE_PAIRS if self._limit is None else self._limit - len(self.pairs)
@@ -496,7 +491,7 @@ class RangeRead:
             if self._reverse:
                 start = last_key
             else:
-                after_last = self._round_up(last_key + b"\0")
+                after_last = frames.round_up_bound(last_key + b"\0", self._key_bytes)
                 end = min(filter(None, (end, after_last)), default=b"")  # An empty bound is unbounded.
             pairs = [pair for pair in pairs if inside(pair[0], start, end)]
             self._finished = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator
 from contextlib import aclosing
+from math import ceil
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
@@ -13,7 +14,7 @@ from shardkv.http.connection import JSON, json_line
 from shardkv.http.errors import invalid
 from shardkv.http.exchange import Exchange
 from shardkv.http.targets import Query
-from shardkv.wire.kv.frames import after_prefix
+from shardkv.wire.kv.frames import FIRST_KEY, after_prefix, round_up_bound
 from shardkv.wire.util.key_text import json_bytes
 
 JSON_LINES = "application/x-ndjson"
@@ -25,11 +26,11 @@ HEAD_DELAY_MS = 1000
 async def serve_scan(exchange: Exchange) -> Any:
     query = Query(exchange.query, ("prefix", "after", "limit", "keys_only"))
     prefix, after, keys_only = query.key("prefix"), query.key("after"), query.flag("keys_only")
-    start = max(prefix, after + b"\0") if after else prefix
-    request = pb.ScanRequest(start=start, end=after_prefix(prefix), keys_only=keys_only)
+    above = round_up_bound(after + b"\0", exchange.clerk.known_limits.key_bytes) if after else FIRST_KEY
+    request = pb.ScanRequest(start=max(prefix, above), end=after_prefix(prefix), keys_only=keys_only)
 
     async def pages() -> AsyncIterator[list[object]]:
-        if request.end and request.end <= request.start:
+        if not above or (request.end and request.end <= request.start):
             return
         async for reply in _replies(exchange, "Scan", request, query.positive("limit")):
             yield [json_bytes(item.key) if keys_only else _entry_of(item) for item in reply.items]
@@ -77,20 +78,24 @@ async def _stream_array(exchange: Exchange, pages: AsyncIterator[list[object]]) 
 async def serve_watch(exchange: Exchange) -> Any:
     query = Query(exchange.query, ("prefix", "after", "limit", "previous", "no_reset", "heartbeat_ms"))
     prefix, limit, heartbeat_ms = query.key("prefix"), query.positive("limit"), query.positive("heartbeat_ms")
+    # The service reports an idle watch at each tick, so that the response begins after one tick at the latest.
+    ticks_per_heartbeat = ceil(heartbeat_ms / HEAD_DELAY_MS)
     request = pb.WatchRequest(
         start=prefix,
         end=after_prefix(prefix),
         after=query.text("after"),
         previous=query.flag("previous"),
         no_reset=query.flag("no_reset"),
-        heartbeat_ms=heartbeat_ms or HEAD_DELAY_MS,
+        heartbeat_ms=heartbeat_ms // ticks_per_heartbeat if heartbeat_ms else HEAD_DELAY_MS,
     )
-    events = 0
+    events = idle_ticks = 0
     async with aclosing(exchange.call_stream("Watch", request)) as replies:
         async for reply in replies:
             await exchange.begin_stream(JSON_LINES)
             is_event = reply.WhichOneof("what") is not None
-            if is_event or heartbeat_ms:
+            idle_ticks += not is_event
+            if is_event or idle_ticks == ticks_per_heartbeat:
+                idle_ticks = 0
                 await exchange.stream.write(json_line(_event_of(reply)))
             events += is_event
             if limit and events == limit:
