@@ -14,6 +14,7 @@ from shardkv.gateway.principal import Principal
 from shardkv.http.clerk import HttpClerk
 from shardkv.http.errors import error_document, error_headers, invalid
 from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.rpc.stream import acked_bytes
 from shardkv.wire.util.tasks import cancel
 
 
@@ -23,12 +24,16 @@ class HttpLimits:
 
     line_bytes: int = 64 << 10  # The request line, which may have a percent-encoded key or a watch's token.
     body_seconds: float = 30.0  # A request's body must arrive within this time.
-    unread_seconds: float = 30.0  # A client that leaves our send buffer full for this long is disconnected.
+    unread_seconds: float = 30.0  # While our send buffer is full, a client must read something in this time.
     idle_seconds: float = 600.0  # This exceeds the usual timeouts of clients' pools, so that they close first.
 
 
 LIMITS = HttpLimits()
 JSON = "application/json"
+NOT_HTTP = (
+    "the request is not valid HTTP/1.1, or its head is too long "
+    "(in a URL, percent-encode spaces and all characters that are not ASCII)"
+)
 # Every response has these, so that a browser neither renders nor runs a stored value, nor lends it to a page.
 SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
@@ -67,6 +72,8 @@ class ConnectionHost(Protocol):
 
     def release_clerk(self, clerk: HttpClerk) -> None: ...
 
+    def evict(self, inbound: Inbound, reason: str) -> None: ...
+
 
 class Connection(web.RequestHandler):  # type: ignore[misc]
     """Serves the requests of one client, one at a time."""
@@ -83,7 +90,8 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         self._host = host
         self.inbound = inbound
         self.session: Session | None = None
-        self.is_serving = False  # Whether a request has begun, and its response is not complete.
+        self._request_task: asyncio.Task[Any] | None = None  # It runs until the response is complete.
+        self._is_interrupted = False
         self._received_bytes = 0  # The bytes that have arrived since the last request ended.
         self._unread_timer: asyncio.TimerHandle | None = None
         # Neither a slow login check nor a quiet watch may count as the client's silence.
@@ -92,6 +100,10 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
 
     def _touch_if_serving(self) -> None:
         self.inbound.touched |= self.is_serving
+
+    @property
+    def is_serving(self) -> bool:
+        return self._request_task is not None
 
     @property
     def is_busy(self) -> bool:
@@ -104,10 +116,21 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         self.session = session
 
     def begin_request(self) -> None:
-        self.is_serving = self.inbound.touched = True
+        self._request_task = asyncio.current_task()
+        self.inbound.touched = True
+
+    def interrupt_request(self) -> None:
+        """Cancel what the open request waits for, so that it can send an error instead."""
+        if self._request_task is not None:
+            self._is_interrupted = True
+            self._request_task.cancel()
+
+    def resume_interrupted_request(self) -> bool:
+        """Undo the cancellation of the open request. Returns False if it also has another cause."""
+        return self._is_interrupted and self._request_task is not None and self._request_task.uncancel() == 0
 
     def end_request(self) -> None:
-        self.is_serving = False
+        self._request_task = None
         self._received_bytes = 0
         self._report_memory()
 
@@ -118,6 +141,18 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         """Tell the listener, which closes the largest connections if all together use too much memory."""
         if self.transport is not None:
             self.inbound.set_buffered_bytes(self._received_bytes + self._unsent_bytes())
+
+    def _watch_reader(self, acked_before: int) -> None:
+        """Close the connection unless its client has read since the last call, and repeat that check later.
+
+        A slow client can take minutes to empty the buffers, so only the kernel's count shows its progress.
+        """
+        acked = acked_bytes(self.transport)
+        if acked == acked_before:
+            self._host.evict(self.inbound, "it has stopped reading")
+            return
+        loop = asyncio.get_running_loop()
+        self._unread_timer = loop.call_later(LIMITS.unread_seconds, self._watch_reader, acked)
 
     # ---- The events of asyncio and aiohttp
 
@@ -133,7 +168,7 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        self._unread_timer = asyncio.get_running_loop().call_later(LIMITS.unread_seconds, self.inbound.abort)
+        self._watch_reader(acked_before=-1)
         self._report_memory()
 
     def resume_writing(self) -> None:
@@ -154,7 +189,7 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         """Reject a request that aiohttp cannot parse, in JSON like any other."""
         if not isinstance(exc, HttpProcessingError):
             return super().handle_error(request, status, exc, message)
-        error = invalid(f"the request is not valid HTTP/1.1, or its head is too long: {message}")
+        error = invalid(f"{NOT_HTTP}: {message}")
         rejection = response(status, json_line(error_document(error)), headers=error_headers(error))
         rejection.force_close()
         return rejection

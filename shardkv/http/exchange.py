@@ -17,7 +17,7 @@ from shardkv.client.errors import ShardKVError
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.interceptor import failure_of
 from shardkv.http.clerk import HttpClerk
-from shardkv.http.connection import LIMITS, SECURITY_HEADERS, Connection, json_line, response
+from shardkv.http.connection import JSON, LIMITS, SECURITY_HEADERS, Connection, json_line, response
 from shardkv.http.errors import (
     HttpError,
     deadline_exceeded,
@@ -26,7 +26,7 @@ from shardkv.http.errors import (
     http_status_of,
     invalid,
 )
-from shardkv.http.targets import parse_number
+from shardkv.http.targets import parse_number, split_target
 from shardkv.wire.calls import Permission
 from shardkv.wire.kv.frames import NO_SESSION
 
@@ -45,10 +45,11 @@ class Exchange:
         self.connection: Connection = request.protocol
         self.method: str = request.method
         self.headers = request.headers
-        self.path, _, self.query = request.raw_path.partition("?")
+        self.path, self.query = split_target(request.raw_path)
+        self.login_seconds = 0.0  # The time that the check of the login has taken. The first call has less.
         self.stream: Any = None  # The response, once it has begun as a stream.
         self._deadline = 0.0  # That of the current call, by the event loop's clock.
-        self._has_sent_write = False
+        self.has_sent_write = False
 
     # ---- The request
 
@@ -60,6 +61,10 @@ class Exchange:
     def requested_timeout(self) -> float | None:
         text = self.header("Connect-Timeout-Ms")
         return None if text is None else parse_number(text, "Connect-Timeout-Ms", 1, MAX_TIMEOUT_MS) / 1000
+
+    @property
+    def timeout(self) -> float:
+        return self.requested_timeout or self._timeout
 
     @property
     def clerk(self) -> HttpClerk:
@@ -109,10 +114,11 @@ class Exchange:
     async def call(self, method: str, request: Any) -> Any:
         """Call a unary method of `KV`, and return its reply."""
         path = SERVICE_PATH + method
-        self._deadline = asyncio.get_running_loop().time() + (self.requested_timeout or self._timeout)
+        self._deadline = asyncio.get_running_loop().time() + self.timeout - self.login_seconds
+        self.login_seconds = 0.0
         if permission_for(path, request) is Permission.WRITE:
             self._set_identity(method, request)
-            self._has_sent_write = True
+            self.has_sent_write = True
         try:
             return await getattr(self.clerk.service, method)(request, self)
         except Exception as error:
@@ -158,10 +164,11 @@ class Exchange:
 
     async def fail(self, error: CallFailed) -> Any:
         """The response for an error. In a stream that has begun, the error is the last line."""
-        document = error_document(error, self._has_sent_write)
+        document = error_document(error, self.has_sent_write)
         if self.stream is not None:
             # The response stays incomplete, so that no client takes a part of a listing for the whole.
-            await self.stream.write(json_line({"error": document}))
+            is_within_line = self.stream.content_type == JSON  # A listing is one line.
+            await self.stream.write((b"\n" if is_within_line else b"") + json_line({"error": document}))
             self.connection.force_close()
             return self.stream
         status = http_status_of(error)

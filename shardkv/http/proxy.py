@@ -31,10 +31,11 @@ from shardkv.http.keys import KEYS_PATH, serve_key
 from shardkv.http.metrics import ProxyMetrics
 from shardkv.http.ranges import serve_ls, serve_scan, serve_watch
 from shardkv.http.targets import Query
+from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.proxy import Proxy
 from shardkv.web.server import is_our_host
 from shardkv.wire.calls import WRONG_LOGIN
-from shardkv.wire.rpc.acceptor import Acceptor
+from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.security.auth import AuthState, Login
 from shardkv.wire.security.tls import TlsFiles
 
@@ -42,6 +43,7 @@ log = logging.getLogger(__name__)
 
 PROBE_KEY = b"http"  # A login check reads this key while the controllers are down. Any key would do.
 CACHED_HOSTS = 64  # Parsing a Host header costs as much as a tenth of a request, so the results are cached.
+LAST_RESPONSE_SECONDS = 1.0  # Open requests fail this long before draining ends, so that their errors arrive.
 CLIENT_CLOSED = 499  # nginx's status for a request whose client has gone.
 LOGIN_HINT = "send the header `Authorization: Bearer NAME:TOKEN`, once and in exactly this form"
 NO_SUCH_ROUTE = f"there is no such route: use {KEYS_PATH}KEY or {SERVICE_PATH}METHOD, or see /v1/openapi.json"
@@ -54,6 +56,7 @@ class Route(NamedTuple):
     serve: Callable[[Exchange], Awaitable[Any]]
     methods: tuple[str, ...] = ("GET",)
     needs_login: bool = True
+    calls_groups: bool = True  # The groups notice a removed user. For other routes, the proxy has to.
     is_stream: bool = False  # Whether it counts as a watch, which may last indefinitely.
     fail: Callable[[Exchange, CallFailed], Awaitable[Any]] = Exchange.fail
 
@@ -88,7 +91,7 @@ class HttpProxy(Proxy):
             "/v1/watch": Route("watch", serve_watch, is_stream=True),
             "/v1/openapi.json": Route("openapi", self._serve_openapi, needs_login=False),
             "/health": Route("health", self._serve_health, ("GET", "HEAD"), needs_login=False),
-            "/metrics": Route("metrics", self._serve_metrics),
+            "/metrics": Route("metrics", self._serve_metrics, calls_groups=False),
         }
         for descriptor in SERVICE.methods:
             method = ConnectMethod(descriptor)
@@ -109,6 +112,9 @@ class HttpProxy(Proxy):
     def _create_clerk(self, login: Login | None) -> HttpClerk:
         return HttpClerk(self._controllers, self._timeout, self._create_dialer(login))
 
+    def evict(self, inbound: Inbound, reason: str) -> None:
+        self._acceptor.evict(inbound, reason)
+
     @property
     def _is_draining(self) -> bool:
         return self._drain_deadline < inf
@@ -118,12 +124,18 @@ class HttpProxy(Proxy):
         self._drain_deadline = self._loop.time() + DRAIN_SECONDS
         self._acceptor.stop_accepting()
         self._calls.begin_stop()
+        interruption = self._loop.call_later(DRAIN_SECONDS - LAST_RESPONSE_SECONDS, self._interrupt_requests)
         while self.connections and self._loop.time() < self._drain_deadline:
             # A client cannot know that its idle connection is about to close, and may just be sending on it.
             if self._calls.idle_seconds >= QUIET_SECONDS and not any(each.is_busy for each in self.connections):
                 break
             await asyncio.sleep(DRAIN_POLL_SECONDS)
+        interruption.cancel()
         await super().close()
+
+    def _interrupt_requests(self) -> None:
+        for connection in self.connections:
+            connection.interrupt_request()
 
     # ---- Requests
 
@@ -156,6 +168,11 @@ class HttpProxy(Proxy):
             failure = error
         except ConnectionError:
             raise
+        except asyncio.CancelledError:
+            if not exchange.connection.resume_interrupted_request():
+                raise
+            code = ErrorCode.UNKNOWN if exchange.has_sent_write else ErrorCode.LATE
+            failure = CallFailed(code, "this proxy is stopping, and the request has not finished")
         except Exception:
             log.exception("an HTTP request failed unexpectedly")
             failure = CallFailed(ErrorCode.INTERNAL, "the request failed unexpectedly: see the proxy's log")
@@ -167,7 +184,7 @@ class HttpProxy(Proxy):
             raise HttpError(405, ErrorCode.UNIMPLEMENTED, f"this route takes only {allowed}", Allow=allowed)
         if not route.needs_login:
             return await route.serve(exchange)
-        PRINCIPAL.set(await self._authenticate(exchange))
+        PRINCIPAL.set(await self._authenticate(exchange, may_reuse_session=route.calls_groups))
         self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
         if not route.is_stream:
             return await route.serve(exchange)
@@ -195,22 +212,17 @@ class HttpProxy(Proxy):
             text = f"the proxy is not served for the host {host[:100]!r}: start it with --allow-host NAME"
             raise CallFailed(ErrorCode.DENIED, text)
 
-    async def _authenticate(self, exchange: Exchange) -> Principal:
+    async def _authenticate(self, exchange: Exchange, may_reuse_session: bool) -> Principal:
         """Verify the request's login, unless the connection's last request had the same. Raises CallFailed."""
         connection = exchange.connection
         authorization = exchange.headers.getall("Authorization", [])
-        if connection.session is not None and connection.session.authorization == authorization:
-            return connection.session.principal
+        session = connection.session
+        if may_reuse_session and session is not None and session.authorization == authorization:
+            return session.principal
         login = login_in([("authorization", value) for value in authorization])
-        if login is None and await self.allows_anonymous():
-            clerk = self.acquire_clerk(None)
-        elif login is None or login is UNREADABLE_LOGIN:
-            raise unauthenticated(f"the request has no valid login: {LOGIN_HINT}")
-        else:
-            name, token = (text.encode(errors="surrogateescape") for text in (login.name, login.token))
-            if (accepted := await self.log_in(name, token)) is None:
-                raise unauthenticated(WRONG_LOGIN)
-            clerk = accepted
+        started_at = self._loop.time()
+        clerk = await self._log_in_within(login, min(exchange.timeout, self._timeout))
+        exchange.login_seconds = self._loop.time() - started_at
         assert isinstance(clerk, HttpClerk)
         clerk.prefetch_map()
         user = "" if login is None else login.name
@@ -218,6 +230,31 @@ class HttpProxy(Proxy):
         connection.set_session(Session(authorization, principal, clerk))
         connection.inbound.set_auth_state(AuthState.KNOWN, user)
         return principal
+
+    async def _log_in_within(self, login: Login | None, seconds: float) -> ProxyClerk:
+        """The clerk of a valid login, which the caller must release. Raises CallFailed.
+
+        A login that was valid before is accepted if its check takes half of the time. So its requests are
+        served while the controllers are silent, and the groups still check each operation.
+        """
+        try:
+            async with asyncio.timeout(seconds / 2 if self.was_verified(login) else seconds):
+                return await self._verify(login)
+        except TimeoutError:
+            if self.was_verified(login):
+                return self.acquire_clerk(login)
+            raise CallFailed(ErrorCode.LATE, "the cluster has not verified the login in time") from None
+
+    async def _verify(self, login: Login | None) -> ProxyClerk:
+        if login is None and await self.allows_anonymous():
+            return self.acquire_clerk(None)
+        if login is None or login is UNREADABLE_LOGIN:
+            raise unauthenticated(f"the request has no valid login: {LOGIN_HINT}")
+        name, token = (text.encode(errors="surrogateescape") for text in (login.name, login.token))
+        clerk = await self.log_in(name, token)
+        if clerk is None:
+            raise unauthenticated(WRONG_LOGIN)
+        return clerk
 
     # ---- The proxy's own routes
 

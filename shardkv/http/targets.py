@@ -8,10 +8,19 @@ from urllib.parse import unquote_to_bytes
 
 from shardkv.http.errors import invalid
 
+SCHEME_AND_HOST = re.compile("https?://[^/?]*")
 INCOMPLETE_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
 NUMBER = re.compile("[0-9]{1,20}")
 MAX_UINT32, MAX_UINT64 = (1 << 32) - 1, (1 << 64) - 1
 FLAGS = {b"": True, b"true": True, b"1": True, b"false": False, b"0": False}
+
+
+def split_target(target: str) -> tuple[str, str]:
+    """The path and the query of a target, which may be a whole URL (RFC 9112, 3.2.2)."""
+    if not target.startswith("/") and (origin := SCHEME_AND_HOST.match(target)):
+        target = target[origin.end() :]
+    path, _, query = target.partition("?")
+    return path, query
 
 
 def percent_decode(text: str) -> bytes:

@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import count
+from math import inf
 from random import Random
 
 from shardkv.client.errors import PermissionDenied, ShardKVError, reason_of
@@ -137,6 +138,11 @@ class Proxy(ABC):
             self._pool.evict(login)
         return None
 
+    def was_verified(self, login: Login | None) -> bool:
+        """Whether the login has a clerk, and has passed its latest complete check."""
+        clerk = self._pool.clerks.get(login)
+        return clerk is not None and clerk.verified_at > -inf
+
     async def _is_login_valid(self, login: Login | None) -> bool:
         """Whether the cluster accepts this login. A positive result is cached briefly."""
         clerk = self.acquire_clerk(login)
@@ -144,6 +150,7 @@ class Proxy(ABC):
             if self._loop.time() - clerk.verified_at > CACHE_SECONDS:
                 deadline = self._loop.time() + self._timeout
                 if not await self._check_login(clerk, login, deadline):
+                    clerk.verified_at = -inf
                     return False
                 remaining = deadline - self._loop.time()
                 if remaining > 0:

@@ -6,8 +6,10 @@ import re
 import socket
 import subprocess
 from base64 import b64encode
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from http.client import IncompleteRead
+from itertools import takewhile
 from urllib.parse import quote
 
 import psutil
@@ -16,7 +18,10 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.http import connection, exchange
 from shardkv.http.proxy import HttpProxy
+from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
+from shardkv.wire.kv.transactions import MAX_KEYS
+from shardkv.wire.rpc.stream import acked_bytes
 from tests.check.sources import ROOT
 from tests.cluster.call_matrix import ADMIN, ALLOWED, READER, WRITER
 from tests.http.clients import CONNECT, ENVELOPE, METHODS, Client, ConnectClient, curl, http_proxy
@@ -130,6 +135,16 @@ def test_a_request_that_is_not_http_gets_json(http):
         assert http.raw(request).failure == (400, "invalid")
 
 
+def test_a_parameter_that_is_not_encoded_gets_advice(http):
+    reply = http.raw(b"GET /v1/scan?prefix=a b HTTP/1.1\r\nHost: localhost\r\n\r\n")
+    assert reply.status == 400 and "percent-encode" in reply.json["message"]
+
+
+def test_a_target_may_be_a_whole_url(http):
+    assert http("PUT", "http://localhost/v1/kv/http://whole?ttl_ms=600000", "v").status == 204
+    assert http("GET", "/v1/kv/http://whole").body == b"v"
+
+
 def test_bodies_are_limited_before_they_are_sent(http, tmp_path):
     (tmp_path / "value").write_bytes(bytes(MIB))
     url = f"http://127.0.0.1:{http.port}/v1/kv/large"
@@ -158,6 +173,29 @@ def test_listings_are_those_of_the_command_line(cluster, http):
         "ls?prefix=many/": "ls many/",
     }.items():
         assert http("GET", f"/v1/{target}").body.decode() == cluster.run(*command.split(), "-o", "json")
+
+
+def test_a_scan_continues_after_a_key_of_the_greatest_length(http):
+    longest, last = "long/".ljust(4096, "a"), "%ff" * 4096
+    for key in (longest, "long/b", last):
+        assert http("PUT", f"/v1/kv/{key}", "v").status == 204
+    assert http("GET", f"/v1/scan?prefix=long/&keys_only&after={longest}").json == ["long/b"]
+    assert http("GET", f"/v1/scan?after={last}").json == []
+    assert http("DELETE", f"/v1/kv/{last}").status == 204
+
+
+def test_a_resumed_watch_begins_its_response_before_its_first_heartbeat(http):
+    token = quote(http("GET", "/v1/watch?prefix=idle/&limit=1").json["token"])
+    with http.connect() as opened:
+        watch = http.send(opened, "GET", f"/v1/watch?prefix=idle/&after={token}&heartbeat_ms=600000")
+        http("PUT", "/v1/kv/idle/a", "1")
+        lines = takewhile(lambda line: "key" not in line, map(json.loads, watch))
+        assert all("reset" in line for line in lines)  # None of them is a heartbeat.
+    with (
+        http.connect() as opened,
+        http.send(opened, "GET", "/v1/watch?prefix=idle/&heartbeat_ms=1001") as watch,
+    ):
+        assert any(json.loads(line).keys() == {"token"} for line in watch)
 
 
 def test_a_watch_prints_the_events_of_the_command_line_and_resumes(cluster, http):
@@ -231,6 +269,15 @@ def test_json_has_false_and_rejects_what_is_not_base64(http):
     assert http.post("Cas", {"key": b64("absent"), "expected": b64("x")}).json == {"swapped": False}
     assert http.post("Put", {"key": "user:1:ab"}).failure == (400, "invalid")
     assert http.post("Put", {"key": b64("k"), "ttl": 5}).failure == (400, "invalid")
+
+
+def test_the_largest_transaction_is_accepted_and_a_longer_list_is_not_even_read(http):
+    unset = dict.fromkeys(("put", "append", "add", "expire", "expectVersion"))
+    writes = [{"key": b64(f"most/{number}"), "delete": True, "ttlMs": 0} | unset for number in range(MAX_KEYS)]
+    assert http.post("Txn", {"write": writes}, Connect_Timeout_Ms="60000").json["done"]
+    for count, limit in ((MAX_KEYS + 1, "more than 8192 elements"), (1_000_000, "at most 73728 fields")):
+        reply = http.post("Batch", {"operations": [{}] * count})
+        assert reply.failure[1] == "too-large" and limit in reply.json["message"]
 
 
 def test_a_stream_ends_with_its_error(http):
@@ -364,6 +411,7 @@ def test_users_get_their_rights_and_quotas(cluster, http):
             assert app(method, f"/v1/{target}").failure == (403, "denied")
         batch = [{"put": {"key": b64(key)}} for key in ("app/1", "app/2", "other")]
         assert app.post("Batch", {"operations": batch}).failure == (403, "denied")
+        assert app.post("Batch", {"operations": [batch[0], {"put": {}}]}).failure == (400, "invalid")
         assert app("GET", "/v1/scan?prefix=app/").json == []
         assert app.post("Batch", {"operations": batch[:2]}).json["errors"] == 0
 
@@ -391,6 +439,7 @@ def test_users_get_their_rights_and_quotas(cluster, http):
             cluster.run("admin", "user", "remove", "gone")
             until(lambda: status_of(gone, "/v1/kv/absent") == 403)
             assert status_of(gone, "/v1/scan") == 403
+            until(lambda: status_of(gone, "/metrics") == 401)
         assert app("GET", "/v1/ls?prefix=app/&limit=2").json == ["app/1", "app/2"]
 
         incr, quick = {"key": b64("app/q/2"), "by": 1}, {"Connect_Timeout_Ms": "1000"}
@@ -414,29 +463,92 @@ def test_users_get_their_rights_and_quotas(cluster, http):
         until(lambda: http("GET", "/v1/kv/absent").status == 404)
 
 
+def test_a_client_that_reads_slowly_stays_connected(cluster, http):
+    http("PUT", "/v1/kv/unread", bytes(MIB))
+
+    async def scenario():
+        proxy, loop = HttpProxy(cluster.controllers, 30), asyncio.get_running_loop()
+        await proxy.open("127.0.0.1", 0)
+        try:
+            with socket.create_connection(("127.0.0.1", proxy.port)) as reader:
+                reader.sendall(b"GET /v1/kv/unread HTTP/1.1\r\nHost: localhost\r\n\r\n" * 30)
+                reader.setblocking(False)
+                await eventually(
+                    lambda: any(each.transport.get_write_buffer_size() for each in proxy.connections)
+                )
+                (served,) = proxy.connections
+                acked = acked_bytes(served.transport)
+                while acked_bytes(served.transport) == acked:
+                    await loop.sock_recv(reader, 4096)
+                served._watch_reader(acked)
+                assert not served.inbound.close_reason
+        finally:
+            await proxy.close()
+
+    asyncio.run(scenario())
+
+
+@contextmanager
+def frozen(cluster, role, gid=None):
+    chosen = [each for each in cluster.cluster().processes if each.role == role and gid in (None, each.gid)]
+    with ExitStack() as stack:
+        for each in chosen:
+            process = psutil.Process(each.pid)
+            process.suspend()
+            stack.callback(process.resume)
+        yield
+
+
+def test_a_login_that_cannot_be_checked_fails_in_the_time_of_its_request(cluster, http):
+    with frozen(cluster, "controller"):
+        for target in ("/metrics", "/v1/kv/k"):
+            reply = Client(http.port, "nobody:token")("GET", target, Connect_Timeout_Ms="200")
+            assert reply.failure == (503, "not-reachable") and "login" in reply.json["message"]
+
+
+def test_a_write_that_outlasts_the_draining_gets_an_error(cluster, http):
+    with http_proxy(cluster, "--timeout", "60") as (process, other), other.connect() as opened:
+        other.send(opened, "PUT", "/v1/kv/drained", "1").read()
+        with frozen(cluster, "group"):
+            opened.request("PUT", "/v1/kv/drained", "2")
+            process.terminate()
+            reply = opened.getresponse()
+            assert (reply.status, json.load(reply)["may_be_applied"]) == (503, True)
+        assert process.wait(60) == 0
+
+
+def test_a_listing_that_fails_ends_with_its_error_on_a_line_of_its_own():
+    with (
+        ThrowawayCluster(groups=2, shards=2) as cluster,
+        http_proxy(cluster, "--timeout", "1") as (_, http),
+    ):
+        until(lambda: http("PUT", "/v1/kv/%01", "v").status == 204)
+        last_gid = json.loads(cluster.run("admin", "query", "-o", "json"))["shards"][-1]["gid"]
+        with frozen(cluster, "group", last_gid):
+            done = curl(f"http://127.0.0.1:{http.port}/v1/scan?keys_only")
+        listed, error = done.stdout.splitlines()
+        assert (done.returncode, listed) == (18, '["\\u0001"')
+        assert json.loads(error)["error"]["reason"] == "not-reachable"
+
+
 def test_an_error_says_whether_a_write_may_be_applied(cluster, http):
     assert http("PUT", "/v1/kv/frozen", "1").status == 204
-    groups = [psutil.Process(each.pid) for each in cluster.cluster().processes if each.role == "group"]
     with http.connect() as opened:
         http.send(opened, "GET", "/v1/kv/frozen").read()
-        try:
-            for group in groups:
-                group.suspend()
+        with frozen(cluster, "group"):
             for method, is_open in (("PUT", True), ("GET", False)):
                 reply = http.send(opened, method, "/v1/kv/frozen", Connect_Timeout_Ms="500")
                 assert (reply.status, json.load(reply)["may_be_applied"]) == (503, is_open)
-        finally:
-            for group in groups:
-                group.resume()
 
 
 def test_a_known_login_is_served_without_the_controllers(cluster, http):
     with http_proxy(cluster) as (_, other):
         assert other("PUT", "/v1/kv/alone", "1").status == 204
-        (controller,) = [psutil.Process(each.pid) for each in cluster.cluster().replicas("controller", 0)]
-        controller.suspend()
-        try:
+        with frozen(cluster, "controller"):
             assert other("GET", "/v1/ls?prefix=alone").json == ["alone"]
+            assert other("GET", "/v1/watch?prefix=alone&limit=1").json["reset"]["start"] == "alone"
+            writes = [{"key": b64(key), "put": ""} for key in ("\x01alone", "\xf0alone")]
+            assert other.post("Txn", {"write": writes}).json["done"]
+            # A check of the login takes longer than this request may.
+            assert other("GET", "/v1/kv/alone", Connect_Timeout_Ms="900").body == b"1"
             assert other("PUT", "/v1/kv/alone", "2", Idempotency_Key="a").status == 204
-        finally:
-            controller.resume()
