@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from typing import Any
 
@@ -46,7 +46,7 @@ class Exchange:
         self.method: str = request.method
         self.headers = request.headers
         self.path, self.query = split_target(request.raw_path)
-        self.login_seconds = 0.0  # The time that the check of the login has taken. The first call has less.
+        self._waited_seconds = 0.0  # The waits for the cluster before the first call count toward its timeout.
         self.stream: Any = None  # The response, once it has begun as a stream.
         self._deadline = 0.0  # That of the current call, by the event loop's clock.
         self.has_sent_write = False
@@ -66,6 +66,14 @@ class Exchange:
     def timeout(self) -> float:
         return self.requested_timeout or self._timeout
 
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count the time of a block as part of the first call."""
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        yield
+        self._waited_seconds += clock() - started_at
+
     @property
     def clerk(self) -> HttpClerk:
         assert self.connection.session is not None, "the request has not logged in"
@@ -75,8 +83,10 @@ class Exchange:
         """The servers' limit for a value. It is requested again before it rejects a body."""
         limits = self.clerk.known_limits
         if (self._request.content_length or 0) > limits.value_bytes:
-            with suppress(ShardKVError):  # The last known limit applies while no group replies.
-                await self.clerk.limits()
+            seconds = max(self.timeout - self._waited_seconds, MIN_SECONDS)
+            # The last known limit applies while no group replies.
+            with self.waiting(), suppress(ShardKVError):
+                await self.clerk.limits(timeout=seconds)
         return limits.value_bytes
 
     async def read_body(self, max_bytes: int) -> bytes:
@@ -114,8 +124,8 @@ class Exchange:
     async def call(self, method: str, request: Any) -> Any:
         """Call a unary method of `KV`, and return its reply."""
         path = SERVICE_PATH + method
-        self._deadline = asyncio.get_running_loop().time() + self.timeout - self.login_seconds
-        self.login_seconds = 0.0
+        self._deadline = asyncio.get_running_loop().time() + self.timeout - self._waited_seconds
+        self._waited_seconds = 0.0
         if permission_for(path, request) is Permission.WRITE:
             self._set_identity(method, request)
             self.has_sent_write = True

@@ -220,9 +220,8 @@ class HttpProxy(Proxy):
         if may_reuse_session and session is not None and session.authorization == authorization:
             return session.principal
         login = login_in([("authorization", value) for value in authorization])
-        started_at = self._loop.time()
-        clerk = await self._log_in_within(login, min(exchange.timeout, self._timeout))
-        exchange.login_seconds = self._loop.time() - started_at
+        with exchange.waiting():
+            clerk = await self._log_in_within(login, min(exchange.timeout, self._timeout))
         assert isinstance(clerk, HttpClerk)
         clerk.prefetch_map()
         user = "" if login is None else login.name

@@ -26,13 +26,14 @@ HEAD_DELAY_MS = 1000
 async def serve_scan(exchange: Exchange) -> Any:
     query = Query(exchange.query, ("prefix", "after", "limit", "keys_only"))
     prefix, after, keys_only = query.key("prefix"), query.key("after"), query.flag("keys_only")
+    limit = query.positive("limit")
     above = round_up_bound(after + b"\0", exchange.clerk.known_limits.key_bytes) if after else FIRST_KEY
     request = pb.ScanRequest(start=max(prefix, above), end=after_prefix(prefix), keys_only=keys_only)
 
     async def pages() -> AsyncIterator[list[object]]:
         if not above or (request.end and request.end <= request.start):
             return
-        async for reply in _replies(exchange, "Scan", request, query.positive("limit")):
+        async for reply in _replies(exchange, "Scan", request, limit):
             yield [json_bytes(item.key) if keys_only else _entry_of(item) for item in reply.items]
 
     return await _stream_array(exchange, pages())

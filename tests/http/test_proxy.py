@@ -107,7 +107,10 @@ def test_a_put_sets_a_ttl_with_and_without_a_condition(cluster, http):
         ("DELETE", "/v1/kv/bad?recurse", {}, 400),
         ("POST", "/v1/kv/bad", {}, 405),
         ("PUT", "/v1/./kv/bad", {}, 404),
-        *(("GET", f"/v1/scan?{query}", {}, 400) for query in ("limit=x", "keys_only=no", "prefx=a")),
+        *(
+            ("GET", f"/v1/scan?{query}", {}, 400)
+            for query in ("limit=x", "prefix=a&after=z&limit=x", "keys_only=no", "prefx=a")
+        ),
         ("GET", "/v1/ls?delimiter=", {}, 400),
         ("GET", "/v1/watch?after=nonsense", {}, 400),
         ("GET", f"{CONNECT}Get", {}, 405),
