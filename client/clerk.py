@@ -42,7 +42,8 @@ class AsyncShardClerk(AsyncQueues):
     Keys and values are bytes, or strings that are encoded as UTF-8. Reads return bytes. Operations on one key
     are linearizable, and the clerk's retries never apply a write twice.
 
-    - `controllers`: the addresses of the controller replicas, each as host:port.
+    - `controllers`: the addresses of the controller replicas, each as host:port. Pass a list, or one str with
+      commas between them.
     - `timeout`: the seconds that a call may take, including retries. Each call can override it. It
       includes DNS lookups. Methods with several steps say what it covers.
     - `limits`: fixed size limits for keys and values. By default, the clerk learns them from the servers.

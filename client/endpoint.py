@@ -39,14 +39,14 @@ class ClerkBase:
 
     def __init__(
         self,
-        controllers: Sequence[str],
+        controllers: str | Sequence[str],
         timeout: float = DEFAULT_TIMEOUT,
         *,
         limits: Limits = LIMITS_FROM_SERVERS,
         tls: Tls | None = None,
         login: Login | Operator | None = None,
     ) -> None:
-        check_controllers(controllers)
+        self._controllers = check_controllers(controllers)
         check_default_timeout(timeout)
         if not isinstance(tls, Tls | None):
             raise TypeError(f"tls must be a Tls(cert, key, ca), not {type(tls).__name__}")
@@ -54,7 +54,6 @@ class ClerkBase:
             raise TypeError(
                 f"login must be a Login(name, token) or an Operator(secret), not {type(login).__name__}"
             )
-        self._controllers = tuple(controllers)
         self.timeout = timeout
         self._limits = limits
         self._tls, self._login = tls, login

@@ -55,7 +55,7 @@ from shardkv.wire.kv.ttl import (
     unpack_with_ttl,
 )
 from shardkv.wire.kv.versions import ANY_VERSION, pack_if_version
-from shardkv.wire.util.address import check_user_address
+from shardkv.wire.util.address import check_user_address, split_addresses
 
 Key = bytes | str
 K = TypeVar("K", bytes, str, Key)
@@ -184,14 +184,19 @@ def check_default_timeout(timeout: float) -> None:
         raise ValueError(f"the timeout must be longer than 0 seconds, not {timeout}")
 
 
-def check_controllers(controllers: Sequence[str]) -> None:
-    """Raises ValueError unless `controllers` is a list of host:port."""
-    if not controllers or isinstance(controllers, str | bytes):
+def check_controllers(controllers: str | Sequence[str]) -> tuple[str, ...]:
+    """Return the addresses in a list of host:port, or in a str with commas between them. Raises ValueError."""
+    if not controllers or isinstance(controllers, bytes):
         raise ValueError("controllers must be a list of host:port, like ['127.0.0.1:7400']")
+    if isinstance(controllers, str):
+        if "://" in controllers:
+            raise ValueError("controllers must be host:port, not a URL: pass a shardkv:// URL to `from_url`")
+        return split_addresses(controllers)
     for address in controllers:
         if not isinstance(address, str):
             raise ValueError(f"controllers must be a list of host:port strings: {address!r} is not a str")
         check_user_address(address)
+    return tuple(controllers)
 
 
 # ---- Paginated calls on ranges

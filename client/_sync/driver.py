@@ -59,7 +59,7 @@ class Driver(ClerkBase):
 
     def __init__(
         self,
-        controllers: Sequence[str],
+        controllers: str | Sequence[str],
         timeout: float = DEFAULT_TIMEOUT,
         *,
         limits: Limits = LIMITS_FROM_SERVERS,

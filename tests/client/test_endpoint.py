@@ -106,9 +106,21 @@ def test_both_clerks_are_made_by_url_and_environment_and_show_no_secrets(
 
 
 @pytest.mark.parametrize(
+    ("text", "addresses"), [("h:1", ["h:1"]), ("h:1, [::1]:2,", ["h:1", "[::1]:2"])], ids=["one", "several"]
+)
+def test_a_string_of_addresses_means_the_same_as_a_list(text: str, addresses: list[str]) -> None:
+    with ShardClerk(text) as clerk:
+        assert repr(clerk) == f"ShardClerk({addresses}, timeout=10)"
+    assert repr(AsyncShardClerk(text)) == f"AsyncShardClerk({addresses}, timeout=10)"
+
+
+@pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: ShardClerk("h:1"), "list of host:port"),
+        (lambda: ShardClerk(b"h:1"), "list of host:port, like"),  # type: ignore[arg-type]
+        (lambda: ShardClerk(""), "list of host:port"),
+        (lambda: ShardClerk("h:1,g"), "add the port, as in g:7400"),
+        (lambda: ShardClerk("shardkv://app:TOKEN@h:1"), "^(?!.*TOKEN).*`from_url`"),
         (lambda: ShardClerk([1]), "1 is not a str"),  # type: ignore[list-item]
         (lambda: ShardClerk(["h:1"], "5"), "number of seconds, not str"),  # type: ignore[arg-type]
         (lambda: ShardClerk(["h:1"], float("nan")), "number of seconds, not nan"),
