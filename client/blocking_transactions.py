@@ -138,10 +138,33 @@ class Transactions(Snapshots):
         """
         return self.transactional()(function)(*args, **kwargs)
 
+    @overload
     def transactional(
-        self, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
-    ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]:
-        """Return a decorator that runs each call of the function as a transaction, with retries.
+        self,
+        function: Callable[Concatenate[Transaction, P], T],
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> Callable[P, T]: ...
+
+    @overload
+    def transactional(
+        self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
+    ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]: ...
+
+    def transactional(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> object:
+        """Make each call of the function run as a transaction, with retries.
+
+        Write `@clerk.transactional`, with parentheses if you pass options. Do not decorate a method, which
+        would get the transaction as `self`. Pass the bound method to `transact` instead.
 
         The function gets the transaction as its first argument, and must have no side effects outside it. After
         `attempts` conflicts, the call raises TransactionConflict. `timeout` applies to each call in the
@@ -177,7 +200,7 @@ class Transactions(Snapshots):
 
             return run
 
-        return decorate
+        return decorate if function is None else decorate(function)
 
     def read_atomic(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
         """Return the values that several keys had at one point in time, with None for absent keys.

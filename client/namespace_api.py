@@ -153,12 +153,32 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         """Like `AsyncShardClerk.transact`, but the function gets the namespace's view of the transaction."""
         return await self.transactional()(function)(*args, **kwargs)
 
+    @overload
     def transactional(
-        self, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
+        self,
+        function: Callable[Concatenate[AsyncNamespaceTransaction[KeyT, ValueT], P], Awaitable[T]],
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> Callable[P, Awaitable[T]]: ...
+
+    @overload
+    def transactional(
+        self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[
         [Callable[Concatenate[AsyncNamespaceTransaction[KeyT, ValueT], P], Awaitable[T]]],
         Callable[P, Awaitable[T]],
-    ]:
+    ]: ...
+
+    def transactional(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> object:
         """Like `AsyncShardClerk.transactional`, but the function gets the namespace's view of it."""
 
         def decorate(
@@ -173,7 +193,7 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
 
             return run
 
-        return decorate
+        return decorate if function is None else decorate(function)
 
     def atomic(self) -> AsyncNamespaceAtomic[KeyT, ValueT]:
         """Return a builder for a one-shot transaction in this namespace."""

@@ -135,10 +135,33 @@ class AsyncTransactions(AsyncSnapshots):
         """
         return await self.transactional()(function)(*args, **kwargs)
 
+    @overload
     def transactional(
-        self, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
-    ) -> Callable[[Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]], Callable[P, Awaitable[T]]]:
-        """Return a decorator that runs each call of the async function as a transaction, with retries.
+        self,
+        function: Callable[Concatenate[AsyncTransaction, P], Awaitable[T]],
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> Callable[P, Awaitable[T]]: ...
+
+    @overload
+    def transactional(
+        self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
+    ) -> Callable[[Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]], Callable[P, Awaitable[T]]]: ...
+
+    def transactional(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> object:
+        """Make each call of the async function run as a transaction, with retries.
+
+        Write `@clerk.transactional`, with parentheses if you pass options. Do not decorate a method, which
+        would get the transaction as `self`. Pass the bound method to `transact` instead.
 
         The function gets the transaction as its first argument, and must have no side effects outside it. After
         `attempts` conflicts, the call raises TransactionConflict. `timeout` applies to each call in the
@@ -174,7 +197,7 @@ class AsyncTransactions(AsyncSnapshots):
 
             return run
 
-        return decorate
+        return decorate if function is None else decorate(function)
 
     async def read_atomic(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
         """Return the values that several keys had at one point in time, with None for absent keys.

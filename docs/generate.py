@@ -181,7 +181,8 @@ def parameters_of(node: ast.FunctionDef | ast.AsyncFunctionDef, module: ModuleTy
     found += map(parameter, given.kwonlyargs, given.kw_defaults)
     if given.kwarg:
         found.append("**" + parameter(given.kwarg))
-    return [each for each in found if each not in ("self", "cls") and not each.startswith("_")]
+    shown = [each for each in found if each not in ("self", "cls") and not each.startswith("_")]
+    return shown[1:] if shown[:1] == ["/"] else shown
 
 
 def attributes_in(body: list[ast.stmt], module: ModuleType) -> Iterator[tuple[str, Member]]:

@@ -153,12 +153,32 @@ class Namespace(Generic[KeyT, ValueT]):
         """Like `ShardClerk.transact`, but the function gets the namespace's view of the transaction."""
         return self.transactional()(function)(*args, **kwargs)
 
+    @overload
     def transactional(
-        self, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
+        self,
+        function: Callable[Concatenate[NamespaceTransaction[KeyT, ValueT], P], T],
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> Callable[P, T]: ...
+
+    @overload
+    def transactional(
+        self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[
         [Callable[Concatenate[NamespaceTransaction[KeyT, ValueT], P], T]],
         Callable[P, T],
-    ]:
+    ]: ...
+
+    def transactional(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> object:
         """Like `ShardClerk.transactional`, but the function gets the namespace's view of it."""
 
         def decorate(
@@ -173,7 +193,7 @@ class Namespace(Generic[KeyT, ValueT]):
 
             return run
 
-        return decorate
+        return decorate if function is None else decorate(function)
 
     def atomic(self) -> NamespaceAtomic[KeyT, ValueT]:
         """Return a builder for a one-shot transaction in this namespace."""

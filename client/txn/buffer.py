@@ -637,6 +637,8 @@ def conflict_backoff(attempt: int, rng: Random) -> float:
 
 def check_function(function: Callable[..., Any], attempts: int, is_async: bool) -> None:
     """Raise TypeError or ValueError unless `function` can be run as a transaction `attempts` times."""
+    if not callable(function):
+        raise TypeError(f"a transaction needs a function, not {function!r}: pass options by name")
     name = getattr(function, "__name__", function)
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{name} is a generator: it would run after its transaction has ended")
