@@ -95,6 +95,7 @@ from shardkv.client.queues.inventory import QueueStats
 from shardkv.client.queues.jobs import BuriedJob, Job
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
+from shardkv.client.typed_json import TypedJson
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.client.watching import AsyncWatch, Watch
 from shardkv.wire.kv.frames import Limits
@@ -179,6 +180,7 @@ __all__ = [
     "TransactionConflict",
     "TransactionMisused",
     "TransactionTooLarge",
+    "TypedJson",
     "Unavailable",
     "UndoConflict",
     "UndoOutcome",

@@ -69,7 +69,7 @@ class ShardClerk(Queues):
     def namespace(self, prefix: KeyT, *, codec: Codec[Any] = BYTES) -> Namespace[KeyT, Any]:
         """Return a typed view of the keys that begin with `prefix`: `clerk.namespace("users/", codec=JSON)`.
 
-        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, or your own
-        `Codec`. Creating it contacts no server.
+        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, a
+        `TypedJson`, or your own `Codec`. Creating it contacts no server.
         """
         return Namespace(self, Translator(prefix, codec), self._deadline, self._remaining)

@@ -67,7 +67,7 @@ class AsyncShardClerk(AsyncQueues):
     def namespace(self, prefix: KeyT, *, codec: Codec[Any] = BYTES) -> AsyncNamespace[KeyT, Any]:
         """Return a typed view of the keys that begin with `prefix`: `clerk.namespace("users/", codec=JSON)`.
 
-        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, or your own
-        `Codec`. Creating it contacts no server.
+        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, a
+        `TypedJson`, or your own `Codec`. Creating it contacts no server.
         """
         return AsyncNamespace(self, Translator(prefix, codec), self._deadline, self._remaining)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, NoReturn, Protocol, TypeVar, runtime_checkable
 
-from shardkv.client.requests import to_bytes
+from shardkv.client.requests import USE_A_CODEC, value_to_bytes
 
 V = TypeVar("V")
 
@@ -25,7 +25,7 @@ class Codec(Protocol[V]):
 
 class _BytesCodec:
     def encode(self, value: bytes, /) -> bytes:
-        return to_bytes(value)
+        return value_to_bytes(value)
 
     def decode(self, data: bytes, /) -> bytes:
         return data
@@ -37,7 +37,9 @@ class _BytesCodec:
 class _TextCodec:
     def encode(self, value: str, /) -> bytes:
         if not isinstance(value, str):
-            raise TypeError(f"a value of a TEXT namespace must be a str, not {type(value).__name__}")
+            raise TypeError(
+                f"a value of a TEXT namespace must be a str, not {type(value).__name__}: {USE_A_CODEC}"
+            )
         return value.encode()
 
     def decode(self, data: bytes, /) -> str:
@@ -47,12 +49,19 @@ class _TextCodec:
         return "TEXT"
 
 
+def _reject(value: object) -> NoReturn:
+    raise TypeError(
+        f"Object of type {type(value).__name__} is not JSON serializable: for models, dataclasses and other "
+        "types, use the codec `TypedJson`"
+    )
+
+
 class _JsonCodec:
     """Compact JSON with sorted keys, so that the servers can compare values by their bytes."""
 
     def encode(self, value: Any, /) -> bytes:
         # The round trip turns numbers into strings where they are keys, so they sort as they will once decoded.
-        plain = json.loads(json.dumps(value, allow_nan=False))
+        plain = json.loads(json.dumps(value, allow_nan=False, default=_reject))
         return json.dumps(plain, ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode()
 
     def decode(self, data: bytes, /) -> Any:

@@ -24,7 +24,7 @@ from shardkv.client.entries import Entry
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, Stale
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import Translator
-from shardkv.client.requests import Key, Ttl, check_seconds, quoted, to_bytes
+from shardkv.client.requests import Key, Ttl, check_seconds, quoted, to_bytes, value_to_bytes
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform
 
@@ -274,7 +274,7 @@ class Mirror(Mapping[KeyT, ValueT]):
     # ---- Writes
 
     def _encode(self, value: Any) -> bytes:
-        return to_bytes(value) if self._translator is None else self._translator.encode(value)
+        return value_to_bytes(value) if self._translator is None else self._translator.encode(value)
 
     def _new_write(self, key: Key, value: bytes | None) -> OwnWrite:
         """Raises ValueError for a key that the watch would never deliver, so that its write would stay."""

@@ -56,7 +56,8 @@ class Translator(Generic[KeyT, ValueT]):
             raise TypeError(f"the prefix of a namespace must be bytes or str, not {type(prefix).__name__}")
         if not isinstance(codec, Codec):
             raise TypeError(
-                f"the codec must be BYTES, TEXT, JSON, or an object with `encode` and `decode`, not {codec!r}"
+                f"the codec must be BYTES, TEXT, JSON, or an object with `encode` and `decode`, not {codec!r}. "
+                "For a model or a dataclass, pass `TypedJson(YourClass)`"
             )
         self.prefix: KeyT = prefix
         self.codec = codec

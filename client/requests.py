@@ -66,6 +66,8 @@ DEFAULT_TIMEOUT = 10.0
 SHOWN_KEY_BYTES = 64
 # One call has at most this many operations outstanding, so that a large call leaves room for others.
 MAX_OUTSTANDING_PER_CALL = 16_384
+# The error for a value of the wrong type ends with this advice.
+USE_A_CODEC = "to store other types, use a codec, as in `clerk.namespace(prefix, codec=JSON)`"
 T = TypeVar("T")
 V = TypeVar("V")
 
@@ -88,6 +90,14 @@ def to_bytes(value: Key) -> bytes:
     raise TypeError(f"keys and values must be bytes or str, not {type(value).__name__}")
 
 
+def value_to_bytes(value: Key) -> bytes:
+    """Like `to_bytes`, but the error points to codecs."""
+    try:
+        return to_bytes(value)
+    except TypeError as error:
+        raise TypeError(f"{error}: {USE_A_CODEC}") from None
+
+
 def check_key(key: Key, limits: Limits, timeout: float | None = None) -> bytes:  # Hot path: runs per operation.
     """Return the key as bytes. Raises TypeError, or KeyTooLarge for an empty or overlong key."""
     data = key if type(key) is bytes else to_bytes(key)
@@ -102,7 +112,7 @@ def check_key(key: Key, limits: Limits, timeout: float | None = None) -> bytes: 
 # Hot path: runs per operation.
 def check_value(value: Key, limits: Limits, timeout: float | None = None) -> bytes:
     """Return the value as bytes. Raises TypeError or ValueTooLarge."""
-    data = value if type(value) is bytes else to_bytes(value)
+    data = value if type(value) is bytes else value_to_bytes(value)
     if len(data) > limits.value_bytes:
         limits = rechecked_limits(limits, value_bytes=len(data), timeout=timeout)
         if len(data) > limits.value_bytes:

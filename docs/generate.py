@@ -93,8 +93,8 @@ SECTIONS = {
     "Locks": ["Lock", "Holder"],
     "Queues": ["Queue", "Job", "BuriedJob", "QueueStats"],
     "Namespaces": [
-        *("Namespace", "Codec", "NamespaceBatch", "NamespaceTransaction", "NamespaceAtomic"),
-        "NamespaceSnapshot",
+        *("Namespace", "Codec", "TypedJson", "NamespaceBatch", "NamespaceTransaction"),
+        *("NamespaceAtomic", "NamespaceSnapshot"),
     ],
     "Login and TLS": ["Login", "Operator", "Tls"],
 }

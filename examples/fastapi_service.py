@@ -1,4 +1,4 @@
-"""A user directory in FastAPI: JSON records, a unique secondary index on the email address, and paging.
+"""A user directory in FastAPI: typed records, a unique secondary index on the email address, and paging.
 
 Start a cluster as examples/README.md describes, and run this in the checkout:
 
@@ -9,56 +9,55 @@ Start a cluster as examples/README.md describes, and run this in the checkout:
 from typing import Annotated
 
 from fastapi import FastAPI, HTTPException, Path, Query
-from pydantic import Field
-from typing_extensions import TypedDict  # Before Python 3.12, pydantic rejects the one from `typing`.
+from pydantic import BaseModel, Field
 
-from shardkv import JSON, TEXT, AsyncNamespace, AsyncShardClerk, AsyncTransaction
+from shardkv import TEXT, AsyncShardClerk, AsyncTransaction, TypedJson
 
 # Keys have 1 to 4,096 bytes, including the prefix.
 UserId = Annotated[str, Path(max_length=100)]
 Email = Annotated[str, Field(min_length=3, max_length=254)]
 
 
-class User(TypedDict):
+class User(BaseModel):
     name: str
     email: Email
 
 
-class Page(TypedDict):
+class Page(BaseModel):
     users: dict[str, User]
     next: str | None  # Pass it as `after` to get the next page.
 
 
 # The clerk connects on first use, and disconnects when the server's event loop ends.
 clerk = AsyncShardClerk.from_env()
-users: AsyncNamespace[str, User] = clerk.namespace("users/", codec=JSON)
+users = clerk.namespace("users/", codec=TypedJson(User))
 ids_by_email = clerk.namespace("emails/", codec=TEXT)
 
 app = FastAPI()
 
 
-@clerk.transactional()
+@clerk.transactional
 async def save(tx: AsyncTransaction, user_id: str, user: User) -> None:
     """Write the record and its index entry atomically."""
     records, index = users.within(tx), ids_by_email.within(tx)
-    if await index.get(user["email"], user_id) != user_id:
+    if await index.get(user.email, user_id) != user_id:
         raise HTTPException(409, "another user has this email address")
     if (previous := await records.get(user_id)) is not None:
-        index.delete(previous["email"])
+        index.delete(previous.email)
     records.put(user_id, user)
-    index.put(user["email"], user_id)
+    index.put(user.email, user_id)
 
 
-@clerk.transactional()
+@clerk.transactional
 async def remove(tx: AsyncTransaction, user_id: str) -> None:
     user = await users.within(tx).get(user_id)
     if user is None:
         raise HTTPException(404, "no such user")
     users.within(tx).delete(user_id)
-    ids_by_email.within(tx).delete(user["email"])
+    ids_by_email.within(tx).delete(user.email)
 
 
-@clerk.transactional()
+@clerk.transactional
 async def look_up(tx: AsyncTransaction, email: str) -> dict[str, User]:
     """Read the index entry and its record at one point in time."""
     user_id = await ids_by_email.within(tx).get(email)
@@ -95,4 +94,4 @@ async def list_users(
     after: Annotated[str | None, Query(max_length=100)] = None, limit: Annotated[int, Query(ge=1, le=1000)] = 20
 ) -> Page:
     page = {user_id: user async for user_id, user in users.scan(after=after, limit=limit)}
-    return {"users": page, "next": next(reversed(page)) if len(page) == limit else None}
+    return Page(users=page, next=next(reversed(page)) if len(page) == limit else None)

@@ -210,6 +210,7 @@ ALLOWED_IMPORTERS = {
     "obstore": ("shardkv/backup/",),
     "prometheus_client": ("shardkv/http/metrics.py", "shardkv/observe/", "shardkv/process/problem_metrics.py"),
     "psutil": ("wire/util/platform.py",),
+    "pydantic": ("client/typed_json.py",),
     "pytest": ("shardkv/testing.py",),
     "redis": ("shardkv/interchange/from_redis.py",),
     "rich": ("shardkv/cli/",),
@@ -234,7 +235,7 @@ USE_CLERK_INTERNALS = ("shardkv/gateway/", "shardkv/resp/clerk.py")
 DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py"}
 # These files format errors for people, so they may use class names. Between processes, an error is a code.
 MAY_NAME_CLASSES = (
-    *("client/codecs.py", "client/namespaces.py"),
+    *("client/codecs.py", "client/namespaces.py", "client/typed_json.py"),
     "client/endpoint.py",
     *("client/errors.py", "client/requests.py"),
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),

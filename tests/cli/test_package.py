@@ -230,6 +230,9 @@ FOR = {
             shardkv backup verify file://$PWD/backups
         shardkv restore --help
     """,
+    "pydantic": """
+        python -c "import shardkv; assert shardkv.TypedJson(list[int]).encode([7]) == b'[7]'"
+    """,
     "redis": """
         (shardkv load --from redis://127.0.0.1/zero 2>&1 || true) | grep "^shardkv: --from takes "
     """,

@@ -1,0 +1,306 @@
+"""`TypedJson` stores only values that read back equal, and names the key of a value that does not fit."""
+
+import json
+import math
+import sys
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cached_property, partial
+from typing import Annotated, Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    ConfigDict,
+    Field,
+    Json,
+    PrivateAttr,
+    SecretStr,
+    computed_field,
+    create_model,
+    field_serializer,
+)
+from pydantic.alias_generators import to_camel
+
+from shardkv import Change, DecodeError, ShardClerk, TypedJson
+from tests.server.four_shards import against_one_group
+
+pytestmark = pytest.mark.versions
+
+
+@dataclass
+class Item:
+    name: str
+    stock: int
+
+
+@dataclass
+class Bulb(Item):
+    watts: int
+
+
+@dataclass
+class Tool:
+    name: str
+    stock: int
+
+
+@dataclass(eq=False)
+class Point:
+    x: float
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Order(BaseModel, strict=True, extra="forbid"):
+    id: UUID
+    placed: datetime
+    due: date
+    delay: timedelta
+    price: Decimal
+    colour: Colour
+    sizes: tuple[int, ...]
+    tags: set[str]
+    label: bytes
+
+    @computed_field
+    def total(self) -> Decimal:
+        return self.price * 2
+
+
+class Person(BaseModel, alias_generator=to_camel, serialize_by_alias=True):
+    first_name: str
+    age: int = Field(validation_alias="years", serialization_alias="Age", ge=0)
+
+
+class Account(BaseModel):
+    password: SecretStr
+
+    @field_serializer("password", when_used="json")
+    def reveal(self, password: SecretStr) -> str:
+        return password.get_secret_value()
+
+
+class Session(BaseModel, extra="allow"):
+    user: str
+    _connection: object = PrivateAttr(default_factory=object)
+
+    @cached_property
+    def title(self) -> str:
+        return self.user.title()
+
+
+def model(annotation: Any, value: object, field: Any = ..., **config: Any) -> BaseModel:
+    """Return an instance of a new model with the single field `part`."""
+    return create_model("Model", __config__=ConfigDict(**config), part=(annotation, field))(part=value)
+
+
+def round_trip(value: Any) -> Any:
+    codec = TypedJson(type(value))
+    return codec.decode(codec.encode(value))
+
+
+LAMP = Item("Lamp", 3)
+ORDER = Order(
+    id=UUID(int=7),
+    placed=datetime(2026, 7, 1, 12, 0, 0, 1, tzinfo=ZoneInfo("Europe/Berlin")),
+    due=date(2026, 7, 2),
+    delay=timedelta(microseconds=-1),
+    price=Decimal("12345678901234567890.10"),
+    colour=Colour.RED,
+    sizes=(1, 2**70),
+    tags={"a", "b"},
+    label="zoë".encode(),
+)
+
+
+@pytest.mark.parametrize(
+    ("value_type", "value"),
+    [
+        (Item, LAMP),
+        (list[Item], [LAMP, LAMP]),
+        (dict[int, Item], {1: LAMP}),
+        (Item | None, None),
+        (datetime, datetime(2026, 1, 1)),
+        (Order, ORDER),
+        (Person, Person(firstName="Ada", years=36)),
+        (Account, Account(password="hunter2")),
+        (None, model(bytes, b"\xff", ser_json_bytes="base64", val_json_bytes="base64")),
+        (None, model(float, math.inf, ser_json_inf_nan="strings")),
+        (None, model(Json[list[int]], "[1]")),
+        (None, create_model("Model", part=(Decimal, 0))()),
+    ],
+)
+def test_a_value_reads_back_equal(value_type: Any, value: object) -> None:
+    codec = TypedJson(value_type or type(value))
+    assert codec.decode(codec.encode(value)) == value
+
+
+def test_a_value_is_stored_although_python_finds_its_copy_unequal() -> None:
+    assert round_trip(Point(1.5)).x == 1.5
+    assert math.isnan(round_trip(model(list[float], [math.nan], ser_json_inf_nan="strings")).part[0])
+    session = Session(user="ada", theme="dark")
+    assert session.title == "Ada"
+    assert round_trip(session).model_dump() == {"user": "ada", "theme": "dark"}
+    repeated_hour = datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    assert round_trip(repeated_hour) == datetime(2026, 10, 25, 1, 30, tzinfo=UTC)
+
+
+def test_fields_are_written_by_name_and_read_by_name_or_alias() -> None:
+    codec, ada = TypedJson(Person), Person(firstName="Ada", years=36)
+    assert codec.encode(ada) == b'{"first_name":"Ada","age":36}'
+    assert codec.decode(b'{"firstName": "Ada", "years": 36}') == ada
+    assert "total" not in json.loads(TypedJson(Order).encode(ORDER))
+
+
+def test_a_row_of_strings_fits_a_type_unless_that_is_strict() -> None:
+    assert TypedJson(Item).decode(b'{"id": "1", "name": "007", "stock": "007"}') == Item("007", 7)
+    with pytest.raises(ValueError, match="valid integer"):
+        TypedJson(type(model(int, 7, strict=True))).decode(b'{"part": "7"}')
+
+
+@pytest.mark.parametrize(
+    ("value_type", "value"),
+    [
+        (Item, {"name": "Lamp", "stock": 3}),
+        (Item, Tool("Lamp", 3)),
+        (Item, Item("Lamp", "3")),
+        (Item, None),
+        (Item, object()),
+        (Person, {"first_name": "Ada", "age": 36}),
+        (Person, LAMP),
+        (list[Item], LAMP),
+        (list[Item], [LAMP, 7]),
+        (int, "7"),
+        (float, "nan"),
+        (datetime, "2026-01-01T00:00:00"),
+    ],
+)
+def test_a_value_of_another_type_is_a_type_error(value_type: Any, value: object) -> None:
+    with pytest.raises(TypeError, match=rf"^TypedJson\(.+\) cannot store this {type(value).__name__}: "):
+        TypedJson(value_type).encode(value)
+
+
+@pytest.mark.parametrize(
+    ("value", "cause"),
+    [
+        (model(SecretStr, "hunter2"), "value.part would not"),
+        (model(float | None, math.nan), "value.part would not"),
+        (model(float, math.inf), "part\n.*valid number"),
+        (model(bytes, b"\xff"), "utf-8"),
+        (model(int, 1, Field(0, exclude=True)), "value.part would not"),
+        (model(list[Item], [LAMP, Bulb("Bulb", 1, 60)]), r"value.part\[1\] would not"),
+        (model(dict[str, Any], {"day": date(2026, 1, 1)}), r"value.part\['day'\] would not"),
+        (model(Any, {1}), "value.part would not"),
+        (model(Any, LAMP), "value.part would not"),
+        (model(Any, datetime(2026, 1, 1)), "value.part would not"),
+        (model(Any, math.nan), "value.part would not"),
+        (model(dict[Any, int], {1: 1}), "value.part would not"),
+        (model(Annotated[float, AfterValidator(lambda x: x * 2)], 1.0), "value.part would not"),
+        (model(Annotated[datetime, AfterValidator(lambda x: x + timedelta(1))], 0), "value.part would not"),
+        (Session(user="ada", sizes=(1, 2)), "value.sizes would not"),
+        (Person.model_construct(first_name="Ada", age=-1), "greater than or equal to 0"),
+    ],
+)
+def test_a_value_that_would_change_is_rejected_with_the_cause(value: BaseModel, cause: str) -> None:
+    with pytest.raises(ValueError, match=cause) as raised:
+        TypedJson(type(value)).encode(value)
+    assert "hunter2" not in str(raised.value)
+    assert str(raised.value).endswith("see help(shardkv.TypedJson)")
+
+
+def test_the_repr_names_the_type() -> None:
+    assert (repr(TypedJson(Item)), repr(TypedJson(list[int]))) == ("TypedJson(Item)", "TypedJson(list[int])")
+
+
+@against_one_group
+async def test_a_rejected_write_changes_nothing(group, clerk) -> None:
+    items = clerk.namespace("items/", codec=TypedJson(Item))
+    await items.put("lamp", LAMP)
+
+    async def restock(tx):
+        tx.put("desk", Item("Desk", 1))
+        tx.put("lamp", Item("Lamp", "many"))
+
+    for call in (items.put("lamp", {"name": "Lamp", "stock": 9}), items.transact(restock)):
+        with pytest.raises(TypeError, match="cannot store"):
+            await call
+    assert [pair async for pair in items.scan()] == [("lamp", LAMP)]
+
+
+@against_one_group
+async def test_only_the_namespaces_cas_matches_a_row_whose_bytes_differ(group, clerk) -> None:
+    items = clerk.namespace("items/", codec=TypedJson(Item))
+    await clerk.put("items/lamp", '{"name":"Lamp","stock":"3"}')
+    assert not await items.atomic().expect("lamp", LAMP).delete("lamp").commit()
+    async with items.batch() as batch:
+        batch.cas("lamp", LAMP, Item("Lamp", 1))
+    assert batch.results == [False]
+    assert await items.cas("lamp", LAMP, Item("Lamp", 2))
+
+
+@against_one_group
+async def test_a_class_in_place_of_a_codec_points_to_typed_json(group, clerk) -> None:
+    with pytest.raises(TypeError, match="TypedJson"):
+        clerk.namespace("items/", codec=Item)
+
+
+@pytest.mark.processes
+def test_every_read_returns_the_type_or_names_the_key_that_does_not_fit(shardkv_clerk: ShardClerk) -> None:
+    items = shardkv_clerk.namespace("items/", codec=TypedJson(Item))
+
+    def watch():
+        with items.watch() as events:
+            return next(event.value for event in events if isinstance(event, Change))
+
+    def mirror():
+        with items.mirror() as cache:
+            return cache["lamp"]
+
+    def in_snapshot(read):
+        with items.snapshot() as snapshot:
+            return read(snapshot)
+
+    in_any_view = [
+        lambda view: view.get("lamp"),
+        lambda view: view.get_entry("lamp").value,
+        lambda view: dict(view.scan())["lamp"],
+    ]
+    reads = [
+        *(partial(read, items) for read in in_any_view),
+        *(partial(items.transact, read) for read in in_any_view),
+        *(partial(in_snapshot, read) for read in in_any_view),
+        lambda: items.multi_get(["lamp"])["lamp"],
+        lambda: items.read_atomic(["lamp"])["lamp"],
+        lambda: items.transact(lambda tx: tx["lamp"]),
+        lambda: items.transact(lambda tx: tx.get_many(["lamp"])["lamp"]),
+        lambda: in_snapshot(lambda snapshot: snapshot.multi_get(["lamp"])["lamp"]),
+        watch,
+        mirror,
+    ]
+    items.put("lamp", LAMP)
+    assert [read() for read in reads] == [LAMP] * len(reads)
+    shardkv_clerk.put("items/lamp", '{"name": "Lamp", "stock": "many"}')
+    for read in reads:
+        with pytest.raises(DecodeError, match=r"(?s)'items/lamp'.*stock") as raised:
+            read()
+        assert raised.value.key == b"items/lamp"
+
+
+def test_a_missing_or_old_pydantic_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pydantic, "VERSION", "2.11.0")
+    TypedJson(Item)
+    monkeypatch.setattr(pydantic, "VERSION", "2.10.6")
+    with pytest.raises(ImportError, match=r"newer pydantic than 2\.10\.6: .*\[pydantic\]"):
+        TypedJson(Item)
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    with pytest.raises(ModuleNotFoundError, match=r"needs the package pydantic: .*\[pydantic\]"):
+        TypedJson(Item)
