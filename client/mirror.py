@@ -136,7 +136,7 @@ class Mirror(Mapping[KeyT, ValueT]):
         self,
         key: Key,
         value: ValueT | Key,
-        version: int,
+        version: int | None,
         *,
         ttl: Ttl | None = None,
         timeout: float | None = None,
@@ -153,7 +153,7 @@ class Mirror(Mapping[KeyT, ValueT]):
         """
         return self._write_blocking(self._new_write(key, self._encode(value)), version, ttl, timeout)
 
-    def delete_if(self, key: Key, version: int, *, timeout: float | None = None) -> bool:
+    def delete_if(self, key: Key, version: int | None, *, timeout: float | None = None) -> bool:
         """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
         return self._write_blocking(self._new_write(key, None), version, None, timeout) is not None
 
@@ -295,7 +295,7 @@ class Mirror(Mapping[KeyT, ValueT]):
             self._read_ahead.clear()  # Its copy is older than the write.
 
     def _write_blocking(
-        self, write: OwnWrite, expected: int, ttl: Ttl | None, timeout: float | None
+        self, write: OwnWrite, expected: int | None, ttl: Ttl | None, timeout: float | None
     ) -> int | None:
         with self._tracking(write):
             version: int | None = self._request.write_if(write.key, write.value, expected, ttl, timeout)
@@ -355,7 +355,7 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
         self,
         key: Key,
         value: ValueT | Key,
-        version: int,
+        version: int | None,
         *,
         ttl: Ttl | None = None,
         timeout: float | None = None,
@@ -363,7 +363,7 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
         """Set `key` to `value` if the key has `version`, and show that at once. See `Mirror.put_if`."""
         return await self._write(self._new_write(key, self._encode(value)), version, ttl, timeout)
 
-    async def delete_if(self, key: Key, version: int, *, timeout: float | None = None) -> bool:  # type: ignore[override]
+    async def delete_if(self, key: Key, version: int | None, *, timeout: float | None = None) -> bool:  # type: ignore[override]
         """Delete `key` if it exists and has `version`, and return whether it was deleted. See `put_if`."""
         return await self._write(self._new_write(key, None), version, None, timeout) is not None
 
@@ -385,7 +385,7 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
             await feed.wait(partial(_has_changed, *evaluated), min(remaining, CHECK_SECONDS))
 
     async def _write(
-        self, write: OwnWrite, expected: int, ttl: Ttl | None, timeout: float | None
+        self, write: OwnWrite, expected: int | None, ttl: Ttl | None, timeout: float | None
     ) -> int | None:
         with self._tracking(write):
             version: int | None = await self._request.write_if(write.key, write.value, expected, ttl, timeout)

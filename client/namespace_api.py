@@ -273,13 +273,19 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         return await self.cas(key, None, value, ttl=ttl, timeout=timeout)
 
     async def put_if(
-        self, key: Key, value: ValueT, version: int, *, ttl: Ttl | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        value: ValueT,
+        version: int | None,
+        *,
+        ttl: Ttl | None = None,
+        timeout: float | None = None,
     ) -> int | None:
         """Set `key` to `value` if the key has `version`. Return the new version, or None if it has another."""
         data = self._translator.encode(value)
         return await self._clerk.put_if(self.full_key(key), data, version, ttl=ttl, timeout=timeout)
 
-    async def delete_if(self, key: Key, version: int, *, timeout: float | None = None) -> bool:
+    async def delete_if(self, key: Key, version: int | None, *, timeout: float | None = None) -> bool:
         """Delete `key` if it exists and has `version`, and return whether it was deleted."""
         return await self._clerk.delete_if(self.full_key(key), version, timeout=timeout)
 
@@ -762,7 +768,7 @@ class AsyncNamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
         self._atomic.expect_absent(self._translator.full_key(key))
         return self
 
-    def expect_version(self, key: Key, version: int) -> Self:
+    def expect_version(self, key: Key, version: int | None) -> Self:
         """Commit only if `key` has `version`. With 0, the key must be absent."""
         self._atomic.expect_version(self._translator.full_key(key), version)
         return self

@@ -254,7 +254,7 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
         """Set `key` to `value` if the key is absent."""
         self.cas(key, None, value, ttl=ttl)
 
-    def put_if(self, key: Key, value: ValueT, version: int, *, ttl: Ttl | None = None) -> None:
+    def put_if(self, key: Key, value: ValueT, version: int | None, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value` if the key has `version`."""
         self._batch.put_if(self._translator.full_key(key), self._translator.encode(value), version, ttl=ttl)
 

@@ -274,7 +274,7 @@ def pack_increment(by: int) -> bytes:
     return frames.pack_delta(by)
 
 
-def check_version(version: int) -> int:
+def check_version(version: int | None) -> int:
     """Return the version that a condition names. Raises TypeError or ValueError."""
     if version is None:
         raise TypeError(
@@ -441,7 +441,7 @@ class BatchBuilder:
         else:
             self.cas(key, None, value, ttl=ttl)
 
-    def put_if(self, key: Key, value: Key, version: int, *, ttl: Ttl | None = None) -> None:
+    def put_if(self, key: Key, value: Key, version: int | None, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value` if the key has `version`. Its result is the new version, or else None."""
         expected = check_version(version)
         put = with_ttl(PUT, check_value(value, self._limits), ttl)

@@ -49,7 +49,7 @@ class WatchRequest:
     # For a blocking clerk, this runs a coroutine on its loop, and waits for it.
     run_blocking: Callable[[Callable[[], Coroutine[Any, Any, None]]], object]
     # For a mirror, this is the clerk's `_write_if`. That of an async clerk returns a coroutine.
-    write_if: Callable[[bytes, bytes | None, int, Ttl | None, float | None], Any]
+    write_if: Callable[[bytes, bytes | None, int | None, Ttl | None, float | None], Any]
     span: Span
     timeout: float  # The timeout of the servers' first reply.
     max_age: float | None

@@ -70,7 +70,7 @@ class AtomicBuilder:
         self._expected.append((check_key(key, self._limits), None))
         return self
 
-    def expect_version(self, key: Key, version: int) -> Self:
+    def expect_version(self, key: Key, version: int | None) -> Self:
         """Commit only if `key` has `version`, which works as in the clerk's `put_if`.
 
         Unlike `expect`, this notices that a key was changed and changed back, or deleted and created again.
