@@ -19,6 +19,7 @@ from packaging.utils import canonicalize_name
 from bench.isolation import proxies_for_downloads
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ThrowawayCluster
+from shardkv.wire.util.extras import install_advice
 from tests.check.sources import ROOT
 
 pytestmark = pytest.mark.processes
@@ -78,10 +79,7 @@ def test_a_missing_extra_is_named_in_one_line(missing: str, arguments: list[str]
     code = f"sys.argv[1:] = {arguments!r}\nfrom shardkv.__main__ import main\nmain()"
     run = run_without({missing}, code)
     assert run.returncode == 1
-    assert (
-        run.stderr == f"shardkv: this command needs the package {missing}: "
-        f"run pip install '.[{extra}]' in a checkout of shardkv\n"
-    )
+    assert run.stderr == f"shardkv: this command needs the package {missing}: {install_advice(extra)}\n"
     assert extra in names_of_extras()
 
 
@@ -207,7 +205,7 @@ FOR = {
     "cli": """
         shardkv --help | grep "^  up .*(Needs the package "
         shardkv up 2>&1 |
-            grep "^shardkv: this command needs the package .*: run .*python -m pip install .shardkv.server" &&
+            grep "^shardkv: this command needs the package .*: run .*python -m pip install '..server" &&
             test ! -e data
         shardkv --controllers $HERE put greeting hello && shardkv --controllers $HERE scan --prefix greet
         shardkv --controllers $HERE status && shardkv --controllers $HERE admin history &&

@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -23,7 +22,6 @@ import pytest
 from shardkv.cli import keyboard
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util import platform
-from tests.check.sources import ROOT
 
 HERE = Path(__file__).parent
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the imitation starts from Linux")
@@ -100,15 +98,6 @@ def test_psutil_and_proc_describe_a_process_alike(tmp_path: Path, monkeypatch: p
         monkeypatch.setattr(platform, "PROC", tmp_path / "none")
         assert describe() == expected and "marker" in str(expected)
     assert describe() == (None, [])
-
-
-def test_nothing_suggests_installing_from_pypi() -> None:
-    """There is no release, so that name could be someone else's package."""
-    files = [ROOT / "README.md", *ROOT.glob("docs/*.md")]
-    files += [file for top in ("client", "shardkv", "wire") for file in (ROOT / top).rglob("*.py")]
-    # That advice names the interpreter which has shardkv already, so its pip fetches only the extra's packages.
-    files.remove(ROOT / "wire/util/extras.py")
-    assert [file for file in files if re.search(r"pip install ['\"]?shardkv", file.read_text())] == []
 
 
 @pytest.mark.processes

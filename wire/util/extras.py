@@ -1,8 +1,7 @@
-"""Advice on installing an optional dependency, which depends on how shardkv itself was installed."""
+"""Advice on installing an optional dependency. Every error about a missing extra takes it from here."""
 
 from __future__ import annotations
 
-import json
 import shlex
 import sys
 
@@ -10,21 +9,14 @@ from shardkv.wire.util.platform import IS_POSIX
 
 
 def install_advice(extra: str) -> str:
-    """Return a clause that says how to install an extra."""
-    if _is_from_checkout():
-        return f"run pip install '.[{extra}]' in a checkout of shardkv"
-    # The pip of this interpreter finds shardkv installed, and fetches only the packages of the extra.
-    python = shlex.quote(sys.executable) if IS_POSIX else f'"{sys.executable}"'
-    return f'run {python} -m pip install "shardkv[{extra}]"'
+    """Return a clause with the command of docs/install.md that installs an extra for this interpreter.
+
+    It never names the bare package: shardkv has no release on PyPI, so that could be somebody else's code.
+    """
+    command = f"{_quoted(sys.executable)} -m pip install {_quoted(f'.[{extra}]')}"
+    wheel = _quoted(f"PATH.whl[{extra}]")
+    return f"run {command} in a checkout of shardkv. For a wheel, write {wheel} instead"
 
 
-def _is_from_checkout() -> bool:
-    """Whether shardkv runs or was installed from a directory, according to its record of origin (PEP 610)."""
-    from importlib import metadata  # This import is slow, and only an error message needs it.
-
-    try:
-        origin = metadata.distribution("shardkv").read_text
-        # Only the egg-info that a build leaves in a checkout has a list of sources.
-        return origin("SOURCES.txt") is not None or "dir_info" in json.loads(origin("direct_url.json") or "{}")
-    except (metadata.PackageNotFoundError, ValueError):
-        return True
+def _quoted(argument: str) -> str:
+    return shlex.quote(argument) if IS_POSIX else f'"{argument}"'
