@@ -32,6 +32,8 @@ OPTIONS = ("timeout", *(f"tls_{name}" for name in TLS_FILES), "user", "token_fil
 MAX_FILE_BYTES = 16 << 10
 # As an argument, this very object means that the clerk learns the limits from the servers.
 LIMITS_FROM_SERVERS = Limits()
+# The controllers of each cluster that `from_env` has named in this process. The pytest fixtures check them.
+clusters_from_env: set[tuple[str, ...]] = set()
 
 
 class ClerkBase:
@@ -80,7 +82,10 @@ class ClerkBase:
         SHARDKV_CONTROLLERS is `host:port,…`. SHARDKV_TIMEOUT, SHARDKV_USER with SHARDKV_TOKEN or
         SHARDKV_TOKEN_FILE, SHARDKV_SECRET_FILE, and SHARDKV_TLS_CERT, _KEY, _CA and _CRL are optional.
         """
-        return cls._from_endpoint(from_environment(os.environ))
+        endpoint = from_environment(os.environ)
+        clerk = cls._from_endpoint(endpoint)
+        clusters_from_env.add(endpoint.controllers)
+        return clerk
 
     @classmethod
     def _from_endpoint(cls, endpoint: Endpoint) -> Self:

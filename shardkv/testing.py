@@ -8,6 +8,12 @@ cluster for the whole session, and `shardkv_clerk` and `shardkv_async_clerk` are
 one of them begins without keys, and `from_env()` finds the cluster while it runs. Without pytest, use
 `ThrowawayCluster` as a context manager.
 
+A clerk from an earlier `from_env()`, such as one at module level, still uses the cluster that your shell names.
+If that is another cluster, each test that uses the fixtures gets a warning. Set this pytest option, so that the
+test fails before it can write there:
+
+    shardkv_fail_on_other_cluster = true
+
 Keys are not deleted between tests if the cluster has TLS or a group is down. To share data between tests, write
 it in a class, module or session fixture that takes `shardkv_cluster`. The data stays while that fixture is
 active, but a test that uses `shardkv_clerk` or `shardkv_async_clerk` still begins without keys.
@@ -39,9 +45,10 @@ import subprocess
 import sys
 import tempfile
 import time
+import warnings
 from base64 import b64decode
 from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from importlib.util import find_spec
@@ -92,9 +99,9 @@ class ThrowawayCluster:
     ) -> None:
         for package in ("click", "grpc", "rocksdict"):
             if find_spec(package) is None:
-                raise ClusterFailed(
-                    f"a test cluster needs the package {package}: install shardkv with the extra [server]"
-                )
+                from shardkv.wire.util.extras import install_advice
+
+                raise ClusterFailed(f"a test cluster needs the package {package}: {install_advice('server')}")
         from shardkv.process.local_cluster import Cluster
 
         self._load = Cluster.load
@@ -355,6 +362,13 @@ except ModuleNotFoundError:  # The context manager works without pytest.
     pass
 else:
     ISOLATE_OVERRIDES = "shardkv_isolate_overrides"
+    FAIL_ON_OTHER_CLUSTER = "shardkv_fail_on_other_cluster"
+
+    def _cluster_definitions(item: pytest.Item) -> Sequence[pytest.FixtureDef[object]]:
+        """The definitions of `shardkv_cluster` that a test uses. The last one overrides the others."""
+        # pytest has no public way to find out which definitions of a fixture a test sees.
+        definitions = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
+        return tuple(definitions.get("shardkv_cluster", ()))
 
     class _Variables:
         """Temporary changes of the environment. Undoing them keeps what others have set meanwhile."""
@@ -466,9 +480,7 @@ else:
         @pytest.hookimpl(tryfirst=True)
         def pytest_runtest_setup(self, item: pytest.Item) -> None:
             self._item = item
-            # pytest has no public way to find out which definitions of a fixture a test sees.
-            definitions = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
-            for definition in reversed(definitions.get("shardkv_cluster", ())):
+            for definition in reversed(_cluster_definitions(item)):
                 if (live := self._live.get(definition)) is not None:
                     self._is_prepared = True
                     self._prepare(live, self._has_clerk(item))
@@ -506,19 +518,91 @@ else:
             self._is_prepared = False
             self._restore_environment()
 
+    class _OtherClusterGuard:
+        """A pytest plugin that reports if `from_env` has named a cluster that is not a test cluster.
+
+        Changing the environment cannot redirect a clerk that exists already, so a test would write there.
+        """
+
+        def __init__(self) -> None:
+            self._must_fail = False
+            self._test_addresses: set[str] = set()  # The controllers of all test clusters, also of former ones.
+            self._running: dict[object, list[str]] = {}  # Their controllers, by the definition of the fixture.
+            self._has_warned = False  # Whether the current test has had its warning.
+
+        def pytest_configure(self, config: pytest.Config) -> None:
+            with suppress(ValueError):  # A conftest.py may import only some hooks, and so lack the option.
+                self._must_fail = config.getini(FAIL_ON_OTHER_CLUSTER)
+
+        def check(self, controllers: list[str] | None) -> None:
+            """Warn or fail. `controllers` are those of the test's cluster, or None if it has yet to start."""
+            from shardkv.client.endpoint import clusters_from_env
+
+            others = [
+                ",".join(each) for each in set(clusters_from_env) if self._test_addresses.isdisjoint(each)
+            ]
+            if not others:
+                return
+            own = f"is {','.join(controllers)}" if controllers else "has not started yet"
+            message = (
+                f"an earlier from_env() has named the cluster {' and '.join(sorted(others))}, but the test "
+                f"cluster {own}. That clerk can change or delete real keys. Call from_env(), or import the "
+                "module that calls it, only inside tests and fixtures that use shardkv's fixtures. If you want "
+                "both clusters, give that clerk explicit addresses"
+            )
+            if self._must_fail:
+                pytest.fail(message, pytrace=False)
+            if controllers and not self._has_warned:
+                self._has_warned = True
+                advice = (
+                    f"To fail before a test can write, set the pytest option {FAIL_ON_OTHER_CLUSTER} = true"
+                )
+                warnings.warn(pytest.PytestWarning(f"{message}. {advice}"), stacklevel=1)
+
+        def pytest_runtest_setup(self, item: pytest.Item) -> None:
+            """This runs after pytest has evaluated the skip marks, and before it sets up any fixture."""
+            self._has_warned = False
+            if definitions := _cluster_definitions(item):
+                self.check(self._running.get(definitions[-1]))
+
+        @pytest.hookimpl(hookwrapper=True)
+        def pytest_fixture_setup(
+            self, fixturedef: pytest.FixtureDef[object], request: pytest.FixtureRequest
+        ) -> Generator[None, Any, None]:
+            """Check again, since an earlier fixture may have called `from_env`, or a request may be dynamic."""
+            outcome = yield
+            if outcome.excinfo is not None:
+                return
+            if fixturedef.argname == "shardkv_cluster":
+                with suppress(Exception):  # An override may return any object, or a cluster that is not up.
+                    self._running[fixturedef] = list(outcome.get_result().controllers)
+                    self._test_addresses.update(self._running[fixturedef])
+                    request.addfinalizer(lambda: self._running.pop(fixturedef))
+            elif "shardkv_cluster" not in fixturedef.argnames:
+                return
+            try:
+                self.check(next(reversed(self._running.values()), None))
+            except (pytest.fail.Exception, pytest.PytestWarning) as error:  # A filter may raise the warning.
+                outcome.force_exception(error)
+
     _isolation = _TestIsolation()
+    _guard = _OtherClusterGuard()
 
     def pytest_addoption(parser: pytest.Parser) -> None:
         text = "Delete keys and unset credentials before each test even if `shardkv_cluster` is overridden."
         parser.addini(ISOLATE_OVERRIDES, text, type="bool", default=False)
+        text = "Fail each test that uses shardkv's fixtures if an earlier from_env() has named another cluster."
+        parser.addini(FAIL_ON_OTHER_CLUSTER, text, type="bool", default=False)
 
     def pytest_configure(config: pytest.Config) -> None:
         if not config.pluginmanager.is_registered(_isolation):  # A conftest.py may import this hook too.
             config.pluginmanager.register(_isolation, "shardkv-isolation")
+            config.pluginmanager.register(_guard, "shardkv-other-cluster")
 
     @pytest.fixture(scope="session")
     def shardkv_cluster() -> Iterator[ThrowawayCluster]:
         """One throwaway cluster for all tests of this session (with pytest-xdist: one for each worker)."""
+        _guard.check(None)  # pytest repeats a failure here for each later request, even for a dynamic one.
         with ThrowawayCluster() as cluster:
             yield cluster
 

@@ -86,6 +86,14 @@ def _no_known_names():
 
 
 @pytest.fixture(autouse=True)
+def _no_clusters_from_env():
+    """Forget the clusters that a test has given to `from_env`, or the fixtures of later tests would warn."""
+    yield
+    if (endpoint := sys.modules.get("shardkv.client.endpoint")) is not None:
+        endpoint.clusters_from_env.clear()
+
+
+@pytest.fixture(autouse=True)
 def _same_process_state():
     """Undo what a command run in this process may have changed: its login, the umask and signal handlers.
 

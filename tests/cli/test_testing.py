@@ -133,4 +133,4 @@ def test_with_only_the_client_pytest_runs_and_the_fixtures_name_the_missing_extr
         text=True,
         timeout=60,
     )
-    assert "1 passed, 1 error" in run.stdout and "with the extra [server]" in run.stdout, run.stdout
+    assert "1 passed, 1 error" in run.stdout and "pip install '.[server]'" in run.stdout, run.stdout
