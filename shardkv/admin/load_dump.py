@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import stat
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from io import UnsupportedOperation
@@ -34,6 +36,7 @@ from shardkv.client import (
 from shardkv.client._sync.snapshots import export_entries, take_snapshot
 from shardkv.client.requests import check_key, check_value, key_range
 from shardkv.interchange.records import BadRecord, Record, Report, dumped_ttl
+from shardkv.interchange.row_keys import RowKeys
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.util.files import replacing
@@ -62,12 +65,15 @@ class LoadInput:
         self._longest_key = self._longest_value = 0
         self.fraction_read = (lambda: stream.tell() / self._size) if self._size else None
 
-    def records(self, limits: Limits, report: Report) -> Iterator[Record]:
+    def records(self, limits: Limits, report: Report, keys: RowKeys | None = None) -> Iterator[Record]:
         """Yield the records from the start, checked against `limits`. Raises Failed, which names the line."""
         if self._size:
             self._stream.seek(0)
         try:
-            for record in self._read(self._stream, self.name, report=report):
+            records = self._read(self._stream, self.name, report=report)
+            if keys is not None:
+                records = keys.checked(records, self.name)
+            for record in records:
                 try:
                     check_key(self._under + record.key if record.key else b"", limits)
                     check_value(record.value, limits)
@@ -79,12 +85,15 @@ class LoadInput:
         except BadRecord as error:
             raise Failed(f"{self.name}, {error}") from None
 
-    def check(self, limits: Limits, progress: Progress) -> None:
-        """Validate a whole file. A pipe can be read only once, so it is not checked. Raises Failed."""
+    def check(self, limits: Limits, progress: Progress, keys: RowKeys | None = None) -> None:
+        """Validate a whole file. A pipe can be read only once, so it is not checked. Raises Failed.
+
+        With `keys`, each record must have a key that no earlier record has had.
+        """
         if not self._size:
             return
         with progress as count:
-            for number, record in enumerate(self.records(limits, Report()), 1):
+            for number, record in enumerate(self.records(limits, Report(), keys), 1):
                 self._longest_key = max(self._longest_key, len(record.key))
                 self._longest_value = max(self._longest_value, len(record.value))
                 if number % BATCH_KEYS == 0:
@@ -177,6 +186,17 @@ def _size_of(stream: BinaryIO) -> int:
     size = stream.seek(0, os.SEEK_END)
     stream.seek(0)
     return size
+
+
+@contextmanager
+def rereadable(stream: BinaryIO) -> Iterator[BinaryIO]:
+    """Yield a file as it is, or a temporary copy of a pipe, which can be checked before it is loaded."""
+    if _size_of(stream):
+        yield stream
+        return
+    with tempfile.TemporaryFile() as copy:
+        shutil.copyfileobj(stream, copy)
+        yield copy
 
 
 @contextmanager

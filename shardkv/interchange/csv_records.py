@@ -26,8 +26,10 @@ import io
 import re
 from collections.abc import Iterator
 from itertools import islice
+from typing import Protocol
 
 from shardkv.interchange.records import (
+    ROW_KEY_HINT,
     BadRecord,
     Columns,
     Record,
@@ -49,6 +51,7 @@ DIALECT_HINT = (
 )
 # MySQL writes the last three escapes and \0. PostgreSQL writes all but \0, and \N for NULL.
 BACKSLASH_ESCAPES = {"0": "\0", "b": "\b", "f": "\f", "r": "\r", "v": "\v", "n": "\n", "t": "\t", "\\": "\\"}
+NULL = r"\N"
 LIKELY_ESCAPE = re.compile(r"\\[\\0nrtN]")
 MAX_TITLE_LINES = 20
 ENCODINGS = ("text", "base64", "escaped", "escaped-base64")
@@ -57,8 +60,29 @@ ENCODINGS = ("text", "base64", "escaped", "escaped-base64")
 NEEDS_ESCAPE = re.compile(r"\s*[-=+@－＝＋＠]|['\t]")
 NEGATIVE_NUMBER = re.compile(r"-(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 CHOOSE_COLUMNS_HINT = "choose the columns with --key-column and --value-column"
+ROW_ABOVE_HEADER = "this row is above the header: move it down, or add a blank line if it is a title"
+SECOND_HEADER = (
+    "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
+)
 
 Lines = Iterator[tuple[int, str]]
+
+
+class Table(Protocol):
+    """A header, which turns the rows below it into records."""
+
+    line: int  # The last line of the header.
+    separator: str
+    is_padded: bool  # Whether spaces follow each separator, and belong to no cell.
+    may_be_unquoted: bool  # Whether the header leaves the dialect open.
+
+    def unescaped(self, cells: list[str]) -> list[str]:
+        """The cells of a row in the backslash dialect. Raises ValueError."""
+        ...
+
+    def record(self, number: int, cells: list[str]) -> Record | None:
+        """The record in a row, or None if the row is blank or a repeated header. Raises ValueError."""
+        ...
 
 
 def read_csv(
@@ -68,6 +92,11 @@ def read_csv(
     csv.field_size_limit(MAX_BYTES)
     table = _find_header(lines, columns, separators)
     report.ignore(table.ignored)
+    yield from read_below_header(lines, table, report, dialect)
+
+
+def read_below_header(lines: Lines, table: Table, report: Report, dialect: str | None) -> Iterator[Record]:
+    """Split the lines into rows, and yield their records. Raises BadRecord."""
     is_ambiguous = dialect is None and table.may_be_unquoted
     texts = _warn_of_ambiguity(lines, table.separator, report) if is_ambiguous else (line for _, line in lines)
     rows = csv.reader(
@@ -121,36 +150,33 @@ def _find_header(lines: Lines, columns: Columns, separators: str) -> _Table:
     for number, line in islice(lines, MAX_TITLE_LINES):
         first = first or number
         for separator in separators:
-            names = _names(_split(line, separator))
+            names = column_names(_split(line, separator))
             if columns.key in names and columns.value in names:
                 table = _Table(number, line, names, separator, columns)
                 if table.looks_like_data(previous):
-                    raise BadRecord(
-                        number - 1,
-                        "this row is above the header: move it down, or add a blank line if it is a title",
-                    )
+                    raise BadRecord(number - 1, ROW_ABOVE_HEADER)
                 return table
         previous = line
     hint = f". If they have other names, {CHOOSE_COLUMNS_HINT}"
     if columns.are_chosen:
         hint = ". Check --key-column and --value-column against the header"
     example = f"{columns.key},{columns.value}"
-    raise BadRecord(
-        first, f"expected JSON objects, or a line with the names of the columns, like {example}{hint}"
-    )
+    reason = f"expected JSON objects, or a line with the names of the columns, like {example}"
+    raise BadRecord(first, f"{reason}{hint}. {ROW_KEY_HINT}")
 
 
 def _split(line: str, separator: str) -> list[str]:
     return next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
 
 
-def _names(cells: list[str]) -> list[str]:
+def column_names(cells: list[str]) -> list[str]:
+    """The cells of a header in the form in which names are compared."""
     # Where files were concatenated, a header in the middle may still have its byte order mark.
     return [cell.removeprefix("\ufeff").strip().strip('"').lower() for cell in cells]
 
 
 class _Table:
-    """A header, which turns the rows below it into records."""
+    """A header with one column for the keys and one for the values."""
 
     def __init__(self, line: int, header: str, names: list[str], separator: str, columns: Columns) -> None:
         """Raises BadRecord."""
@@ -185,7 +211,7 @@ class _Table:
         """Raise BadRecord if the header has an unknown column, or has one of the `used` names twice."""
         unknown = [name for name in self._names if name and name not in COLUMNS]
         if unknown and not self._columns.are_chosen:
-            advice = CHOOSE_COLUMNS_HINT + expiry_advice(unknown)
+            advice = f"{CHOOSE_COLUMNS_HINT}{expiry_advice(unknown)}. {ROW_KEY_HINT}"
             raise BadRecord(
                 self.line, f"the column {unknown[0]!r} is not one of {', '.join(COLUMNS)}: {advice}"
             )
@@ -211,12 +237,12 @@ class _Table:
     def unescaped(self, cells: list[str]) -> list[str]:
         """The cells of a row in the backslash dialect. Raises ValueError."""
         for at, name in ((self._key, self._columns.key), (self._value, self._columns.value)):
-            if _optional(cells, at) == r"\N":
+            if _optional(cells, at) == NULL:
                 raise ValueError(f"its {name} is NULL: leave the row out")
         unescaped = []
         for at, cell in enumerate(cells):
-            is_null = cell == r"\N" or (at == self._ttl and cell == "NULL")
-            unescaped.append("" if is_null else re.sub(r"\\(.)", _escaped_character, cell))
+            is_null = cell == NULL or (at == self._ttl and cell == "NULL")
+            unescaped.append("" if is_null else unescape(cell))
         return unescaped
 
     def record(self, number: int, cells: list[str]) -> Record | None:
@@ -253,10 +279,10 @@ class _Table:
     def _is_repeated_header(self, cells: list[str]) -> bool:
         """Whether the row repeats the header. Raises ValueError if it could be a header as well as a record."""
         columns = self._columns
-        (key_as_name,) = _names([cells[self._key]])
+        (key_as_name,) = column_names([cells[self._key]])
         if key_as_name not in self._names and key_as_name not in COLUMNS:  # Most rows end here.
             return False
-        names = _names(cells)
+        names = column_names(cells)
         if columns.key not in names or columns.value not in names or columns.key == columns.value:
             return False
         named = [name for name in names if name]
@@ -266,9 +292,12 @@ class _Table:
             return False  # A dump writes the key "key" with the value "value" like this.
         if not set(named) <= {*self._names, *COLUMNS}:
             return False  # A cell is not the name of a column, so the row is data.
-        raise ValueError(
-            "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
-        )
+        raise ValueError(SECOND_HEADER)
+
+
+def unescape(cell: str) -> str:
+    """The text of a cell in the backslash dialect."""
+    return re.sub(r"\\(.)", _escaped_character, cell)
 
 
 def _escaped_character(escape: re.Match[str]) -> str:

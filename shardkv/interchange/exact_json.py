@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from shardkv.wire.util.bounded_json import MAX_DEPTH
@@ -52,7 +53,7 @@ def fields_of(item: Any) -> dict[str, Any]:
     return fields
 
 
-def serialize(value: Any, depth: int = 1) -> str:
+def serialize(value: Any, depth: int = 1, sort_names: bool = False) -> str:
     """A result of `parse` as JSON without white space. Raises ValueError."""
     if isinstance(value, Number):
         return value.text
@@ -61,6 +62,7 @@ def serialize(value: Any, depth: int = 1) -> str:
     if depth > MAX_DEPTH:
         raise ValueError(TOO_DEEP)
     if isinstance(value, list):
-        return f"[{','.join([serialize(item, depth + 1) for item in value])}]"
-    members = [f"{_encode(name)}:{serialize(item, depth + 1)}" for name, item in value.members]
+        return f"[{','.join([serialize(item, depth + 1, sort_names) for item in value])}]"
+    ordered = sorted(value.members, key=itemgetter(0)) if sort_names else value.members
+    members = [f"{_encode(name)}:{serialize(item, depth + 1, sort_names)}" for name, item in ordered]
     return f"{{{','.join(members)}}}"

@@ -17,6 +17,7 @@ from pathlib import PurePath
 from typing import BinaryIO, cast
 
 from shardkv.interchange.csv_records import SEPARATORS, as_csv, csv_header, read_csv
+from shardkv.interchange.csv_rows import read_csv_rows
 from shardkv.interchange.json_records import as_json, read_json
 from shardkv.interchange.records import BadRecord, Columns, Record, Report
 from shardkv.wire.util.text_files import UnreadableText, lines_of
@@ -85,10 +86,12 @@ def read_records(
         first = next((each for each in lines if each[1].strip()), None)
         if first is None:
             return
+        separators = "\t" if file_format == "tsv" else SEPARATORS
         if file_format == "jsonl" or (file_format is None and first[1].lstrip().startswith(("{", "["))):
             records = read_json(first, lines, columns, report)
+        elif columns.is_whole_row:
+            records = read_csv_rows(chain([first], lines), columns.key, report, separators, dialect)
         else:
-            separators = "\t" if file_format == "tsv" else SEPARATORS
             records = read_csv(chain([first], lines), columns, report, separators, dialect)
         try:
             yield from records

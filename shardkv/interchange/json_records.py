@@ -7,12 +7,15 @@
 
 All records of a file have one format: this one, or that of another store (`exports.py`). In an array, any entry
 can identify the store. In JSON Lines the first one must, because a pipe is loaded while it is read.
+
+With `Columns.whole_row`, each object is a table's row: one field is the key, and the object is the value.
 """
 
 from __future__ import annotations
 
 import io
 import json
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
@@ -21,6 +24,7 @@ from typing import Any
 from shardkv.interchange import exports
 from shardkv.interchange.exact_json import Number, Object, fields_of, parse, serialize
 from shardkv.interchange.records import (
+    ROW_KEY_HINT,
     BadRecord,
     Columns,
     Record,
@@ -63,7 +67,7 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
             raise BadRecord(number, reason) from None
     later_objects = ((at, _parse_line(at, text)) for at, text in lines if text.strip())
     objects = chain([(number, head)], later_objects)
-    if exports.is_etcd_export(head):
+    if exports.is_etcd_export(head) and not columns.is_whole_row:
         yield from exports.etcd_records(_etcd_exports(objects), report)
     else:
         yield from _records(objects, "line", _find_store([head], columns), columns, report)
@@ -114,10 +118,13 @@ def _find_store(items: Iterable[Any], columns: Columns) -> exports.Store | None:
 def _records(
     items: Iterable[tuple[int, Any]], unit: str, store: exports.Store | None, columns: Columns, report: Report
 ) -> Iterator[Record]:
-    """Read all numbered items in one format: as entries of `store`, or else as plain records."""
+    """Read all numbered items in one format: as whole rows, entries of `store`, or plain records."""
     used = {columns.key, columns.value, "ttl"}
     for number, item in items:
         try:
+            if columns.is_whole_row:
+                yield Record(number, *_row_entry(item, columns.key, report), None, unit)
+                continue
             fields = fields_of(item)
             if store is not None:
                 entry = _store_entry(fields, store, columns, report)
@@ -142,7 +149,8 @@ def _check_unknown_fields(fields: dict[str, Any], unknown: set[str], columns: Co
         raise ValueError(
             f"{min(unknown)[:40]!r} is not one of key, value, ttl: "
             "choose the fields with --key-column and --value-column. They are loaded as they are, "
-            'so write one that is in base64 as {"base64": "…"}' + expiry_advice(unknown)
+            'so write one that is in base64 as {"base64": "…"}'
+            f"{expiry_advice(unknown)}. {ROW_KEY_HINT}"
         )
 
 
@@ -170,15 +178,41 @@ def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes
         name = columns.key if key is None else columns.value
         if name in fields:
             raise ValueError(f"its {name} is null: write a string, or leave the record out")
-        raise ValueError(f"it has no {name}")
+        hint = f". {ROW_KEY_HINT}" if columns.are_chosen else ""
+        raise ValueError(f"it has no {name}{hint}")
+    _check_key_type(key)
+    # A field named "ttl" that the user has chosen as the key or the value is no TTL.
+    ttl = None if "ttl" in (columns.key, columns.value) else fields.get("ttl")
+    return _bytes(key), _bytes(value), _ttl(ttl)
+
+
+def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
+    """The key of a row, which is empty if it is null, and the whole row as JSON. Raises ValueError."""
+    if not isinstance(item, Object):
+        raise ValueError(f"expected an object with the field {key_name!r}")
+    fields = dict(item.members)
+    if len(fields) < len(item.members):
+        [(repeated, _)] = Counter(name for name, _ in item.members).most_common(1)
+        raise ValueError(f"two fields have the name {repeated[:40]!r}")
+    names = [name.strip().lower() for name in fields]
+    if key_name not in names:
+        raise ValueError(f"it has no field {key_name!r}: check --row-key, and give each row a key")
+    if names.count(key_name) > 1:
+        raise ValueError(f"two fields have the name {key_name!r}")
+    report.note_stored_ttl(names)
+    _, key = item.members[names.index(key_name)]
+    _check_key_type(key)
+    # The client's codec JSON sorts the names too, and the servers compare values by their bytes.
+    row = serialize(item, sort_names=True)
+    return b"" if key is None else _bytes(key), _bytes(row)
+
+
+def _check_key_type(key: Any) -> None:
     if isinstance(key, Object | list) and not _is_base64(key):
         raise ValueError(
             "the key is an object or an array, so this looks like a table stored by column: "
             'write one object a line (in pandas, to_json(orient="records", lines=True))'
         )
-    # A field named "ttl" that the user has chosen as the key or the value is no TTL.
-    ttl = None if "ttl" in (columns.key, columns.value) else fields.get("ttl")
-    return _bytes(key), _bytes(value), _ttl(ttl)
 
 
 def _is_base64(value: Any) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from math import ceil
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ AMBIGUOUS_NUMBER = re.compile(r"[1-9][0-9]{0,2}[.,][0-9]{3}")
 # The names that other stores give to an expiry, such as `expiration_ttl`, `expiresAt`, `pttl` and `lease`.
 EXPIRY_NAME = re.compile(r"expir|time.?to.?live|max.?age|valid.?until|(?<![a-z])(p?ttl|lease|exp(?![a-z]))")
 MAX_NAMED_FIELDS = 20
+ROW_KEY_HINT = "To store each whole row as a JSON object, name the key's column or field with --row-key"
 
 
 class Record(NamedTuple):
@@ -45,6 +46,7 @@ class Columns(NamedTuple):
     key: str = "key"
     value: str = "value"
     are_chosen: bool = False  # The user named them, so other columns are ignored instead of rejected.
+    is_whole_row: bool = False  # The value is the whole row as a JSON object, so `value` names nothing.
 
     @classmethod
     def chosen(cls, key: str | None, value: str | None) -> Columns:
@@ -53,6 +55,10 @@ class Columns(NamedTuple):
         key_name = (key or "key").strip().lower()
         value_name = (value or "value").strip().lower()
         return cls(key_name, value_name, are_chosen=True)
+
+    @classmethod
+    def whole_row(cls, key: str) -> Columns:
+        return cls(key.strip().lower(), "", are_chosen=True, is_whole_row=True)
 
     @property
     def have_default_names(self) -> bool:
@@ -79,6 +85,11 @@ class Report:
     def note(self, text: str) -> None:
         if text not in self.notes:
             self.notes.append(text)
+
+    def note_stored_ttl(self, names: Container[str]) -> None:
+        """Warn if a whole row has a `ttl`, which in any other load would make its key expire."""
+        if "ttl" in names:
+            self.note("warning: with --row-key, `ttl` is stored like any other field, and no key expires")
 
     def ignore(self, names: Iterable[str]) -> None:
         """Record that these fields or columns were not loaded."""

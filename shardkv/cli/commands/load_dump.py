@@ -15,7 +15,7 @@ from pathlib import Path
 import click
 
 from shardkv.admin.errors import Failed, convert_errors
-from shardkv.admin.load_dump import BatchLoader, LoadInput, dump_keys, entries_to_dump, open_output
+from shardkv.admin.load_dump import BatchLoader, LoadInput, dump_keys, entries_to_dump, open_output, rereadable
 from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import MAX_NUMBER, NonEmptyPath, handle_errors, output_option_with, timeout_option
 from shardkv.cli.key_counter import KeyCounter
@@ -33,6 +33,7 @@ from shardkv.interchange.files import (
     writer_for,
 )
 from shardkv.interchange.records import Columns, Record, Report
+from shardkv.interchange.row_keys import RowKeys
 from shardkv.resp import PREFIX as PROXY_PREFIX
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.util.text import plural
@@ -84,6 +85,11 @@ def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
     "--value-column", metavar="NAME", help="The column or JSON field with the values.  [default: value]"
 )
 @click.option(
+    "--row-key",
+    metavar="NAME",
+    help="Load a table: store each whole row as a JSON object, under the key in this column or JSON field.",
+)
+@click.option(
     "--encoding",
     callback=_parse_encoding,
     help="Encoding of files without a byte order mark.  [default: utf-8]",
@@ -116,6 +122,7 @@ def load(
     dialect: str | None,
     key_column: str | None,
     value_column: str | None,
+    row_key: str | None,
     encoding: str | None,
     after: int,
     source: str | None,
@@ -137,6 +144,9 @@ def load(
 
     Each FILE is checked before anything is loaded; a pipe is not. Existing keys get the new value. `ttl` is in
     seconds, and optional.
+
+    With --row-key, any table can be loaded. CSV cells stay text, and `ttl` and `encoding` are ordinary columns.
+    Empty and duplicate keys are rejected. A pipe is copied to a temporary file, so that it is checked too.
 
     CSV may have a title row above its header, columns in any order, `;`, tabs or `|` as separators, blank
     lines, and quoted line breaks, which become line feeds. JSON may be one array of objects. An array, or an
@@ -165,10 +175,17 @@ def load(
     Examples:
       shardkv load users.csv
       shardkv load --key-column id --value-column email users.csv.gz
+      shardkv load --row-key id --under user/ users.csv
       shardkv load --controllers 10.0.0.7:7400 < all.jsonl
       shardkv load --from redis://127.0.0.1:6379/0 --under redis/0/
     """
     columns = Columns.chosen(key_column, value_column)
+    if row_key is not None:
+        if columns.are_chosen or source is not None:
+            raise click.UsageError("--row-key cannot be combined with --key-column, --value-column or --from")
+        if not row_key.strip():
+            raise click.UsageError("--row-key needs the name of a column or JSON field")
+        columns = Columns.whole_row(row_key)
     report = Report()
     prefix = key_bytes(under)
     if source is not None:
@@ -189,9 +206,12 @@ def load(
         inputs = []
         for name in files or ("-",):
             stream = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
+            if columns.is_whole_row:
+                stream = stack.enter_context(rereadable(stream))
             inputs.append(LoadInput(name, stream, read, prefix))
+        keys = RowKeys() if columns.is_whole_row else None
         for source_file in inputs:  # This pass needs no cluster.
-            source_file.check(HIGHEST_LIMITS, KeyCounter(*CHECKED, source_file.fraction_read))
+            source_file.check(HIGHEST_LIMITS, KeyCounter(*CHECKED, source_file.fraction_read), keys)
         clerk = stack.enter_context(open_clerk(controllers, timeout))
         limits = clerk.limits()
         for source_file in inputs:
