@@ -518,6 +518,17 @@ else:
             self._is_prepared = False
             self._restore_environment()
 
+    def _controllers_of(cluster: object) -> list[str]:
+        """The addresses in a value of `shardkv_cluster`. An override may be any object, or not yet started."""
+        if not isinstance(cluster, ThrowawayCluster):
+            return list(getattr(cluster, "controllers", ()))
+        from shardkv.process.local_cluster import ClusterError
+
+        try:
+            return list(cluster.controllers)
+        except ClusterError:
+            return []
+
     class _OtherClusterGuard:
         """A pytest plugin that reports if `from_env` has named a cluster that is not a test cluster.
 
@@ -543,7 +554,7 @@ else:
             ]
             if not others:
                 return
-            own = f"is {','.join(controllers)}" if controllers else "has not started yet"
+            own = f"is {','.join(controllers)}" if controllers else "has no address yet"
             message = (
                 f"an earlier from_env() has named the cluster {' and '.join(sorted(others))}, but the test "
                 f"cluster {own}. That clerk can change or delete real keys. Call from_env(), or import the "
@@ -574,10 +585,9 @@ else:
             if outcome.excinfo is not None:
                 return
             if fixturedef.argname == "shardkv_cluster":
-                with suppress(Exception):  # An override may return any object, or a cluster that is not up.
-                    self._running[fixturedef] = list(outcome.get_result().controllers)
-                    self._test_addresses.update(self._running[fixturedef])
-                    request.addfinalizer(lambda: self._running.pop(fixturedef))
+                self._running[fixturedef] = _controllers_of(outcome.get_result())
+                self._test_addresses.update(self._running[fixturedef])
+                request.addfinalizer(lambda: self._running.pop(fixturedef))
             elif "shardkv_cluster" not in fixturedef.argnames:
                 return
             try:

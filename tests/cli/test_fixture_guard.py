@@ -110,9 +110,11 @@ class TestOwnCluster:
         ShardClerk.from_env().close()
 
 class TestAnyObject:
-    @pytest.fixture
-    def shardkv_cluster(self):
-        return object()
+    @pytest.fixture(params=[False, True])
+    def shardkv_cluster(self, request):
+        unstarted = ThrowawayCluster()
+        yield unstarted if request.param else object()
+        unstarted.remove()
 
     def test_it_may_have_no_controllers(self, shardkv_cluster): pass
 
@@ -186,7 +188,7 @@ def test_with_the_setting_each_test_fails_before_it_writes(run_pytest, real, tes
 @pytest.mark.versions
 def test_explicit_addresses_and_test_clusters_pass_with_the_setting(run_pytest, real) -> None:
     output = run_pytest(CAREFUL_TESTS, SETTING)
-    assert "4 passed in" in output, output
+    assert "5 passed in" in output, output
     assert real.get("user/ada") == b"real"
 
 
