@@ -91,6 +91,17 @@ def test_without_the_fixtures(): clerks.append(AsyncShardClerk.from_env())
 def test_after(dependent): pass
 def test_a_dynamic_request(request): request.getfixturevalue("dependent")
 """
+CHANGING_CLUSTERS = """
+import types
+import pytest
+import users
+
+@pytest.fixture(params=["first:1", "second:1"])
+def shardkv_cluster(request):
+    return types.SimpleNamespace(controllers=[request.param])
+
+def test_it(shardkv_cluster): pass
+"""
 CAREFUL_TESTS = """
 import os
 import pytest
@@ -161,6 +172,12 @@ def test_by_default_each_test_gets_a_warning_that_names_both_clusters(run_pytest
     other = os.environ["SHARDKV_CONTROLLERS"]
     own = re.search(rf"{re.escape(NAMED)} {other}, but the test cluster is (127\.0\.0\.1:\d+)\. ", output)[1]
     assert own != other and "only inside tests" in output and SETTING in output
+
+
+@pytest.mark.processes
+def test_the_warning_names_the_cluster_of_the_current_test(run_pytest) -> None:
+    output = run_pytest(CHANGING_CLUSTERS, "")
+    assert re.findall(r"the test cluster is (\w+)", output) == ["first", "second"], output
 
 
 @pytest.mark.processes
