@@ -5,11 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+import sys
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Literal, Self, overload
+from typing import Any, Literal, Self, TypeVar, overload
 
 from shardkv.client.coordination.feeds import WatchRequest
 from shardkv.client.coordination.watches import Change, Reset, Synced, WatchMode, decode_token
@@ -52,6 +53,8 @@ from shardkv.client.requests import (
     watch_range,
     with_ttl,
 )
+from shardkv.client.transactions import AsyncTransaction
+from shardkv.client.txn.buffer import put_keeping_ttl
 from shardkv.client.undo.api import AsyncUndo
 from shardkv.client.watching import AsyncWatch
 from shardkv.wire.kv import frames
@@ -68,8 +71,14 @@ from shardkv.wire.kv.frames import (
     TTL,
     Status,
 )
+from shardkv.wire.kv.transactions import PUT_KEEP_TTL, Body
 from shardkv.wire.kv.ttl import TAKES_OVER, pack_ttl
 from shardkv.wire.kv.versions import pack_if_version
+
+T = TypeVar("T")
+
+# The number of attempts for a call on one key that runs as a transaction. Only its timeout limits it.
+UNLIMITED_ATTEMPTS = sys.maxsize
 
 
 class AsyncKeys(AsyncUndo):
@@ -77,12 +86,44 @@ class AsyncKeys(AsyncUndo):
 
     # ---- Writes
 
-    async def put(self, key: Key, value: Key, *, ttl: Ttl | None = None, timeout: float | None = None) -> None:
-        """Set `key` to `value`. The key expires after `ttl` seconds, or never if `ttl` is None."""
+    async def put(
+        self,
+        key: Key,
+        value: Key,
+        *,
+        ttl: Ttl | None = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Set `key` to `value`. The key expires after `ttl` seconds, or never if `ttl` is None.
+
+        With `keep_ttl`, the key expires when it would have without this call. A key that is absent, or has just
+        expired, is then created without a TTL. Passing `ttl` as well raises ValueError.
+
+        `timeout` only limits how long the call may take. Unlike in Django's cache, it never expires the key.
+        """
+        if keep_ttl and ttl is not None:
+            raise ValueError("pass either `ttl` to set a new TTL, or `keep_ttl` to keep the current one")
         data, timeout = self._checked_value(value, timeout)
         kind, data = with_ttl(PUT, data, ttl)
         name, timeout = self._checked_key(key, timeout)
-        await self._submit(kind, name, data, WRITE_TRAFFIC, timeout)
+        if keep_ttl:
+            await self._put_keeping_ttl(name, data, timeout)
+        else:
+            await self._submit(kind, name, data, WRITE_TRAFFIC, timeout)
+
+    async def _put_keeping_ttl(self, key: bytes, value: bytes, timeout: float | None) -> None:
+        """Only a transaction can carry this kind of write. It reads nothing, so it has no conflicts."""
+
+        async def read_and_put(tx: AsyncTransaction) -> None:
+            await tx.get_entry(key)
+            put_keeping_ttl(tx, key, value)
+
+        deadline = self._deadline(timeout)
+        try:
+            await self._transact(Body(writes=((PUT_KEEP_TTL, key, value),)), timeout)
+        except BadRequest:  # Servers up to 0.3 lack this kind of write.
+            await self._retry(read_and_put, UNLIMITED_ATTEMPTS, timeout, deadline)
 
     async def append(self, key: Key, value: Key, *, timeout: float | None = None) -> None:
         """Append `value` to the value of `key`. An absent key counts as empty."""
@@ -93,6 +134,26 @@ class AsyncKeys(AsyncUndo):
         """Delete `key`, and return whether it existed."""
         status, _ = await self._write(DELETE, key, b"", timeout)
         return status == Status.OK
+
+    @overload
+    async def pop(self, key: Key, default: bytes, *, timeout: float | None = ...) -> bytes: ...
+
+    @overload
+    async def pop(self, key: Key, default: None = ..., *, timeout: float | None = ...) -> bytes | None: ...
+
+    async def pop(
+        self, key: Key, default: bytes | None = None, *, timeout: float | None = None
+    ) -> bytes | None:
+        """Atomically delete `key` and return its value, or return `default` if the key is absent.
+
+        Of several concurrent calls, exactly one gets the value. After OutcomeUnknown, the value may have been
+        deleted although nobody got it: `settle` tells whether it was. Use a `queue` if no value may be lost.
+
+        The call is a transaction that is retried until `timeout`. So it raises TransactionMisused inside
+        another transaction, and it is not ordered with the clerk's unfinished writes. The writes of other
+        clerks cannot starve it, but those of this clerk can: if they never pause, pop with a second clerk.
+        """
+        return await pop_and_convert(self, key, lambda value: default if value is None else value, timeout)
 
     async def cas(
         self,
@@ -328,6 +389,14 @@ class AsyncKeys(AsyncUndo):
         data = check_key(key, self._limits, timeout)
         status, value = await self._submit(GET, data, b"", read_traffic(consistency), timeout)
         return default if status == Status.NOT_FOUND else value
+
+    async def exists(self, key: Key, *, timeout: float | None = None) -> bool:
+        """Return whether `key` exists, without transferring its value. The read is linearizable."""
+        deadline = self._deadline(timeout)
+        try:
+            return await self.ttl(key, timeout=timeout) is not None
+        except BadRequest:  # Servers up to 0.2 cannot read a TTL.
+            return await self.get(key, timeout=self._remaining(deadline)) is not None
 
     async def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """Return the remaining TTL of `key` in seconds (a lower bound).
@@ -714,6 +783,21 @@ class AsyncKeys(AsyncUndo):
             return data, timeout
         deadline = self._deadline(timeout)
         return check_value(data, self._limits, timeout), self._remaining(deadline)
+
+
+async def pop_and_convert(
+    clerk: AsyncKeys, key: Key, convert: Callable[[bytes | None], T], timeout: float | None
+) -> T:
+    """Delete `key`, and return `convert` of its value. If that function raises an exception, the key stays."""
+    name, timeout = clerk._checked_key(key, timeout)
+
+    async def read_and_delete(tx: AsyncTransaction) -> T:
+        value = await tx.get(name)
+        if value is not None:
+            tx.delete(name)
+        return convert(value)
+
+    return await clerk._retry(read_and_delete, UNLIMITED_ATTEMPTS, timeout, clerk._deadline(timeout))
 
 
 class AsyncBatch(BatchBuilder):

@@ -23,6 +23,7 @@ from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.history import PastChange
+from shardkv.client.keys import pop_and_convert
 from shardkv.client.locks import LockBase
 from shardkv.client.mirror import AsyncMirror, translate_mirror
 from shardkv.client.namespaces import AsyncTransactionViewBase, NamespaceBatch, Translator, Writer, WriterView
@@ -225,10 +226,25 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     # ---- Writes
 
     async def put(
-        self, key: Key, value: ValueT, *, ttl: Ttl | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        value: ValueT,
+        *,
+        ttl: Ttl | None = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
     ) -> None:
-        """Set `key` to `value`. The key expires after `ttl`, or never if that is None."""
-        await self._clerk.put(self.full_key(key), self._translator.encode(value), ttl=ttl, timeout=timeout)
+        """Set `key` to `value`. The key expires after `ttl`, or never if that is None.
+
+        With `keep_ttl`, it keeps its current TTL instead. See `AsyncShardClerk.put`.
+
+        `timeout` only limits how long the call may take. Unlike in Django's cache, it never expires the key.
+        """
+        full_key, data = self.full_key(key), self._translator.encode(value)
+        if keep_ttl:
+            await self._clerk.put(full_key, data, ttl=ttl, keep_ttl=True, timeout=timeout)
+        else:  # A subclass of the clerk may override `put` with its signature of 0.10, which has no `keep_ttl`.
+            await self._clerk.put(full_key, data, ttl=ttl, timeout=timeout)
 
     async def append(self, key: Key, value: ValueT, *, timeout: float | None = None) -> None:
         """Append to the value of `key`. Raises TypeError unless the codec is BYTES or TEXT."""
@@ -237,6 +253,21 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
     async def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete `key`, and return whether it existed."""
         return await self._clerk.delete(self.full_key(key), timeout=timeout)
+
+    @overload
+    async def pop(self, key: Key, *, timeout: float | None = ...) -> ValueT | None: ...
+
+    @overload
+    async def pop(self, key: Key, default: T, *, timeout: float | None = ...) -> ValueT | T: ...
+
+    async def pop(self, key: Key, default: object = None, *, timeout: float | None = None) -> object:
+        """Atomically delete `key` and return its value, or return `default` if the key is absent.
+
+        A value that cannot be decoded raises DecodeError, and is not deleted. See `AsyncShardClerk.pop`.
+        """
+        full_key = self.full_key(key)
+        decode = partial(self._translator.value, full_key, default=default)
+        return await pop_and_convert(self._clerk, full_key, decode, timeout)
 
     async def cas(
         self,
@@ -355,6 +386,10 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         full_key = self.full_key(key)
         data = await self._clerk.get(full_key, timeout=timeout, consistency=consistency)
         return self._translator.value(full_key, data, default)
+
+    async def exists(self, key: Key, *, timeout: float | None = None) -> bool:
+        """Return whether `key` exists. Its value is neither transferred nor decoded."""
+        return await self._clerk.exists(self.full_key(key), timeout=timeout)
 
     async def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """Return the remaining TTL of `key` in seconds, `math.inf` if it has none, or None if it is absent."""

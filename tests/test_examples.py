@@ -54,6 +54,10 @@ def use(clerk: ShardClerk, tx: Transaction, atomic: Atomic) -> None:
     names.put("k", 1)  # wrong
     assert_type(prices.get("k"), float | None)
     assert_type(names.get("k", ""), str)
+    assert_type(prices.pop("k"), float | None)
+    assert_type(prices.pop("k", 0.0), float)
+    assert_type(clerk.pop("k"), bytes | None)
+    assert_type(clerk.pop("k", b""), bytes)
     assert_type(prices.get_entry("k"), Entry[float] | None)
     assert_type(list(prices.scan()), list[tuple[str, float]])
     assert_type(list(prices.scan(keys_only=True)), list[str])

@@ -18,6 +18,7 @@ from functools import partial, wraps
 from operator import call
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
+from shardkv.client._sync.keys import pop_and_convert
 from shardkv.client._sync.queues import Queue, Queues
 from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client.blocking_transactions import Atomic, Transaction
@@ -224,9 +225,26 @@ class Namespace(Generic[KeyT, ValueT]):
 
     # ---- Writes
 
-    def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None, timeout: float | None = None) -> None:
-        """Set `key` to `value`. The key expires after `ttl`, or never if that is None."""
-        self._clerk.put(self.full_key(key), self._translator.encode(value), ttl=ttl, timeout=timeout)
+    def put(
+        self,
+        key: Key,
+        value: ValueT,
+        *,
+        ttl: Ttl | None = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Set `key` to `value`. The key expires after `ttl`, or never if that is None.
+
+        With `keep_ttl`, it keeps its current TTL instead. See `ShardClerk.put`.
+
+        `timeout` only limits how long the call may take. Unlike in Django's cache, it never expires the key.
+        """
+        full_key, data = self.full_key(key), self._translator.encode(value)
+        if keep_ttl:
+            self._clerk.put(full_key, data, ttl=ttl, keep_ttl=True, timeout=timeout)
+        else:  # A subclass of the clerk may override `put` with its signature of 0.10, which has no `keep_ttl`.
+            self._clerk.put(full_key, data, ttl=ttl, timeout=timeout)
 
     def append(self, key: Key, value: ValueT, *, timeout: float | None = None) -> None:
         """Append to the value of `key`. Raises TypeError unless the codec is BYTES or TEXT."""
@@ -235,6 +253,21 @@ class Namespace(Generic[KeyT, ValueT]):
     def delete(self, key: Key, *, timeout: float | None = None) -> bool:
         """Delete `key`, and return whether it existed."""
         return self._clerk.delete(self.full_key(key), timeout=timeout)
+
+    @overload
+    def pop(self, key: Key, *, timeout: float | None = ...) -> ValueT | None: ...
+
+    @overload
+    def pop(self, key: Key, default: T, *, timeout: float | None = ...) -> ValueT | T: ...
+
+    def pop(self, key: Key, default: object = None, *, timeout: float | None = None) -> object:
+        """Atomically delete `key` and return its value, or return `default` if the key is absent.
+
+        A value that cannot be decoded raises DecodeError, and is not deleted. See `ShardClerk.pop`.
+        """
+        full_key = self.full_key(key)
+        decode = partial(self._translator.value, full_key, default=default)
+        return pop_and_convert(self._clerk, full_key, decode, timeout)
 
     def cas(
         self,
@@ -351,6 +384,10 @@ class Namespace(Generic[KeyT, ValueT]):
         full_key = self.full_key(key)
         data = self._clerk.get(full_key, timeout=timeout, consistency=consistency)
         return self._translator.value(full_key, data, default)
+
+    def exists(self, key: Key, *, timeout: float | None = None) -> bool:
+        """Return whether `key` exists. Its value is neither transferred nor decoded."""
+        return self._clerk.exists(self.full_key(key), timeout=timeout)
 
     def ttl(self, key: Key, *, timeout: float | None = None) -> float | None:
         """Return the remaining TTL of `key` in seconds, `math.inf` if it has none, or None if it is absent."""

@@ -36,6 +36,10 @@ class Calls:
     async def delete(self):
         await self._clerk.delete(NOTE)
 
+    async def pop(self):
+        await self._clerk.put(NOTE, "1", keep_ttl=True)
+        await self._clerk.pop(NOTE)
+
     async def cas(self):
         await self._clerk.cas(LOW, "0", "1")
 
@@ -115,6 +119,9 @@ class Calls:
 
     async def get(self):
         await self._clerk.get(LOW)
+
+    async def exists(self):
+        await self._clerk.exists(LOW)
 
     async def ttl(self):
         await self._clerk.ttl(LOW)

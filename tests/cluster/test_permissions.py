@@ -84,6 +84,7 @@ CLERK = (
     (READ, "multi_get", [KEY, NEAR]),
     (READ, "read_atomic", [KEY, NEAR]),
     (READ, "read_atomic", [KEY, FAR]),
+    (READ, "exists", KEY),
     (READ, "ttl", KEY),
     (READ, "get_entry", KEY),
     (READ, "get_entries", [KEY, NEAR]),
@@ -114,6 +115,8 @@ CLERK = (
     (WRITE, "delete_if", KEY, 1),
     (WRITE, "incr", KEY),
     (WRITE, "put", KEY, "1", {"ttl": 60}),
+    (WRITE, "put", KEY, "1", {"keep_ttl": True}),
+    (WRITE, "pop", KEY),
     (WRITE, "expire", KEY, 60),
     (READ, "holder", KEY),
     (WRITE, "lock", KEY, {"wait": 0}),
@@ -556,6 +559,18 @@ async def by_command(name, *arguments):
     return PermissionDenied(done.stderr) if "PermissionDenied" in done.stderr else done.output
 
 
+async def by_clerk_with_data(site, clerk, name, *arguments):
+    """Like `by_clerk`, but create the key of a `pop`, which writes only if its key exists."""
+    if name != "pop" or arguments[0] in (THERE, ABSENT):
+        return await by_clerk(clerk, name, *arguments)
+    (key,) = arguments
+    async with AsyncShardClerk(["c:1"], dialer=AuthorizingDialer(site, "root")) as boss:
+        await boss.put(key, "1")
+        result = await by_clerk(clerk, name, key)
+        assert await boss.delete(key) == isinstance(result, PermissionDenied)
+    return result
+
+
 async def by_redis(boss, clerk, name, *arguments):
     """Run a command on database 0 of a Redis proxy with this prefix."""
     prefix = b""
@@ -593,10 +608,10 @@ async def open_api(site, user, api):
                 yield partial(by_redis, boss, clerk)
         case "clerk":
             with ShardClerk(["c:1"], timeout=5) as clerk:
-                yield partial(by_clerk, clerk)
+                yield partial(by_clerk_with_data, site, clerk)
         case "async clerk":
             async with AsyncShardClerk(["c:1"], timeout=5, dialer=AuthorizingDialer(site, user)) as clerk:
-                yield partial(by_clerk, clerk)
+                yield partial(by_clerk_with_data, site, clerk)
 
 
 # ---- The table of calls

@@ -101,6 +101,8 @@ CALLS = {
     "put_if_absent": lambda: clerk.put_if_absent("k", "3"),
     "put_if": lambda: clerk.put_if("conditional", "1", 0),
     "delete_if": lambda: clerk.delete_if("conditional", 1),
+    "pop": lambda: (clerk.put("popped", "1", keep_ttl=True), clerk.pop("popped")),
+    "exists": lambda: clerk.exists("k"),
     "history": lambda: list(clerk.history("k", since=0, allow_gaps=True)),
     "undo": lambda: clerk.undo("k", since=0, partial=True),
     "incr": lambda: clerk.incr("k"),
