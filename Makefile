@@ -143,7 +143,7 @@ tests-for: venv
 	$(BIN)/python -m scripts.mutate --tests-for $(or $(FILE),$(error name a source file, as in FILE=raft/wal.py))
 
 # Kills, pauses and partitions real processes and migrates shards under load for CHAOS_SECONDS. It then checks
-# the history for linearizability and strict serializability.
+# the history of clerks and HTTP callers for linearizability and strict serializability.
 chaos: venv
 	$(BIN)/python -m tests.chaos.run --seconds $(CHAOS_SECONDS)
 

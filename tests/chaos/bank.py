@@ -51,7 +51,9 @@ class Bank:
         self._is_open = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def begin(self, clerks: Sequence[AsyncShardClerk], replicas: Sequence[str]) -> None:
+    async def begin(
+        self, clerks: Sequence[AsyncShardClerk], replicas: Sequence[str], http_proxies: Sequence[str]
+    ) -> None:
         await asyncio.gather(*(clerks[-1].put(account(n), str(BALANCE)) for n in range(ACCOUNTS)))
         self._is_open.set()
         for number in range(CALLERS):

@@ -21,6 +21,7 @@ from typing import cast
 from shardkv.client import AsyncShardClerk
 from tests.chaos.blocking import BlockingCaller
 from tests.chaos.grpc_channel import RealChannel
+from tests.chaos.http_callers import HttpCallers
 from tests.chaos.time_limits import TimeLimitedCaller
 from tests.check.linearizability import NotLinearizable, Operation, check
 from tests.check.serializability import Appended, NotSerializable, check_appends
@@ -33,6 +34,7 @@ CALLERS = 6  # Each clerk has this many callers that make single calls.
 TRANSACTING = 2  # Each clerk has this many callers that run transactions.
 LONE_CLERKS = 12  # This many blocking clerks have one caller each, and so use the direct path.
 GRPC_CALLERS = 8  # This many callers share a gRPC channel with a retry policy.
+HTTP_CALLERS = 12  # This many callers send each request to any of the HTTP proxies.
 CHECK_SECONDS = 300.0
 KEPT = Path("chaos-history.pickle").absolute()  # The run then changes its working directory.
 
@@ -63,7 +65,8 @@ class History:
 
 
 class Calls:
-    def __init__(self, rng: Random) -> None:
+    def __init__(self, rng: Random, key_policy: str) -> None:
+        """`key_policy` says what HTTP callers do with an Idempotency-Key when they repeat a write."""
         self._work = Workload(rng.getrandbits(32), keys=KEYS)
         self._transacting = Transacting(rng.getrandbits(32), letters=KEYS)
         self._final: Mapping[bytes, bytes | None] = {}
@@ -71,12 +74,16 @@ class Calls:
         self._grpc_seed = rng.getrandbits(32)
         self._grpc_final: Mapping[bytes, bytes | None] = {}
         self._limited_final: Mapping[bytes, bytes | None] = {}
+        self._http = HttpCallers(rng.getrandbits(32), self._work, key_policy)
 
-    async def begin(self, clerks: Sequence[AsyncShardClerk], replicas: Sequence[str]) -> None:
+    async def begin(
+        self, clerks: Sequence[AsyncShardClerk], replicas: Sequence[str], http_proxies: Sequence[str]
+    ) -> None:
         self._channel = RealChannel(replicas)
         keys = [key[:2] + b"grpc" for key in self._work.keys[::4]]  # No other workload deletes or checks these.
         self._grpc = GrpcCallers(self._grpc_seed, keys, self._channel.call)
         self._grpc.start(GRPC_CALLERS)
+        self._http.start(http_proxies, HTTP_CALLERS)
         # The workload's range deletes reach from each of its keys to the next letter, so these sort before.
         self._limited = TimeLimitedCaller([key[:2] + b"deadline" for key in (keys[0], keys[-1])])
         await self._limited.start(clerks[0]._controllers)
@@ -99,6 +106,7 @@ class Calls:
         await self._work.stop()
         await self._transacting.stop()
         await self._grpc.stop()
+        await self._http.stop()
         await self._limited.stop()
         await self._channel.close()
         for caller in self._lone:
@@ -106,6 +114,7 @@ class Calls:
 
     async def read_all(self, clerk: AsyncShardClerk) -> None:
         await self._work.read_all(clerk)
+        await self._http.read_all(clerk)
         self._final = await clerk.multi_get(self._transacting.keys)
         self._grpc_final = await clerk.multi_get(self._grpc.keys)
         self._limited_final = await clerk.multi_get(self._limited.keys)
@@ -123,6 +132,7 @@ class Calls:
         silence = max((b - a for a, b in pairwise(answered)), default=inf)
         print(f"{silence:8.2f}  s: the longest in which nobody got a reply", flush=True)
         is_truthful = self._verify_grpc()
+        is_truthful &= self._http.verify()
         is_truthful &= bool(self._limited_final) and self._limited.verify(self._limited_final)
         KEPT.write_bytes(pickle.dumps(History(history, self._transacting.history, self._final)))
         try:

@@ -25,6 +25,7 @@ from shardkv.wire.rpc.status import fetch_status
 from tests.chaos.site import CLIENTS, Site
 
 FLIPPED_BYTES = 16
+HTTP_PROXY_UPTIME_SECONDS = 1.0  # A restarted proxy gets this time to take on writes before its next fault.
 
 
 class Faults:
@@ -35,15 +36,17 @@ class Faults:
         # These groups have a corrupt replica. Each has at most one at a time.
         self._repairing: set[int] = set()
         self._corruptions: Counter[str] = Counter()  # This counts the corruptions of each process.
+        self._healthy_http_proxies = list(site.http_proxies)
         self._under_way: dict[asyncio.Task[None], str] = {}
         self._failed: list[str] = []
 
     def draw(self) -> None:
-        """Start a fault, unless a third of the processes is still recovering.
+        """Start a fault of an HTTP proxy, and one of the cluster, unless a third of it is still recovering.
 
         A start takes long on a busy machine. With more faults the callers would only wait, and there would be
         nothing to check.
         """
+        self._disturb_http_proxy()
         if 3 * len(self._busy) > len(self._cluster.processes):
             return
         self._rng.choices(
@@ -122,6 +125,37 @@ class Faults:
         os.kill(process.pid, signal.SIGCONT)
         self._busy.discard(process.address)
 
+    def _disturb_http_proxy(self) -> None:
+        """Kill, stop or pause an HTTP proxy, unless it is the last healthy one."""
+        if len(self._healthy_http_proxies) < 2:
+            return
+        process = self._rng.choice(self._healthy_http_proxies)
+        self._healthy_http_proxies.remove(process)
+        (number,) = self._rng.choices([signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP], [3, 1, 1])
+        self.counts[f"{number.name} of an HTTP proxy"] += 1
+        if number == signal.SIGSTOP:
+            fault = self._pause_http_proxy(process, self._rng.choice([0.3, 1.5, 4.0]))
+        else:
+            fault = self._restart_http_proxy(process, number)
+        self._begin(f"{number.name} of the HTTP proxy {process.address}", fault)
+
+    async def _pause_http_proxy(self, process: Process, seconds: float) -> None:
+        """Callers repeat their writes elsewhere meanwhile, and the proxy then sends its stale copies."""
+        os.kill(process.pid, signal.SIGSTOP)
+        await self._continue(process, seconds)
+        self._healthy_http_proxies.append(process)
+
+    async def _restart_http_proxy(self, process: Process, number: signal.Signals) -> None:
+        """A proxy that ignores SIGTERM is not killed, so `end` reports it."""
+        os.kill(process.pid, number)
+        while process.running:
+            await asyncio.sleep(0.1)
+        await self._site.act(self._cluster.start, process)
+        while not process.listens:
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(HTTP_PROXY_UPTIME_SECONDS)
+        self._healthy_http_proxies.append(process)
+
     def _corrupt(self) -> None:
         """Flip bytes in one replica's table file. At most one replica of a group has a corrupt state at a time.
 
@@ -174,14 +208,14 @@ class Faults:
             await asyncio.sleep(0.2)
 
     def _partition(self) -> None:
-        """Partition one or two processes from the rest. The clients are on one of the sides, and some
-        partitions are one-way.
+        """Partition one or two processes from the rest. The clients and each HTTP proxy are on one of the
+        sides, and some partitions are one-way.
         """
         names = [process.address for process in self._cluster.processes]
         side = set(self._rng.sample(names, self._rng.choice([1, 1, 2])))
-        if self._rng.random() < 0.5:
-            side.add(CLIENTS)
-        rest = {*names, CLIENTS} - side
+        callers = [CLIENTS, *(process.address for process in self._site.http_proxies)]
+        side |= {caller for caller in callers if self._rng.random() < 0.5}
+        rest = {*names, *callers} - side
         out, into = {(a, b) for a in side for b in rest}, {(b, a) for a in side for b in rest}
         kind = self._rng.choice(["cut", "cut", "cut out", "cut in"])
         self.counts["network cut"] += 1

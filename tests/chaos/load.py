@@ -13,8 +13,10 @@ from shardkv.client import AsyncShardClerk
 class Load(Protocol):
     """Callers that run until `end` is called."""
 
-    async def begin(self, clerks: Sequence[AsyncShardClerk], replicas: Sequence[str]) -> None:
-        """Start the callers on all clerks, before any fault. `replicas` are the addresses for gRPC callers."""
+    async def begin(
+        self, clerks: Sequence[AsyncShardClerk], replicas: Sequence[str], http_proxies: Sequence[str]
+    ) -> None:
+        """Start the callers on all clerks, before any fault. The addresses are for gRPC and HTTP callers."""
 
     def answered(self) -> int:
         """The number of answered calls so far."""

@@ -24,21 +24,23 @@ from shardkv.client import AsyncShardClerk
 from tests.chaos.bank import Bank
 from tests.chaos.calls import CHECK_SECONDS, Calls
 from tests.chaos.faults import Faults
+from tests.chaos.http_callers import KEY_POLICIES
 from tests.chaos.load import Load
 from tests.chaos.site import Site, ended
 
 START_SECONDS = 120.0
 SETTLE_SECONDS = 120.0  # The timeout of each step of the recovery.
 TIMEOUTS = (5.0, 60.0, 60.0)  # The timeouts of the clerks.
+HTTP_PROXIES = 3  # Two of them may be down at once.
 PROGRESS_SECONDS = 5.0  # The interval between two progress lines.
 # The next fault waits for this many replies, because on a busy machine faults without traffic prove nothing.
 REPLIES_BETWEEN_FAULTS = 100
 MAX_FAULT_DELAY_SECONDS = 10.0  # It waits at most this long.
 
 
-async def run(seconds: float, rng: Random, load: Load, groups: int) -> bool:
+async def run(seconds: float, rng: Random, load: Load, groups: int, http_proxies: int) -> bool:
     """Run the chaos test. Returns whether all guarantees held and the cluster recovered."""
-    site = Site(groups, rng)
+    site = Site(groups, http_proxies, rng)
     faults = Faults(site, rng)
     clerks = [AsyncShardClerk(site.controllers, timeout=timeout) for timeout in TIMEOUTS]
     wrong = ["the run broke off"]
@@ -46,7 +48,8 @@ async def run(seconds: float, rng: Random, load: Load, groups: int) -> bool:
         opening = asyncio.ensure_future(site.open(joined=groups - 1))
         wrong = await ended("the start", START_SECONDS, opening) or await site.settle(START_SECONDS)
         if not wrong:
-            await load.begin(clerks, [each.address for each in site.cluster.processes if each.gid])
+            replicas = [each.address for each in site.cluster.processes if each.gid]
+            await load.begin(clerks, replicas, [each.address for each in site.http_proxies])
             await _inject_faults(seconds, rng, load, faults)
             wrong = await _recover(site, faults, load, clerks[1])
     except asyncio.CancelledError:  # Ctrl-C
@@ -107,6 +110,12 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, default=int(time.time()))
     parser.add_argument("--bank", action="store_true", help="transfers between accounts, whose sum has to stay")
+    parser.add_argument(
+        "--idempotency-key",
+        choices=KEY_POLICIES,
+        default="keep",
+        help="what HTTP callers do with this header in a repeated write: unless they keep it, the run fails",
+    )
     options = parser.parse_args()
     ignore_callers_variables()
     enter_empty_directory()
@@ -114,11 +123,12 @@ def main() -> None:
     logging.getLogger("shardkv").setLevel(logging.ERROR)
     print(f"seed {options.seed}", flush=True)
     rng = Random(options.seed)
-    load, groups = (Bank(rng), 4) if options.bank else (Calls(rng), 3)
+    load = Bank(rng) if options.bank else Calls(rng, options.idempotency_key)
+    groups, http_proxies = (4, 0) if options.bank else (3, HTTP_PROXIES)
     # Every step has a timeout. If one fails to fire, this prints where the run hangs, and ends it.
     bound = options.seconds + 2 * START_SECONDS + 6 * SETTLE_SECONDS + CHECK_SECONDS
     faulthandler.dump_traceback_later(bound, exit=True)
-    sys.exit(not asyncio.run(run(options.seconds, rng, load, groups)))
+    sys.exit(not asyncio.run(run(options.seconds, rng, load, groups, http_proxies)))
 
 
 if __name__ == "__main__":

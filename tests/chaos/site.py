@@ -20,7 +20,7 @@ from bench.live import free_port_base
 from shardkv.observe.consistency_check import CheckNotStarted, check_controllers, check_group
 from shardkv.observe.diagnosis import problems, unserved_reasons
 from shardkv.observe.overview import Overview, fetch_overview
-from shardkv.process.local_cluster import Cluster, Process
+from shardkv.process.local_cluster import HTTP_PROXY, Cluster, Process
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.rpc.dialer import TcpDialer
@@ -52,25 +52,31 @@ class _Cluster(Cluster):
 
 
 class Site:
-    def __init__(self, groups: int, rng: Random) -> None:
+    def __init__(self, groups: int, http_proxies: int, rng: Random) -> None:
         self.gids = range(1, groups + 1)
         self.directory = Path(tempfile.mkdtemp(prefix="shardkv-chaos-"))
         self.cluster = _Cluster(self.directory, shards=SHARDS)
         count = CONTROLLERS + groups * REPLICAS
-        base = free_port_base(2 * count)
+        base = free_port_base(2 * count + http_proxies)
         self.cluster.plan(CONTROLLERS, groups, REPLICAS, base)
         for process in self.cluster.processes:
             host, _, port = process.address.rpartition(":")
             process.listen = f"{host}:{int(port) + count}"
+        # Callers reach the HTTP proxies directly. Partitions affect only their connections to the cluster.
+        self.http_proxies = [self._plan_http_proxy(n, base + 2 * count + n) for n in range(http_proxies)]
+        self.processes = [*self.cluster.processes, *self.http_proxies]
         self.controllers = self.cluster.addresses("controller", 0)
         self.cuts = Partitions()
-        who = OwnerLookup(lambda: {process.pid: process.address for process in self.cluster.processes}, CLIENTS)
+        who = OwnerLookup(lambda: {process.pid: process.address for process in self.processes}, CLIENTS)
         self._proxies = [
             Proxy(process.address, process.address, process.listen, self.cuts, who)
             for process in self.cluster.processes
         ]
         self.dialer = TcpDialer(self.cluster.cluster)
         self.controller = ControllerClient(self.controllers, self.dialer, rng)
+
+    def _plan_http_proxy(self, index: int, port: int) -> Process:
+        return Process(HTTP_PROXY, 0, index, f"127.0.0.1:{port}", 0, str(self.directory / f"http-{index}"))
 
     async def open(self, joined: int) -> None:
         """Start all processes, and let the first groups join. Raises TimeoutError, AdminRefused,
@@ -79,15 +85,17 @@ class Site:
         for proxy in self._proxies:
             await proxy.open()
         await self.act(self.cluster.start_all)
+        for process in self.http_proxies:
+            await self.act(self.cluster.start, process)
         # A proxy closes the connections to a process that is still starting, and a join would fail on that.
-        while not all(process.listens for process in self.cluster.processes):
+        while not all(process.listens for process in self.processes):
             await asyncio.sleep(0.1)
         for gid in self.gids[:joined]:
             await self.join(gid)
 
     async def close(self, keep: bool) -> None:
         """Stop the cluster. With `keep`, leave the processes' logs and data for an investigation."""
-        await self.act(self.cluster.stop_all)
+        await self.act(self.cluster.stop, self.processes)
         await self.dialer.close()
         for proxy in self._proxies:
             await proxy.close()
@@ -109,14 +117,14 @@ class Site:
         """Processes that ended by themselves."""
         return [
             f"{_named(process)} died by itself: {self.cluster.exit_reason(process)}"
-            for process in self.cluster.processes
+            for process in self.processes
             if not process.running
         ]
 
     def unexpected_errors(self) -> list[str]:
         """Unexpected errors. Their tracebacks are in the processes' logs."""
         found = []
-        for process in self.cluster.processes:
+        for process in self.processes:
             lines = (Path(process.data) / "log").read_text(errors="replace").splitlines()
             errors = [before for before, line in pairwise(lines) if line.startswith("Traceback")]
             found += [f"{_named(process)}: {line[:300]}" for line in errors[:MAX_REPORTED_ERRORS]]
@@ -164,6 +172,8 @@ class Site:
 
 
 def _named(process: Process) -> str:
+    if process.role == HTTP_PROXY:
+        return f"HTTP proxy {process.index + 1} ({process.address})"
     return f"{process.role} {process.gid or ''}".strip() + f" replica {process.index + 1} ({process.address})"
 
 
