@@ -146,6 +146,14 @@ def test_the_limits_of_bodies_follow_the_servers_limit_for_a_value(monkeypatch, 
         assert http.post("Put", {"key": b64(b"k"), "value": b64(bytes(value_bytes))}).status == 200
 
 
+def test_a_call_in_json_may_have_73728_fields_and_elements(http):
+    def failure_with(elements):
+        return http.post("Get", {"unknown": [0] * elements}).failure
+
+    assert failure_with(73_728) == (400, "invalid")  # This one is parsed.
+    assert failure_with(73_729) == (400, "too-large")
+
+
 def test_a_request_line_may_have_64_kib(http):
     # aiohttp's parser in C counts only the target, and its parser in Python the whole line.
     longest = "/".ljust(64 * KIB - len("GET  HTTP/1.1"), "a")
@@ -169,11 +177,15 @@ def test_the_largest_connection_is_closed_when_all_buffers_are_full(stepped, cal
     assert metric(Client(stepped.port), TURNED_AWAY, reason="its buffers use too much memory") == 1
 
 
+def shrink_send_buffers(stepped):
+    for connection in list(stepped.proxy.connections):
+        connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8 * KIB)
+
+
 def connect_readers(stepped, callers, number):
     """With large buffers, the kernel would take further bytes at some later time, as if the caller had read."""
     readers = [callers(stepped, receive_buffer_bytes=8 * KIB).log_in() for _ in range(number)]
-    for connection in list(stepped.proxy.connections):
-        connection.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 8 * KIB)
+    shrink_send_buffers(stepped)
     return readers
 
 
@@ -218,7 +230,7 @@ def test_an_idle_connection_is_closed_after_10_minutes_but_a_quiet_watch_is_not(
         assert not watch.is_closed and used.status_of("/health") == 200
 
 
-def test_a_client_that_does_not_read_for_30_seconds_is_disconnected(http, stepped, callers):
+def test_a_client_that_reads_nothing_is_disconnected_after_30_to_60_seconds(http, stepped, callers):
     document = http("GET", "/v1/openapi.json").body
     stalled, resumed = connect_readers(stepped, callers, 2)
     connections = list(stepped.proxy.connections)
@@ -232,9 +244,20 @@ def test_a_client_that_does_not_read_for_30_seconds_is_disconnected(http, steppe
             for _ in range(UNREAD_RESPONSES):
                 assert b"200 OK" in responses.readline()
                 assert responses.read(int(parse_headers(responses)["Content-Length"])) == document
-        stepped.advance(0.2)
+        stepped.advance(30.3)
         until(lambda: len(stepped.proxy.connections) == 1)
         assert resumed.status_of("/health") == 200
+
+
+def test_a_client_that_reads_slowly_stays_connected(http, stepped, callers):
+    assert http("PUT", "/v1/kv/slow", bytes(MIB)).status == 204
+    (reader,) = connect_readers(stepped, callers, 1)
+    with HTTPResponse(reader.send("GET /v1/kv/slow").socket) as reply:
+        reply.begin()
+        with stepped.stopped_clock():
+            for _ in range(8):
+                stepped.advance(25)
+                assert len(reply.read(MIB // 8)) == MIB // 8
 
 
 # ---- Watches, requests and connections
@@ -399,19 +422,26 @@ def is_listening(port):
         return probe.connect_ex((HERE, port)) == 0
 
 
-def test_a_proxy_that_stops_finishes_open_requests_for_5_seconds(stepped, callers):
+def test_a_proxy_that_stops_finishes_open_requests_for_4_seconds_and_closes_after_5(stepped, callers):
     in_time, late, monitor = (callers(stepped).log_in() for _ in range(3))
+    unread = callers(stepped, receive_buffer_bytes=8 * KIB).log_in()
+    shrink_send_buffers(stepped)
     with stepped.stopped_clock():
         in_time.begin_invalid_call()
         late.begin()
+        request_without_reading(unread)
+        until(lambda: any(each.writing_paused for each in list(stepped.proxy.connections)))
         closing = stepped.begin_close()
         until(lambda: not is_listening(stepped.port))
         assert monitor.status_of("/health") == 503
-        stepped.advance(4.9)
+        stepped.advance(3.9)
         assert in_time.finish().failure == (400, "invalid")
-        assert not closing.done() and not late.is_closed
         stepped.advance(0.2)
-        until(lambda: late.is_closed)
+        assert late.reply().failure == (503, "not-reachable")
+        stepped.advance(0.8)
+        assert stepped.proxy.connections and not closing.done()
+        stepped.advance(0.2)
+        until(lambda: not stepped.proxy.connections)
 
 
 def test_sigterm_ends_the_process_although_a_request_stays_open(cluster, callers):
@@ -426,8 +456,7 @@ def test_sigterm_ends_the_process_although_a_request_stays_open(cluster, callers
 # ---- A cluster that is down
 
 TIMEOUT_SECONDS = 1
-# A request may first wait for the check of its login. The remainder is a margin for a busy machine.
-MAX_SECONDS = 2 * TIMEOUT_SECONDS + 3
+MAX_SECONDS = TIMEOUT_SECONDS + 3  # The margin is for a busy machine.
 
 
 @contextmanager
@@ -501,3 +530,8 @@ def test_requests_fail_in_time_and_truthfully_while_the_cluster_is_down(outage):
             applied = [key for key in claims if clerk.get(key) is not None and not key.endswith("once")]
         assert all(claims[key] for key in applied)
         assert not claims["new/put"], "a write that was never sent has no unknown outcome"
+
+
+def test_the_timeout_of_a_request_includes_the_check_of_its_login(cluster):
+    with http_proxy(cluster) as (_, http), paused(cluster):
+        assert not may_be_applied(lambda: http("PUT", "/v1/kv/unsent", "v", Connect_Timeout_Ms="500"))
