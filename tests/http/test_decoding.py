@@ -12,7 +12,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import GRPC_CODES, CallFailed
 from shardkv.http.errors import HTTP_STATUSES
 from shardkv.http.proto_json import from_json
-from shardkv.http.targets import Query, percent_decode
+from shardkv.http.targets import Query, parse_number, percent_decode
 
 PIECES = [
     b"/",
@@ -91,6 +91,13 @@ def test_other_text_is_never_taken_for_base64(text):
 def test_a_malformed_message_is_an_error(body):
     with pytest.raises(ValueError):
         from_json(pb.PutRequest, body)
+
+
+@pytest.mark.parametrize("text", ["", "x", "-1", "+1", "1_0", " 1", "1.0", "١", "0", "11"])
+def test_a_number_has_only_digits_and_lies_in_its_range(text):
+    assert [parse_number(valid, "limit", 1, 10) for valid in ("1", "010")] == [1, 10]
+    with pytest.raises(CallFailed, match="limit must be a whole number from 1 to 10"):
+        parse_number(text, "limit", 1, 10)
 
 
 def test_every_error_of_the_service_has_an_http_status():

@@ -417,6 +417,13 @@ def test_metrics_count_requests_and_connections(stepped, callers):
     until(lambda: metric(http, "shardkv_http_connections") == 2)  # The second one requests the metrics.
 
 
+def test_a_watch_is_counted_without_its_duration(stepped):
+    http = Client(stepped.port)
+    assert http("GET", "/v1/watch?prefix=quiet/&limit=1").status == 200
+    until(lambda: metric(http, "shardkv_http_requests_total", route="watch", status="200") == 1)
+    assert metric(http, "shardkv_http_request_seconds_count", route="watch") == 0
+
+
 def is_listening(port):
     with socket.socket() as probe:
         return probe.connect_ex((HERE, port)) == 0
@@ -530,6 +537,15 @@ def test_requests_fail_in_time_and_truthfully_while_the_cluster_is_down(outage):
             applied = [key for key in claims if clerk.get(key) is not None and not key.endswith("once")]
         assert all(claims[key] for key in applied)
         assert not claims["new/put"], "a write that was never sent has no unknown outcome"
+
+
+def test_a_body_that_is_too_large_is_rejected_in_time_while_the_groups_are_silent(cluster, stepped, callers):
+    caller = callers(stepped).log_in()
+    with paused(cluster):
+        started_at = time.monotonic()
+        caller.send("PUT /v1/kv/large", f"Content-Length: {2 * MIB}\r\nConnect-Timeout-Ms: 200\r\n")
+        assert caller.reply().failure == (413, "too-large")
+        assert time.monotonic() - started_at < MAX_SECONDS
 
 
 def test_the_timeout_of_a_request_includes_the_check_of_its_login(cluster):

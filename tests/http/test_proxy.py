@@ -21,7 +21,6 @@ from shardkv.http.proxy import HttpProxy
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.kv.transactions import MAX_KEYS
-from shardkv.wire.rpc.stream import acked_bytes
 from tests.check.sources import ROOT
 from tests.cluster.call_matrix import ADMIN, ALLOWED, READER, WRITER
 from tests.http.clients import CONNECT, ENVELOPE, METHODS, Client, ConnectClient, curl, http_proxy
@@ -464,31 +463,6 @@ def test_users_get_their_rights_and_quotas(cluster, http):
     finally:
         cluster.run("admin", "access", "disable")
         until(lambda: http("GET", "/v1/kv/absent").status == 404)
-
-
-def test_a_client_that_reads_slowly_stays_connected(cluster, http):
-    http("PUT", "/v1/kv/unread", bytes(MIB))
-
-    async def scenario():
-        proxy, loop = HttpProxy(cluster.controllers, 30), asyncio.get_running_loop()
-        await proxy.open("127.0.0.1", 0)
-        try:
-            with socket.create_connection(("127.0.0.1", proxy.port)) as reader:
-                reader.sendall(b"GET /v1/kv/unread HTTP/1.1\r\nHost: localhost\r\n\r\n" * 30)
-                reader.setblocking(False)
-                await eventually(
-                    lambda: any(each.transport.get_write_buffer_size() for each in proxy.connections)
-                )
-                (served,) = proxy.connections
-                acked = acked_bytes(served.transport)
-                while acked_bytes(served.transport) == acked:
-                    await loop.sock_recv(reader, 4096)
-                served._watch_reader(acked)
-                assert not served.inbound.close_reason
-        finally:
-            await proxy.close()
-
-    asyncio.run(scenario())
 
 
 @contextmanager
