@@ -234,11 +234,14 @@ FOR = {
     "redis": """
         (shardkv load --from redis://127.0.0.1/zero 2>&1 || true) | grep "^shardkv: --from takes "
     """,
-    "web": """
-        shardkv up --detach --port 0 --web-port $WEB --groups 1 --replicas 1 --controllers 1
+    # This includes the README's example for curl.
+    "web": r"""
+        shardkv up --detach --port 0 --web-port $WEB --http-port $HTTP --groups 1 --replicas 1 --controllers 1
+        trap "shardkv down" EXIT
         python -c "import sys, urllib.request as http; assert b'shardkv' in http.urlopen(sys.argv[1]).read()" \
             http://127.0.0.1:$WEB/
-        shardkv down
+        grep '^curl ' $DOCS/../README.md | sed "s/:7480/:$HTTP/" > example.sh
+        bash -e example.sh | grep -Ex 'hello\[\{"key": "greeting", "value": "hello", "version": [0-9]+\}]'
     """,
 }
 # `web` includes a server, and the others are for developers.
@@ -280,7 +283,9 @@ def test_an_extra_alone_does_what_it_is_for(
                     (there / cache).symlink_to(package.locate_file(cache))
     bare = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
     bare["PATH"] = f"{tmp_path}/env/bin:{bare['PATH']}"
-    bare |= {"HERE": shardkv_cluster.controllers[0], "WEB": str(free_port_base(1)), "DOCS": str(ROOT / "docs")}
+    bare |= {"HERE": shardkv_cluster.controllers[0], "DOCS": str(ROOT / "docs")}
+    port = free_port_base(2)
+    bare |= {"WEB": str(port), "HTTP": str(port + 1)}
     pip = [sys.executable, "-m", "pip", "--python", tmp_path / "env", "--disable-pip-version-check"]
     subprocess.run([*pip, "install", "--quiet", "--no-deps", "--no-compile", wheel], check=True, env=bare)
     script = ["bash", "-euxo", "pipefail", "-c", FOR[extra]]
