@@ -48,7 +48,7 @@ http {{
 
 
 @contextmanager
-def nginx_before(upstream, directory, read_timeout_ms=600_000):
+def nginx_before(upstream, directory, read_timeout_ms=600_000, advice=ADVICE):
     """Run nginx in front of the proxy of the client `upstream`, and yield a client of nginx."""
 
     def is_listening():
@@ -58,7 +58,7 @@ def nginx_before(upstream, directory, read_timeout_ms=600_000):
 
     port = free_port_base(1)
     configuration = CONFIGURATION.format(
-        port=port, upstream_port=upstream.port, read_timeout_ms=read_timeout_ms, advice=ADVICE
+        port=port, upstream_port=upstream.port, read_timeout_ms=read_timeout_ms, advice=advice
     )
     (directory / "nginx.conf").write_text(configuration)
     with subprocess.Popen(["nginx", "-p", directory, "-c", "nginx.conf", "-e", "stderr"]) as process:
@@ -84,10 +84,13 @@ def next_event(response):
     return event
 
 
-def test_each_event_arrives_before_the_next_write(http, tmp_path):
-    with nginx_before(http, tmp_path) as nginx, watch(nginx, "prefix=unbuffered/") as events:
+# With HTTP/1.0, only the proxy's header X-Accel-Buffering keeps nginx from holding events back.
+@pytest.mark.parametrize("advice", [ADVICE, "proxy_http_version 1.0;"], ids=["advised", "http-1.0"])
+def test_each_event_arrives_before_the_next_write(http, tmp_path, advice):
+    key = tmp_path.name  # The cases share a cluster.
+    with nginx_before(http, tmp_path, advice=advice) as nginx, watch(nginx, f"prefix={key}") as events:
         for value in ("1", "2", "3"):
-            assert nginx("PUT", "/v1/kv/unbuffered/key", value).status == 204
+            assert nginx("PUT", f"/v1/kv/{key}", value).status == 204
             assert next_event(events)["value"] == value
 
 
