@@ -48,6 +48,7 @@ class Exchange:
         self.path, self.query = split_target(request.raw_path)
         self._waited_seconds = 0.0  # The waits for the cluster before the first call count toward its timeout.
         self.stream: Any = None  # The response, once it has begun as a stream.
+        self.requested_timeout: float | None = None  # In seconds.
         self._deadline = 0.0  # That of the current call, by the event loop's clock.
         self.has_sent_write = False
 
@@ -57,10 +58,10 @@ class Exchange:
         """The value of a header. Several lines count as one list (RFC 9110, 5.3), so that none is ignored."""
         return ", ".join(self.headers.getall(name)) if name in self.headers else None
 
-    @property
-    def requested_timeout(self) -> float | None:
-        text = self.header("Connect-Timeout-Ms")
-        return None if text is None else parse_number(text, "Connect-Timeout-Ms", 1, MAX_TIMEOUT_MS) / 1000
+    def read_timeout(self) -> None:
+        """Set `requested_timeout`. An invalid one is an error even if the request needs no call."""
+        if (text := self.header("Connect-Timeout-Ms")) is not None:
+            self.requested_timeout = parse_number(text, "Connect-Timeout-Ms", 1, MAX_TIMEOUT_MS) / 1000
 
     @property
     def timeout(self) -> float:

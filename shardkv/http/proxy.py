@@ -184,6 +184,7 @@ class HttpProxy(Proxy):
             raise HttpError(405, ErrorCode.UNIMPLEMENTED, f"this route takes only {allowed}", Allow=allowed)
         if not route.needs_login:
             return await route.serve(exchange)
+        exchange.read_timeout()
         PRINCIPAL.set(await self._authenticate(exchange, may_reuse_session=route.calls_groups))
         self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
         if not route.is_stream:
