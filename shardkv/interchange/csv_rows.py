@@ -33,6 +33,10 @@ from shardkv.wire.util.text_files import MAX_BYTES
 
 # Titles with line breaks may extend a header by this many lines.
 MAX_HEADER_LINES = 200
+TITLE_NAMES_KEY = (
+    "this row and an earlier one both name the key's column: if that one is a title, delete it. "
+    "If this row is data, move it down"
+)
 # This gives the same bytes as the client's codec JSON, because the servers compare values by their bytes.
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
 
@@ -98,6 +102,7 @@ class _RowTable:
         # The number of columns up to the last named one. A spreadsheet may add empty ones after it.
         self._width = 1 + max(self._titles)
         self._unnamed = [at for at in range(self._width) if at not in self._titles]
+        self._is_first_row = True
         self._known_names = {self.names[at] for at in self._titles}
 
     def looks_like_data(self, line: str) -> bool:
@@ -119,6 +124,9 @@ class _RowTable:
         self._check_shape(cells)
         if self._is_repeated_header(cells):
             return None
+        if self._is_first_row and self.names[self._key] in column_names(cells):
+            raise ValueError(TITLE_NAMES_KEY)
+        self._is_first_row = False
         row = {title: cells[at] for at, title in self._titles.items()}
         return Record(number, cells[self._key].encode(), _encode(row).encode(), None)
 

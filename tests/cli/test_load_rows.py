@@ -72,7 +72,7 @@ def test_encodings_line_endings_and_gzip_make_no_difference() -> None:
         ('"First\nname",id,"Last\nname"\na,1,b\n', {"First\nname": "a", "id": "1", "Last\nname": "b"}),
         ('id,"a, b"\n1, x \n', {"id": "1", "a, b": " x "}),
         ("id;price;ok\n1;1,50;true\n", {"id": "1", "price": "1,50", "ok": "true"}),
-        ("id,a,A\n1,id,a\n", {"id": "1", "a": "id", "A": "a"}),
+        ("id,a,A\n1,A,a\n", {"id": "1", "a": "A", "A": "a"}),
         ("ID,value,encoding\n1,'a,base64\n", {"ID": "1", "value": "'a", "encoding": "base64"}),
         ("id\n1\n", {"id": "1"}),
         (",x,y\nid,a,b\n1,2,3\n", {"id": "1", "a": "2", "b": "3"}),
@@ -84,8 +84,8 @@ def test_every_cell_is_kept(text: str, row: dict[str, object]) -> None:
     assert read(text) == encoded({b"1": row})
 
 
-def test_a_key_may_be_the_name_of_a_column() -> None:
-    assert list(read("id,a,b\nID,x,y\na,b,z\n")) == [b"ID", b"a"]
+def test_below_the_first_row_any_cell_may_be_the_name_of_a_column() -> None:
+    assert list(read("id,a,b\na,b,z\nID,x,y\n1,id,y\n")) == [b"a", b"ID", b"1"]
 
 
 def test_a_long_table_and_a_long_cell_are_read_whole() -> None:
@@ -139,6 +139,11 @@ def test_the_dialect_applies() -> None:
         ("1, x\nid, a\n2, y\n", "line 1: this row is above the header"),
         ("id,a\n1,x\na,id\n", "line 3: this row looks like a second header"),
         ("id,a,b\n1,x,y\nid,a,c\n", "line 3: this row looks like a second header"),
+        ("Sorted by:,ID\n,\nID,Price\nlamp,3\n", "line 3: this row and an earlier one both name the key's"),
+        (
+            "Products by name, ID\n\nID,Price\nlamp,3\n",
+            "line 3: this row and an earlier one both name the key's",
+        ),
         ("ID\nid;a\n1;x\n", "line 2: this row looks like a second header"),
         ("id,a\n1,x\n ,y\n1,z\n", "line 3: the key is empty; line 4: the key '1' is also in line 2. Give"),
         (
