@@ -71,6 +71,9 @@ ELECTION_SECONDS, ELECTION_POLL_SECONDS = 60.0, 0.05
 # If the `with` block fails, this much of each process's log is printed.
 LOG_TAIL_BYTES = 1500
 
+# The controllers of all test clusters of this process, also of former ones. Any other cluster may be real.
+_test_addresses: set[str] = set()
+
 
 class ClusterFailed(Exception):
     """A command on the throwaway cluster failed. The text has its output."""
@@ -158,7 +161,9 @@ class ThrowawayCluster:
         # Restart an existing cluster without options, because groups may have joined since.
         options = () if self._exists() else self._options
         self._started_in, self._killed = self.directory if options else self._started_in, ()
-        return self.run("up", "--data", str(self.directory), "--detach", *options)
+        output = self.run("up", "--data", str(self.directory), "--detach", *options)
+        _test_addresses.update(self.controllers)
+        return output
 
     def _has_started(self) -> bool:
         """Return whether this object has created the cluster that its clerks connect to."""
@@ -521,7 +526,10 @@ else:
     def _controllers_of(cluster: object) -> list[str]:
         """The addresses in a value of `shardkv_cluster`. An override may be any object, or not yet started."""
         if not isinstance(cluster, ThrowawayCluster):
-            return list(getattr(cluster, "controllers", ()))
+            controllers = getattr(cluster, "controllers", None)
+            if isinstance(controllers, str):
+                return controllers.split(",")
+            return list(controllers) if isinstance(controllers, list | tuple) else []
         from shardkv.process.local_cluster import ClusterError
 
         try:
@@ -537,8 +545,7 @@ else:
 
         def __init__(self) -> None:
             self._must_fail = False
-            self._test_addresses: set[str] = set()  # The controllers of all test clusters, also of former ones.
-            self._running: dict[object, list[str]] = {}  # Their controllers, by the definition of the fixture.
+            self._running: dict[object, list[str]] = {}  # The controllers, by the definition of their fixture.
             self._has_warned = False  # Whether the current test has had its warning.
 
         def pytest_configure(self, config: pytest.Config) -> None:
@@ -549,9 +556,7 @@ else:
             """Warn or fail. `controllers` are those of the test's cluster, or None if it has yet to start."""
             from shardkv.client.endpoint import clusters_from_env
 
-            others = [
-                ",".join(each) for each in set(clusters_from_env) if self._test_addresses.isdisjoint(each)
-            ]
+            others = [",".join(each) for each in set(clusters_from_env) if _test_addresses.isdisjoint(each)]
             if not others:
                 return
             own = f"is {','.join(controllers)}" if controllers else "has no address yet"
@@ -586,7 +591,7 @@ else:
                 return
             if fixturedef.argname == "shardkv_cluster":
                 self._running[fixturedef] = _controllers_of(outcome.get_result())
-                self._test_addresses.update(self._running[fixturedef])
+                _test_addresses.update(self._running[fixturedef])
                 request.addfinalizer(lambda: self._running.pop(fixturedef))
             elif "shardkv_cluster" not in fixturedef.argnames:
                 return

@@ -111,6 +111,18 @@ from shardkv.testing import ThrowawayCluster
 real = ShardClerk(os.environ["SHARDKV_CONTROLLERS"].split(","))
 by_url = ShardClerk.from_url("shardkv://" + os.environ["SHARDKV_CONTROLLERS"])
 
+def test_a_cluster_without_the_fixtures(monkeypatch):
+    with ThrowawayCluster() as cluster:
+        monkeypatch.setenv("SHARDKV_CONTROLLERS", ",".join(cluster.controllers))
+        ShardClerk.from_env().close()
+
+class TestOtherAttribute:
+    @pytest.fixture(params=[3, "elsewhere:1"])
+    def shardkv_cluster(self, request):
+        return type("Cluster", (), {"controllers": request.param})
+
+    def test_it_need_not_be_a_list(self, shardkv_cluster): pass
+
 class TestOwnCluster:
     @pytest.fixture
     def shardkv_cluster(self):
@@ -205,7 +217,7 @@ def test_with_the_setting_each_test_fails_before_it_writes(run_pytest, real, tes
 @pytest.mark.versions
 def test_explicit_addresses_and_test_clusters_pass_with_the_setting(run_pytest, real) -> None:
     output = run_pytest(CAREFUL_TESTS, SETTING)
-    assert "5 passed in" in output, output
+    assert "8 passed in" in output, output
     assert real.get("user/ada") == b"real"
 
 
