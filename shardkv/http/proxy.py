@@ -45,7 +45,10 @@ PROBE_KEY = b"http"  # A login check reads this key while the controllers are do
 CACHED_HOSTS = 64  # Parsing a Host header costs as much as a tenth of a request, so the results are cached.
 LAST_RESPONSE_SECONDS = 1.0  # Open requests fail this long before draining ends, so that their errors arrive.
 CLIENT_CLOSED = 499  # nginx's status for a request whose client has gone.
-LOGIN_HINT = "send the header `Authorization: Bearer NAME:TOKEN`, once and in exactly this form"
+NO_LOGIN = (
+    "the request has no valid login: "
+    "send the header `Authorization: Bearer NAME:TOKEN`, once and in exactly this form"
+)
 NO_SUCH_ROUTE = f"there is no such route: use {KEYS_PATH}KEY or {SERVICE_PATH}METHOD, or see /v1/openapi.json"
 
 
@@ -185,7 +188,7 @@ class HttpProxy(Proxy):
         if not route.needs_login:
             return await route.serve(exchange)
         exchange.read_timeout()
-        PRINCIPAL.set(await self._authenticate(exchange, may_reuse_session=route.calls_groups))
+        PRINCIPAL.set(await self._authenticate(exchange, route))
         self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
         if not route.is_stream:
             return await route.serve(exchange)
@@ -213,16 +216,18 @@ class HttpProxy(Proxy):
             text = f"the proxy is not served for the host {host[:100]!r}: start it with --allow-host NAME"
             raise CallFailed(ErrorCode.DENIED, text)
 
-    async def _authenticate(self, exchange: Exchange, may_reuse_session: bool) -> Principal:
+    async def _authenticate(self, exchange: Exchange, route: Route) -> Principal:
         """Verify the request's login, unless the connection's last request had the same. Raises CallFailed."""
         connection = exchange.connection
         authorization = exchange.headers.getall("Authorization", [])
         session = connection.session
-        if may_reuse_session and session is not None and session.authorization == authorization:
+        if route.calls_groups and session is not None and session.authorization == authorization:
             return session.principal
-        login = login_in([("authorization", value) for value in authorization])
+        login = _login_of(authorization)
+        # If no group checks the login again, a caller must not be able to skip its check with a short timeout.
+        may_assume = route.calls_groups or exchange.requested_timeout is None
         with exchange.waiting():
-            clerk = await self._log_in_within(login, min(exchange.timeout, self._timeout))
+            clerk = await self._log_in_within(login, min(exchange.timeout, self._timeout), may_assume)
         assert isinstance(clerk, HttpClerk)
         clerk.prefetch_map()
         user = "" if login is None else login.name
@@ -231,27 +236,27 @@ class HttpProxy(Proxy):
         connection.inbound.set_auth_state(AuthState.KNOWN, user)
         return principal
 
-    async def _log_in_within(self, login: Login | None, seconds: float) -> ProxyClerk:
+    async def _log_in_within(self, login: Login | None, seconds: float, may_assume: bool) -> ProxyClerk:
         """The clerk of a valid login, which the caller must release. Raises CallFailed.
 
-        A login that was valid before is accepted if its check takes half of the time. So its requests are
-        served while the controllers are silent, and the groups still check each operation.
+        With `may_assume`, a login that was valid before is accepted if its check takes half of the time. So its
+        requests are served while the controllers are silent.
         """
+        is_known = may_assume and self.was_verified(login)
         try:
-            async with asyncio.timeout(seconds / 2 if self.was_verified(login) else seconds):
+            async with asyncio.timeout(seconds / 2 if is_known else seconds):
                 return await self._verify(login)
         except TimeoutError:
-            if self.was_verified(login):
+            if is_known and self.was_verified(login):  # Another request's check may have failed meanwhile.
                 return self.acquire_clerk(login)
             raise CallFailed(ErrorCode.LATE, "the cluster has not verified the login in time") from None
 
     async def _verify(self, login: Login | None) -> ProxyClerk:
-        if login is None and await self.allows_anonymous():
+        if login is None:
+            if not await self.allows_anonymous():
+                raise unauthenticated(NO_LOGIN)
             return self.acquire_clerk(None)
-        if login is None or login is UNREADABLE_LOGIN:
-            raise unauthenticated(f"the request has no valid login: {LOGIN_HINT}")
-        name, token = (text.encode(errors="surrogateescape") for text in (login.name, login.token))
-        clerk = await self.log_in(name, token)
+        clerk = await self.log_in(login.name.encode(), login.token.encode())
         if clerk is None:
             raise unauthenticated(WRONG_LOGIN)
         return clerk
@@ -272,3 +277,14 @@ class HttpProxy(Proxy):
     async def _serve_openapi(self, exchange: Exchange) -> Any:
         Query(exchange.query)
         return response(200, self._openapi)
+
+
+def _login_of(authorization: list[str]) -> Login | None:
+    """The login in the values of the header `Authorization`, or None without any. Raises CallFailed."""
+    login = login_in([("authorization", value) for value in authorization])
+    if login is UNREADABLE_LOGIN:
+        raise unauthenticated(NO_LOGIN)
+    try:
+        return login and Login(login.name, login.token)
+    except ValueError:
+        raise unauthenticated(WRONG_LOGIN) from None

@@ -393,6 +393,23 @@ def test_metrics_need_the_login_of_any_user_and_health_needs_none(secured):
         assert http("GET", "/health").status == 200
 
 
+def test_a_known_user_is_served_in_time_while_the_controllers_are_silent(secured):
+    cluster, logins = secured
+    (controller,) = [psutil.Process(each.pid) for each in cluster.cluster().replicas("controller", 0)]
+    with SteppedProxy(cluster.controllers) as proxy:
+        reader = Client(proxy.port, logins["reader"])
+        assert reader("GET", "/v1/kv/absent").status == 404
+        controller.suspend()
+        try:
+            with proxy.stopped_clock():
+                proxy.advance(2)  # The result of the login's check is no longer cached.
+            assert reader("GET", "/v1/kv/absent", Connect_Timeout_Ms="900").status == 404
+            assert reader("GET", "/metrics", Connect_Timeout_Ms="1").status == 503
+            assert reader("GET", "/metrics").status == 200
+        finally:
+            controller.resume()
+
+
 # ---- The process
 
 
