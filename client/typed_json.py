@@ -36,6 +36,7 @@ class TypedJson(Generic[V]):
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
     read back equal. It then sends nothing. These values need a setting in the model:
 
+    - A default of another type than its field's, such as `[]` for a tuple, needs `validate_default=True`.
     - Bytes that are not UTF-8 need `ser_json_bytes="base64"` and `val_json_bytes="base64"`.
     - NaN and infinity need `ser_json_inf_nan="strings"`.
     - A `SecretStr` needs a `field_serializer` that reveals it. It is then stored as plain text.
@@ -70,7 +71,7 @@ class TypedJson(Generic[V]):
             if not self._has_type(value):
                 raise TypeError(message) from error
             raise ValueError(
-                f"{message}\nFor secrets, NaN and binary data, see help(shardkv.TypedJson)"
+                f"{message}\nFor defaults, secrets, NaN and binary data, see help(shardkv.TypedJson)"
             ) from error
 
     def decode(self, data: bytes, /) -> V:

@@ -54,6 +54,8 @@ def main() -> None:
         extra = EXTRAS[missing]
         if extra == "cli" and sys.argv[1:2] in (["up"], ["serve"], ["node"]):
             extra = "server"  # It includes `cli`, which alone would only lead to the next missing package.
+        if extra == "server" and sys.argv[1:3] == ["serve", "http"]:
+            extra = "web"  # Likewise, it includes `server`.
         from shardkv.wire.util.extras import install_advice
 
         sys.exit(f"shardkv: this command needs the package {missing}: {install_advice(extra)}")

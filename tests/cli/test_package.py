@@ -70,6 +70,7 @@ def test_the_client_needs_the_base_dependencies_and_no_other_package() -> None:
     [
         ("click", ["get", "k"], "cli"),
         ("click", ["up"], "server"),
+        ("click", ["serve", "http"], "web"),
         ("rocksdict", ["serve", "--help"], "server"),
         ("grpc", ["serve", "controller", "--help"], "server"),
         ("redis", ["load", "--from", "redis://127.0.0.1:1"], "redis"),
