@@ -26,7 +26,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from tests.backup.in_memory import InMemory
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 
 START = 1_700_000_000_000
 HOUR = 3_600_000

@@ -19,7 +19,7 @@ from shardkv.wire.calls import ok_reply
 from tests.backup.archived_logs import HOUR, START, restored
 from tests.backup.in_memory import InMemory
 from tests.dialling import Scripted
-from tests.sim.backup_model import true_ms
+from tests.sim.backups.writers import true_ms
 from tests.sim.world import World, in_world
 
 

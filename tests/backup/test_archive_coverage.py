@@ -13,7 +13,7 @@ from shardkv.backup.archiver import Archiver
 from shardkv.backup.manifest import manifest_name
 from tests.backup.archived_logs import HOUR, Cluster, Log, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 @pytest.fixture(autouse=True)

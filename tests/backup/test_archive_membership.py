@@ -33,9 +33,9 @@ from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.text import format_time
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
-from tests.sim.backup_archiver import ArchiverDialer, SlowMigrations
-from tests.sim.backup_model import true_ms
-from tests.sim.lost_groups import give_up
+from tests.sim.backups.archiver import ArchiverDialer, SlowMigrations
+from tests.sim.backups.writers import true_ms
+from tests.sim.faults.lost_data import give_up
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import CLUSTER, in_world
 

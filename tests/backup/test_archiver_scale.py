@@ -28,7 +28,7 @@ from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.archived_logs import CLUSTER, START
 from tests.backup.in_memory import InMemory
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 INTERVAL = 3.0

@@ -12,7 +12,7 @@ from shardkv.backup.create import Backup
 from tests.backup.archived_logs import restored
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
-from tests.sim.backup_model import true_ms
+from tests.sim.backups.writers import true_ms
 from tests.sim.world import in_world
 
 

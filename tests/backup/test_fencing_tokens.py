@@ -8,8 +8,8 @@ import pytest
 
 from shardkv.backup.restore_run import locked_cluster
 from tests.cases import cases
-from tests.sim.console import Console
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 

@@ -17,8 +17,8 @@ from tests.backup.archived_logs import puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.backup.test_schedule import DAY, World
 from tests.server.test_versions import inline
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 WEEK_SECONDS = 7 * 86_400
 

@@ -13,7 +13,7 @@ from shardkv.backup.create import Backup
 from shardkv.wire.util.text import format_time
 from tests.backup.in_memory import InMemory
 from tests.server.test_versions import inline
-from tests.sim.console import Console
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly

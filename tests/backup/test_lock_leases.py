@@ -10,8 +10,8 @@ import pytest
 from shardkv.backup import gc_lock
 from shardkv.backup.manifest import BackupError
 from tests.backup.in_memory import InMemory
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 
 @in_virtual_time

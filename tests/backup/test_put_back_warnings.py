@@ -14,7 +14,7 @@ from shardkv.backup.put_back import archive_end_ms, before_loss, lost_groups
 from shardkv.backup.recovery_window import RecoveryWindows
 from tests.backup.archived_logs import CLUSTER, Log, made, puts
 from tests.backup.in_memory import InMemory
-from tests.sim.console import Console
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 

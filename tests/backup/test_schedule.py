@@ -22,8 +22,8 @@ from shardkv.wire.calls import Code, reject
 from tests.backup.archived_logs import HOUR, Cluster, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.server.test_versions import inline
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 DAY = 24 * HOUR
 

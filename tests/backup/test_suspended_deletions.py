@@ -10,7 +10,7 @@ from shardkv.backup.manifest import BackupError
 from shardkv.backup.store import StoreFull
 from shardkv.wire.util import platform
 from tests.backup.in_memory import InMemory
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 class SuspendingStore(InMemory):

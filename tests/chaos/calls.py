@@ -26,8 +26,8 @@ from tests.chaos.time_limits import TimeLimitedCaller
 from tests.check.linearizability import NotLinearizable, Operation, check
 from tests.check.serializability import Appended, NotSerializable, check_appends
 from tests.sim.grpc_callers import GrpcCallers
-from tests.sim.transacting import Transacting
-from tests.sim.workload import Workload
+from tests.sim.workloads.mixed import Workload
+from tests.sim.workloads.transactions import Transacting
 
 KEYS = 40  # The number of keys, each with its own first letter.
 CALLERS = 6  # Each clerk has this many callers that make single calls.

@@ -25,7 +25,7 @@ from shardkv.client import AsyncShardClerk
 from tests.chaos.http_request import NoResponse, Request, Response, send
 from tests.check.linearizability import NO_NUMBER, Operation
 from tests.sim.loop import world_time
-from tests.sim.workload import Workload
+from tests.sim.workloads.mixed import Workload
 
 WEIGHTS = {"get": 3, "put": 1, "put if": 2, "delete": 0.3, "delete if": 0.3, "append": 6, "incr": 2}
 IDEMPOTENT_SHARE = 0.75  # This share of the writes has an Idempotency-Key.

@@ -44,12 +44,12 @@ from tests.backup.restoring import interrupted_restore
 from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
 from tests.server.test_versions import inline
-from tests.sim.console import NAMED, Console
+from tests.sim.environment.name_server import OUTAGE, NameServer
+from tests.sim.environment.network import SimDialer
 from tests.sim.loop import world_time
-from tests.sim.name_server import OUTAGE, NameServer
-from tests.sim.network import SimDialer
-from tests.sim.node_world import with_nodes
+from tests.sim.nodes.node_world import with_nodes
 from tests.sim.processes import Process
+from tests.sim.workloads.console import NAMED, Console
 from tests.sim.world import World, in_world
 from tests.wire.certificates import certify
 

@@ -17,8 +17,8 @@ from shardkv.load.workload import DELETE_RANGE, SHAPES, WORKLOADS, OperationGene
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.client import ControllerClient
-from tests.sim.console import Console
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 

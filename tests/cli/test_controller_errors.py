@@ -15,8 +15,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import NOT_A_CONTROLLER, Code, Unreachable, ok_reply, reject
 from tests.dialling import Scripted, gone
-from tests.sim.console import Console
 from tests.sim.loop import run
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 MAY_HAPPEN = "The change may have been made, or may still happen"

@@ -11,8 +11,8 @@ import pytest
 
 from shardkv.backup.source import open_view
 from shardkv.shardctrler.server import OPTIONS as CONTROLLER_OPTIONS
-from tests.sim.console import Console
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 NEEDED = "group 2 has left, but is still needed for the migration of shard 2"

@@ -14,11 +14,11 @@ from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.status import ReplicaStatus
 from tests.backup.in_memory import InMemory
 from tests.cli.test_departed import CAN_STOP
-from tests.sim.backup_archiver import Reports
-from tests.sim.backup_model import true_ms
-from tests.sim.console import Console
-from tests.sim.hosts import service_of
+from tests.sim.backups.archiver import Reports
+from tests.sim.backups.writers import true_ms
+from tests.sim.cluster.hosts import service_of
 from tests.sim.loop import world_time
+from tests.sim.workloads.console import Console
 from tests.sim.world import START_MS, in_world
 
 NEEDED = "still needed for an archiver that has not read all of its log"

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from shardkv.cli.options import run_async
-from tests.sim.console import Console
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 

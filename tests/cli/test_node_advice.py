@@ -14,8 +14,8 @@ from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv.wire.util.address import host_of
-from tests.sim.console import Console
-from tests.sim.node_world import with_nodes
+from tests.sim.nodes.node_world import with_nodes
+from tests.sim.workloads.console import Console
 
 pytestmark = pytest.mark.costly
 

@@ -21,9 +21,9 @@ from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
 from tests.cases import cases
 from tests.cli.test_node_advice import problem_lines, status
-from tests.sim.console import Console
-from tests.sim.node_machine import FIRST_PORT
-from tests.sim.node_world import NodeWorld, with_nodes
+from tests.sim.nodes.machine import FIRST_PORT
+from tests.sim.nodes.node_world import NodeWorld, with_nodes
+from tests.sim.workloads.console import Console
 
 STARTS_OLD_DISK = re.compile(r"mount the disk|start (it|the machine)|First (start|try)|[Bb]ring back")
 ONLY_ON_MACHINES = re.compile(r"systemctl|journalctl|pki/|kill -9|stop the node|mount|on that machine|as root")

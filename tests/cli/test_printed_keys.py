@@ -19,7 +19,7 @@ from shardkv.cli.output import format_bytes
 from shardkv.testing import SHARDKV
 from shardkv.wire.util.key_text import escape_key, unescape_key
 from tests.cli.commands import run
-from tests.sim.console import Console
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 PIECES = [

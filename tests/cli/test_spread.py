@@ -13,7 +13,7 @@ from shardkv.admin import spread
 from shardkv.admin.spread import midpoint
 from shardkv.client import Unavailable
 from tests.refusals import assert_refused
-from tests.sim.console import Console
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 

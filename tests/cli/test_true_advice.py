@@ -12,7 +12,7 @@ from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import HostedReplica, NodeReport
 from tests.observe.statuses import overview_of
 from tests.shardctrler.test_node_service import one_group
-from tests.sim.node_world import with_nodes
+from tests.sim.nodes.node_world import with_nodes
 
 VOTERS = {"1": "a:4", "2": "b:4", "3": "c:4"}
 CONFIG = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, tuple(VOTERS.values()))])

@@ -29,7 +29,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames, lock_queue
 from shardkv.wire.kv.frames import Limits
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import value_at
 
 NOW_MS = 1_700_000_000_000

@@ -20,7 +20,7 @@ from shardkv.wire.kv.reservations import Action, Outcome
 from shardkv.wire.rpc.status import fetch_status
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import MUTE, OneGroup
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 # ---- Reruns

@@ -46,7 +46,7 @@ from tests.client.scripted_transactions import (
     ScriptedClerk,
     body_of,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 SESSION = b"s" * 16
 FIRST_BACKOFF, MAX_BACKOFF = OPTIONS.conflict_backoff_seconds

@@ -43,7 +43,7 @@ from tests.client.scripted_transactions import (
     body_of,
     now,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 # A transaction leaves the fast path when its first attempt is aborted.
 on_both_paths = pytest.mark.parametrize("first_votes", [[], [ABORTED]], ids=["first attempt", "second attempt"])

@@ -11,8 +11,8 @@ from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler.shard_map import Group
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from tests.client.one_group import OneGroup
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 
 class SlowToConnect(OneGroup):

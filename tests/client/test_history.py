@@ -16,8 +16,8 @@ from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
 from tests.client.one_group import OneGroup
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
-from tests.sim.virtual_time import in_virtual_time
 
 YEAR_9999 = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 

@@ -18,7 +18,7 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.log_summary import Arrival, LogSummary
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 ALL_KEYS = (b"", b"")
 REQUEST = HistoryRequest(ALL_KEYS, since_ms=0, config_num=9, joins=[(1, 8)])

@@ -11,7 +11,7 @@ from shardkv.client import BadRequest, ClerkClosed
 from shardkv.client.coordination.lock_queue import Place
 from shardkv.client.queues.options import SEARCH
 from shardkv.client.queues.turns import Turns
-from tests.sim.hosts import group_handler
+from tests.sim.cluster.hosts import group_handler
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 

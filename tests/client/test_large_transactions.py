@@ -17,7 +17,7 @@ from shardkv.shardctrler.shard_map import overlap
 from shardkv.wire.kv.frames import APPEND, PUT, Limits
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, Body
 from tests.cluster.grpc_world import HERE, THERE, Context, leader, service_at
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

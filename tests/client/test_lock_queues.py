@@ -18,9 +18,9 @@ from shardkv.server.lock_queues import LockQueueOptions, LockQueues
 from shardkv.wire.kv import lock_queue
 from shardkv.wire.kv.frames import Limits, MalformedFrame
 from shardkv.wire.kv.lock_queue import Action, Outcome, QueueRequest, Ticket
-from tests.sim.hosts import group_handler
-from tests.sim.legacy_locks import with_legacy_locks
+from tests.sim.cluster.hosts import group_handler
 from tests.sim.loop import world_time
+from tests.sim.workloads.legacy_locks import with_legacy_locks
 from tests.sim.world import World, in_world
 
 ONE_GROUP = {"groups": (1,), "controllers": 1, "shards": 1}

@@ -22,8 +22,8 @@ from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc.dialer import TcpDialer, start_call_of
 from tests.client.one_group import OneGroup
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import run
-from tests.sim.network import NetworkFaults
 from tests.sim.world import World, in_world
 from tests.wire.streams import Server
 

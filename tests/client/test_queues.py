@@ -28,7 +28,7 @@ from shardkv.client import (
 from shardkv.client.queues import claims, clock, store, worker
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH
 from tests.sim.loop import world_time
-from tests.sim.node_machine import older_release
+from tests.sim.nodes.machine import older_release
 from tests.sim.world import World, in_world
 
 TTL = 3.0

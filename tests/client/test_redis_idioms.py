@@ -27,7 +27,7 @@ from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import Limits
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import DONE, LOST, MUTE, OneGroup
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 
 BINARY_KEY = b"\xff\x00"

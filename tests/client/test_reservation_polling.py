@@ -26,7 +26,7 @@ from tests.client.scripted_transactions import (
     now,
     numbered_keys,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 ONE_KEY = body_of([b"a"])
 WIDE = body_of(numbered_keys(MAX_KEYS + 1))

@@ -33,7 +33,7 @@ from shardkv.wire.kv.reservations import (
 )
 from shardkv.wire.kv.transactions import Body, unpack
 from tests.doubles import controller_double
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 FREE = ok_reply(pack_reply(Outcome.FREE, 1))
 

@@ -11,8 +11,8 @@ from shardkv.client import DeadlineExceeded, SnapshotExpired
 from shardkv.client.snapshots.calls import SnapshotOptions
 from shardkv.wire.calls import Code, Unreachable, reject
 from tests.client.test_reservations import FREE, NARROW, Leader
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 REPLICAS = ("g:1", "g:2", "g:3")

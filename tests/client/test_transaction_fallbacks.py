@@ -15,7 +15,7 @@ from shardkv.wire.calls import Code, reject
 from tests.client.one_clerk import LENIENT, against_one_group
 from tests.client.one_group import OneGroup
 from tests.cluster.grpc_world import HERE, THERE
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import in_world
 
 with_two_groups = in_world(groups=(1, 2), replicas=1, controllers=1)

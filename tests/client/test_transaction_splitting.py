@@ -10,7 +10,7 @@ from shardkv.wire.kv.frames import EXPIRE, FIRST_KEY, PREPARE, PREPARE_FULL, PUT
 from shardkv.wire.kv.transactions import MAX_PART_BYTES, MAX_PART_KEYS, MAX_PARTS, Body, unpack, unpack_prepare
 from shardkv.wire.kv.ttl import pack_ttl
 from tests.client.scripted_transactions import DONE, SETTLED, ScriptedClerk, body_of, numbered_keys
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 def prepared_bodies(clerk):

@@ -24,7 +24,7 @@ from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.tasks import cancel_and_wait
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 from tests.sim.world import World
 
 HERE, THERE = b"\x01", b"\xf0"  # One key is in group 1, and the other in group 2.

@@ -20,9 +20,9 @@ from shardkv.raft.protocol.waits import RoundTrips
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.rpc.status import fetch_status
 from tests.backup.in_memory import InMemory
-from tests.sim.network import NetworkFaults, three_sites
-from tests.sim.raft_world import RaftWorld
-from tests.sim.raft_world import in_world as in_group
+from tests.sim.environment.network import NetworkFaults, three_sites
+from tests.sim.raft.group import RaftWorld
+from tests.sim.raft.group import in_world as in_group
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

@@ -11,9 +11,9 @@ from shardkv.client import ShardKVError
 from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.reconfigure import transfer_before_stop, transfer_leadership
-from tests.sim.node_world import with_nodes
+from tests.sim.faults.slow_parts import hung_read, slow_syncs
+from tests.sim.nodes.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
-from tests.sim.slow_parts import hung_read, slow_syncs
 from tests.sim.world import in_world
 from tests.waiting import eventually
 

@@ -27,7 +27,7 @@ from tests.cluster.grpc_world import (
     servers,
     service_at,
 )
-from tests.sim.network import NetworkFaults
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.world import World, in_world
 
 

@@ -20,7 +20,7 @@ from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import Status
 from tests.cluster.grpc_world import HERE, SESSION, THERE, Context, failure, follower, leader, service_at
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 from tests.sim.world import World, in_world
 
 REFUSED = "FAILED_PRECONDITION", "refused"

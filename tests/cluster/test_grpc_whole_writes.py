@@ -37,8 +37,8 @@ from tests.cluster.grpc_world import (
 )
 from tests.cluster.test_grpc_transactions import lock_keys, request
 from tests.sim import grpc_callers
+from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run
-from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
 UNKNOWN = "outcome-unknown"

@@ -13,10 +13,10 @@ from tests.cluster.sharded_data import shards_of
 from tests.majority.cells import Condition, Kind
 from tests.majority.cluster import CommandFailed
 from tests.majority.simulated import CLIENT, SimulatedByHand
-from tests.sim.console import Console
+from tests.sim.environment.name_server import NO_SUCH_NAME, OUTAGE, NameServer
 from tests.sim.loop import world_time
-from tests.sim.name_server import NO_SUCH_NAME, OUTAGE, NameServer
-from tests.sim.node_world import with_nodes
+from tests.sim.nodes.node_world import with_nodes
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly

@@ -19,8 +19,8 @@ from tests.backup.restoring import everything, restore
 from tests.dialling import Scripted
 from tests.server.test_retained_changes import retain, synced_token
 from tests.shardctrler.test_controller import far_group
+from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run, world_time
-from tests.sim.network import SimDialer
 from tests.sim.world import START_MS, World, in_world
 
 VALUE = bytes(100_000)

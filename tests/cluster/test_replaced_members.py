@@ -20,11 +20,11 @@ from shardkv.shardctrler.client import NO_CHANGES, ControllerClient
 from shardkv.wire.calls import ok_reply
 from tests.cases import cases
 from tests.doubles import dialer_double
-from tests.sim import stalling
-from tests.sim.console import Console
+from tests.sim.faults import stalled_follower
+from tests.sim.faults.replacement import change_users, replace, replace_everyone
 from tests.sim.loop import run, world_time
 from tests.sim.processes import CONTROLLER
-from tests.sim.replacing import change_users, replace, replace_everyone
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 
@@ -206,11 +206,11 @@ def test_a_follower_that_lags_but_advances_is_not_stalled() -> None:
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("fault", cases(stalling.FAULTS, fast=2))
+@pytest.mark.parametrize("fault", cases(stalled_follower.FAULTS, fast=2))
 def test_clients_leave_a_stalled_follower(fault: str) -> None:
     @in_world(groups=(1,), controllers=1)
     async def scenario(world: World) -> None:
-        await stalling.stall_a_follower(world, Random(1), fault)
+        await stalled_follower.stall_a_follower(world, Random(1), fault)
 
     scenario()
 

@@ -14,9 +14,9 @@ from shardkv.state import layout
 from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, reject
 from shardkv.wire.kv import frames
 from tests.cases import cases
-from tests.sim.network import NetworkFaults, SimDialer
+from tests.sim.environment.network import NetworkFaults, SimDialer
 from tests.sim.processes import Process
-from tests.sim.workload import Workload
+from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World, in_world
 
 

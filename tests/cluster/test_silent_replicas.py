@@ -34,8 +34,8 @@ from tests.backup.restoring import NEW, restore
 from tests.cluster.test_distance import seconds_of
 from tests.dialling import Scripted
 from tests.doubles import controller_double
+from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run, world_time
-from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
 one_group = in_world(groups=(1,), controllers=1, shards=1)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from shardkv.wire.status import ReplicaStatus
-from tests.sim.console import Console
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 UNAPPLIED_ENTRIES = 2300

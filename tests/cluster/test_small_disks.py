@@ -11,8 +11,8 @@ from shardkv.observe.diagnosis import notes, problems
 from shardkv.process.preflight import PreflightChecks
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.wire.status import ReplicaStatus
-from tests.sim.console import Console
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 MB = 1_000_000

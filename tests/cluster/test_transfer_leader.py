@@ -8,7 +8,7 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv.wire.calls import Code, parse_reply
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

@@ -15,7 +15,7 @@ from unittest import mock
 from shardkv.client import ShardKVError
 from tests.majority.cells import WORKS, Condition, Kind, Refusal, Row
 from tests.majority.cluster import OUTAGE_TIMEOUT_SECONDS, Cluster, CommandFailed, ErrorReply
-from tests.sim.console import NAMED
+from tests.sim.workloads.console import NAMED
 
 
 class Judge:

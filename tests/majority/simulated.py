@@ -21,10 +21,10 @@ from tests.majority.cells import LINK_BYTES_PER_SECOND, LOOKUP_SECONDS, Conditio
 from tests.majority.cluster import Cluster
 from tests.shardctrler.test_absent_controllers import UNMARKED, founded_by_an_earlier_release
 from tests.sim import loop
-from tests.sim.name_server import NameServer
-from tests.sim.network import SimDialer
-from tests.sim.node_machine import host_of
-from tests.sim.node_world import NodeWorld
+from tests.sim.environment.name_server import NameServer
+from tests.sim.environment.network import SimDialer
+from tests.sim.nodes.machine import host_of
+from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.world import CLUSTER, START_MS, World
 from tests.waiting import eventually

@@ -21,11 +21,11 @@ from shardkv.wire.status import leader_among
 from tests.majority.cells import Condition, Kind
 from tests.majority.cluster import CommandFailed
 from tests.majority.simulated import SimulatedNodes
-from tests.sim.console import Console
+from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run, world_time
-from tests.sim.network import SimDialer
-from tests.sim.node_world import with_nodes
+from tests.sim.nodes.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 

@@ -22,7 +22,7 @@ from shardkv.raft.protocol.state import Leader, RaftState
 from shardkv.raft.snapshot import SnapshotReceiver
 from shardkv.raft.wal import RecoveredLog
 from shardkv.storage import tables
-from tests.sim.disk import SimDirectory, SimFile
+from tests.sim.environment.disk import SimDirectory, SimFile
 
 # ---- Raft
 

@@ -70,18 +70,10 @@ from tests.raft import (
 from tests.server import test_group_commit, test_migration, test_reply_limits, test_watches
 from tests.server import test_transactions as steps
 from tests.shardctrler import test_controller
-from tests.sim import (
-    chains,
-    lock_order,
-    loop,
-    lost_groups,
-    operators,
-    raft_soak,
-    raft_walk,
-    snapshotting,
-    soak,
-    watching,
-)
+from tests.sim import lock_order, loop, lost_groups, raft_soak, raft_walk, snapshotting, soak
+from tests.sim.models import migration_chain
+from tests.sim.raft import operators
+from tests.sim.workloads import watches as watching
 from tests.state import (
     test_expiry,
     test_journal,
@@ -130,7 +122,7 @@ def snapshots_scenario(seed: int) -> None:
 
 
 def migration_orders(seed: int) -> None:
-    chains.walk(seed)
+    migration_chain.walk(seed)
 
 
 def session_copy_orders(seed: int) -> None:

@@ -1,4 +1,4 @@
-"""Each planted violation of a rule in `tests/sim/queueing.py` is found by the check of that rule."""
+"""Each planted violation of a rule in `tests/sim/workloads/queues.py` is found by the check of that rule."""
 
 from __future__ import annotations
 

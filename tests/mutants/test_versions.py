@@ -1,4 +1,4 @@
-"""Each planted violation of a rule in `tests/sim/versioning.py` is found by the check of that rule."""
+"""Each planted violation of a rule in `tests/sim/workloads/versions.py` is found by the check of that rule."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from tests.cases import cases
 from tests.mutants import versions
 from tests.sim import version_soak
-from tests.sim.versioning import ConditionIgnored, NotExactlyOnce, VersionFell
+from tests.sim.workloads.versions import ConditionIgnored, NotExactlyOnce, VersionFell
 
 # These seeds have no old groups, so they reach the later steps of the scenario soonest.
 SEEDS = (6, 3, 0, *range(9, 60, 3))

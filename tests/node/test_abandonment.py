@@ -21,9 +21,9 @@ from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.network import SimDialer, SimNetwork
 from tests.sim.loop import Host, world_time
-from tests.sim.network import SimDialer, SimNetwork
 
 FOUNDING = 77
 OLD_SECRET, NEW_SECRET = "a" * 64, "b" * 64

@@ -22,8 +22,8 @@ from shardkv.process.preflight import PreflightChecks
 from shardkv.raft.checked_file import pack_file
 from shardkv.shardctrler import nodes_pb2 as pb
 from tests.cli.commands import CLOSED_ADDRESS, forget
-from tests.sim.console import Console
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 

@@ -13,7 +13,7 @@ from shardkv.wire.calls import Code, reject
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.text import format_duration, format_time
 from tests.doubles import controller_double
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 START, YEAR = 1_800_000_000, 365 * 86_400
 

@@ -30,9 +30,9 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import Code, parse_reply, reject
 from tests.cases import cases
 from tests.dialling import Scripted
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import run
-from tests.sim.network import NetworkFaults
-from tests.sim.workload import Workload
+from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World, in_world
 
 # ---- In simulation

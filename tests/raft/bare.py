@@ -7,7 +7,7 @@
     core.deliver(2, AppendReply(True, 2, 0))   # Replica 2 has stored both entries.
     assert core.commit_index == 2
 
-`tests/sim/raft_cores.py` has whole groups of cores, with a random order of events.
+`tests/sim/raft/cores.py` has whole groups of cores, with a random order of events.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.sim.network import NetworkFaults
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.world import in_world
 
 ONE_WAY = 0.0002

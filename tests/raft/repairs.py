@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardkv.raft.corruption import CorruptionHistory
-from tests.sim.raft_world import RaftWorld
+from tests.sim.raft.group import RaftWorld
 
 
 def history_of(world: RaftWorld, node: int) -> CorruptionHistory:

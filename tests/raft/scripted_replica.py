@@ -6,7 +6,7 @@
         assert proposal.result() == b"1"
 
 Unless a test sets `tick_seconds`, the replica gets no ticks, and so does only what the test causes. `bare.py`
-has a core without a driver, and `tests/sim/raft_world.py` has whole groups.
+has a core without a driver, and `tests/sim/raft/group.py` has whole groups.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.replica import ReplicaOptions, open_replica
 from tests.raft.envelopes import HEARTBEAT
-from tests.sim.disk import DiskFaults, SimDisk
-from tests.sim.raft_world import ListMachine
+from tests.sim.environment.disk import DiskFaults, SimDisk
+from tests.sim.raft.group import ListMachine
 
 ADDRESSES = {1: "n1:1", 2: "n2:1", 3: "n3:1"}
 MEMBERS = Membership.of(ADDRESSES)

@@ -11,8 +11,8 @@ from shardkv.raft.errors import OutcomeUnknown, RaftError
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, EntryKind
 from shardkv.raft.replica import Replica
 from tests.raft.bare import Core
-from tests.sim.network import NetworkFaults
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 @in_world(3)

@@ -12,7 +12,7 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import Replica
 from shardkv.wire.util.time_slice import SLICE_MS
 from tests.sim.loop import run
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 def hold_next_entries(replica: Replica) -> asyncio.Future[None]:

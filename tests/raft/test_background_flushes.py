@@ -14,7 +14,7 @@ from shardkv.raft.replica import (
     should_compact,
 )
 from tests.raft.scripted_replica import ENTRY_BYTES, as_follower, as_leader, hold_calls, settle, snapshot_chunk
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 @pytest.mark.parametrize(("excess", "is_due"), [(0, False), (1, True)])

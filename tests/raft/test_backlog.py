@@ -20,8 +20,8 @@ from shardkv.raft.replica import (
 )
 from tests.cases import cases
 from tests.sim import raft_soak
-from tests.sim.network import NetworkFaults
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.raft.group import RaftWorld, in_world
 
 pytestmark = pytest.mark.costly
 

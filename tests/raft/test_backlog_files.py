@@ -19,7 +19,7 @@ from tests.raft.scripted_replica import (
     snapshot_chunk,
     started,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 def files(script: Script) -> list[str]:

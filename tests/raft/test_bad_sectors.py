@@ -30,7 +30,7 @@ from shardkv.storage.tables import classify_error, no_throttle
 from tests import bad_sectors
 from tests.bad_sectors import BadSectors
 from tests.raft.repairs import fill, history_of
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 from tests.storage.engine_reads import READS
 from tests.storage.rocks_files import filled, stream_into, table_of
 from tests.waiting import until

@@ -15,7 +15,7 @@ from shardkv.raft.replica import (
     compact_to,
     should_compact,
 )
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 UNIT = 1000  # The bytes of log after which the state is flushed.
 

@@ -14,8 +14,8 @@ from shardkv.raft.protocol.state import Leader
 from shardkv.raft.wal import NEWEST_SEGMENT_FILE
 from tests.cases import cases
 from tests.sim import loop
-from tests.sim.network import NetworkFaults
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 @in_world(3)

@@ -29,8 +29,8 @@ from tests.raft.scripted_replica import (
     without_leader,
 )
 from tests.raft.test_applier import hold_next_entries
-from tests.sim.disk import SimDisk
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.virtual_time import in_virtual_time
 
 RECEIPT = AppendReply(True, 0, 0, is_receipt=True)
 

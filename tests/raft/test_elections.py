@@ -9,8 +9,8 @@ import pytest
 from shardkv.raft.errors import OutcomeUnknown, RaftError
 from tests.cases import cases
 from tests.raft.bare import Core
-from tests.sim.network import NetworkFaults
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.raft.group import RaftWorld, in_world
 
 TIMEOUT = 1.4  # The longest election timeout of the default options, in seconds.
 

@@ -22,9 +22,9 @@ from tests.raft.scripted_replica import (
     snapshot_chunk,
     started,
 )
-from tests.sim.disk import SimFile
+from tests.sim.environment.disk import SimFile
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import Deadlock, virtual_loop
-from tests.sim.virtual_time import in_virtual_time
 
 
 async def stop(script: Script) -> None:

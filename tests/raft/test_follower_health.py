@@ -15,7 +15,7 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import InstallSnapshot, TimeoutNow
 from shardkv.raft.protocol.progress import Mode
 from tests.raft.scripted_replica import MEMBERS, Script, as_follower, as_leader, started
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 def set_progress(script: Script, peer: int, **fields) -> None:

@@ -13,9 +13,9 @@ from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Snapshot
 from shardkv.raft.recover import SKIPPED_TERMS, force_single_voter
 from shardkv.raft.wal import open_wal
 from tests.raft.envelopes import known
-from tests.sim.disk import SimDisk, SimFile
-from tests.sim.durability import recover
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.checks.durability import recover
+from tests.sim.environment.disk import SimDisk, SimFile
+from tests.sim.environment.virtual_time import in_virtual_time
 
 BEFORE = replace(known({1: 11, 2: 22}), abandoned={4: 44})
 ENTRIES = [Entry(1, 1, EntryKind.NOOP, b""), Entry(2, 2, EntryKind.NOOP, b"")]

@@ -24,8 +24,8 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, InstallSnapshot
 from tests.raft.bare import TICK, Core
 from tests.raft.envelopes import ASK, HEARTBEAT, THREE, envelope, known
-from tests.sim.raft_world import RaftWorld
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
+from tests.sim.raft.group import RaftWorld
 
 RECORDED = known({1: 11, 2: 22, 3: 33})
 UNRECORDED = known({})

@@ -28,9 +28,9 @@ from shardkv.raft.protocol.ready import Options
 from shardkv.raft.reconfigure import reconfigure
 from tests.cases import cases
 from tests.raft.envelopes import ASK, HEARTBEAT, THREE, envelope, known
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 VOTE = RequestVoteReply(pre=False, granted=True)
 

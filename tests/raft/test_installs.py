@@ -22,9 +22,9 @@ from shardkv.raft.protocol.ready import Options, Ready
 from shardkv.raft.snapshot import BytesSink, SnapshotReceiver
 from shardkv.raft.wal import RecoveredLog, open_wal
 from shardkv.storage.memory import MemoryEngine
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 def chunk(data: bytes, offset: int = 0, total: int = 0) -> InstallSnapshot:

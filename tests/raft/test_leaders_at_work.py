@@ -10,9 +10,9 @@ import pytest
 from shardkv.raft.errors import NotLeader, RaftError, Transferring
 from shardkv.raft.protocol.messages import Envelope, TimeoutNow
 from shardkv.raft.reconfigure import reconfigure
-from tests.sim.disk import DiskFaults
-from tests.sim.network import NetworkFaults
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.disk import DiskFaults
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 @in_world(3)

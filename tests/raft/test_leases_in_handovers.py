@@ -12,7 +12,7 @@ from shardkv.raft.protocol.messages import TimeoutNow
 from shardkv.raft.protocol.ready import Options
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim.loop import world_time
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 LEASE_SECONDS = 0.5
 

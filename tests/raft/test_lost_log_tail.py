@@ -17,8 +17,8 @@ from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import open_wal
-from tests.sim.disk import last_batch
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.disk import last_batch
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 def start(path: Path, appends: int = 0) -> HardState:

@@ -18,8 +18,8 @@ from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from tests.doubles import dialer_double, replica_double
 from tests.raft.bare import Core
 from tests.raft.scripted_replica import as_leader
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
-from tests.sim.virtual_time import in_virtual_time
 
 VOTER = {1: "n1:1"}
 LEARNER = {2: "n2:1"}

@@ -28,11 +28,11 @@ from shardkv.raft.replica import ReplicaOptions, open_replica
 from shardkv.raft.wal import open_wal
 from tests.cases import cases
 from tests.raft.bare import Core
-from tests.sim import operators
-from tests.sim.disk import SimDirectory, SimDisk
+from tests.sim.environment.disk import SimDirectory, SimDisk
+from tests.sim.environment.network import NetworkFaults, SimNetwork, SimTransport
 from tests.sim.loop import Host, run
-from tests.sim.network import NetworkFaults, SimNetwork, SimTransport
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft import operators
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 async def change(

@@ -27,7 +27,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from tests.raft.bare import Core
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 def leader() -> Core:

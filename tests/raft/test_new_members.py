@@ -11,7 +11,7 @@ from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.service import QUERY_INCARNATION, change_members
 from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.status import DiskIdentities, ReplicaStatus
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 LEVEL, DISK = 3, "00000000000000ab"
 SILENT = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 async def leads(world: RaftWorld, node: int, looks: int) -> None:

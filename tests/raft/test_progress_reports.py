@@ -13,8 +13,8 @@ from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.replica import status
 from shardkv.raft.snapshot import FIRST_CHUNK_BYTES
 from tests.raft.repairs import fill, history_of
-from tests.sim.disk import last_batch
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.disk import last_batch
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 @in_world(3)

@@ -1,4 +1,7 @@
-"""Each condition of a replica's readiness on its own. `tests/sim/test_node_readiness.py` has whole clusters."""
+"""Each condition of a replica's readiness on its own.
+
+`tests/sim/suite/test_node_readiness.py` has whole clusters.
+"""
 
 import asyncio
 from unittest import mock

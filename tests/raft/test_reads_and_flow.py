@@ -26,8 +26,8 @@ from shardkv.raft.protocol.messages import (
 from shardkv.raft.protocol.progress import Mode, Progress
 from shardkv.raft.protocol.ready import Options
 from tests.raft.bare import Core
-from tests.sim.network import NetworkFaults
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.raft.group import RaftWorld, in_world
 
 # ---- The bare core, driven step by step
 

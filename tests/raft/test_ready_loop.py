@@ -46,8 +46,8 @@ from tests.raft.scripted_replica import (
     started,
     without_leader,
 )
-from tests.sim.disk import HANG_STEP
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.disk import HANG_STEP
+from tests.sim.environment.virtual_time import in_virtual_time
 
 DEFAULTS = NodeOptions()
 

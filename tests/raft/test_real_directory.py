@@ -26,7 +26,7 @@ from shardkv.raft.disk import (
     unreadable_as_corruption,
 )
 from shardkv.raft.errors import CorruptState, DirectoryInUse
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from shardkv.raft.reconfigure import (
 )
 from tests.doubles import double_of
 from tests.raft.bare import TICK, Core
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 def at(*nodes):

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.raft.reconfigure import reconfigure
 from tests.cases import cases
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 THREE = (1, 2, 3)
 

@@ -21,8 +21,8 @@ from shardkv.raft.snapshot import SnapshotSource
 from tests.cases import cases
 from tests.raft.repairs import fill, history_of
 from tests.sim import loop
-from tests.sim.disk import SimDirectory, SimDisk
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.disk import SimDirectory, SimDisk
+from tests.sim.raft.group import RaftWorld, in_world
 from tests.sim.world import World
 from tests.sim.world import in_world as in_cluster
 

@@ -24,9 +24,9 @@ from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, StateFile, 
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.repair import record_corruption
 from shardkv.raft.wal import open_wal
-from tests.sim.disk import SimDisk
-from tests.sim.raft_world import ListMachine, RaftWorld
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.virtual_time import in_virtual_time
+from tests.sim.raft.group import ListMachine, RaftWorld
 
 ERROR = CorruptState("state", "a bit has flipped")
 NOW_MS = 10**9

@@ -24,7 +24,7 @@ from tests.raft.scripted_replica import (
     started,
     without_leader,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 # ---- Proposals
 

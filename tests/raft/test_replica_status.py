@@ -37,7 +37,7 @@ from tests.raft.scripted_replica import (
     without_leader,
 )
 from tests.raft.test_applier import hold_next_entries
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 RESERVE_BYTES = 1000
 

@@ -17,7 +17,7 @@ from shardkv.raft.retention import ACTIVE_SECONDS, MAX_LEASES, RetentionLeases
 from shardkv.wire.status import LEASE_SECONDS
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.raft.bare import Core
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
 
 # ---- Leases

@@ -23,8 +23,8 @@ from shardkv.raft.snapshot import (
     StreamOptions,
     next_chunk_size,
 )
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 META = SnapshotMeta(9, 2)
 DATA = b"aaaabbbbcccc"

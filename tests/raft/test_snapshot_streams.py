@@ -32,8 +32,8 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import Engine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
-from tests.sim.disk import SimDisk
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.environment.disk import SimDisk
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 def count_opened(world: RaftWorld, node: int) -> list[int]:

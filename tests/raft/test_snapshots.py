@@ -30,7 +30,7 @@ from shardkv.raft.snapshot import (
 )
 from shardkv.raft.transport import decode_batch, encode_batch
 from tests.sim.loop import run
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 META = SnapshotMeta(9, 3)
 FAST = StreamOptions(chunk_bytes=4, reply_timeout_seconds=1.0, attempts=3)

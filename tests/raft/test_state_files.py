@@ -20,8 +20,8 @@ from shardkv.raft.machine import (
     pack_state,
 )
 from shardkv.raft.protocol.messages import SnapshotMeta
-from tests.sim.disk import SimDisk
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 class TextMachine(InMemoryMachine):

@@ -8,8 +8,8 @@ import pytest
 
 from shardkv.raft.node import Ticker
 from shardkv.raft.protocol.waits import Wait
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import Host
-from tests.sim.virtual_time import in_virtual_time
 
 
 class TickedCore:

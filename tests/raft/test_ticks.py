@@ -13,7 +13,7 @@ from shardkv.raft.node import Node, Ticker
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope, Message
 from shardkv.raft.protocol.state import ReadRequest
 from shardkv.raft.reconfigure import transfer_before_stop
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 
 @in_world(3)

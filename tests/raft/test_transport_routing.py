@@ -11,7 +11,7 @@ from shardkv.raft.protocol.messages import NO_NODE, AppendReply, Envelope, Timeo
 from shardkv.raft.transport import MAX_REPLY_STREAMS, RAFT_METHOD, TcpTransport, decode_batch, encode_batch
 from shardkv.wire.security.auth import Caller, Member
 from tests.raft.envelopes import HEARTBEAT, THREE
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 CLOSE_SECONDS = 1.0
 QUIESCENT = replace(HEARTBEAT, quiescent=True)

@@ -26,8 +26,8 @@ from shardkv.raft.wal import (
 )
 from tests.cases import cases
 from tests.sim import loop
-from tests.sim.disk import SimDisk, last_batch
-from tests.sim.durability import recover
+from tests.sim.checks.durability import recover
+from tests.sim.environment.disk import SimDisk, last_batch
 
 T = TypeVar("T")
 

@@ -17,8 +17,8 @@ from shardkv.raft.checked_file import pack_file
 from shardkv.raft.errors import CorruptLog, WrongDirectory
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import BATCH_HEADER, SEGMENT_HEADER, RecoveredLog, open_wal, read_log
-from tests.sim.disk import SimDisk
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.virtual_time import in_virtual_time
 
 SALT = b"MARKsalt"
 MARKER = wal.marker_of(SALT)

@@ -22,9 +22,9 @@ from shardkv.raft.wal import (
     is_log_empty,
     open_wal,
 )
-from tests.sim.disk import SimDirectory, SimDisk, SimFile
-from tests.sim.durability import recover
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.checks.durability import recover
+from tests.sim.environment.disk import SimDirectory, SimDisk, SimFile
+from tests.sim.environment.virtual_time import in_virtual_time
 
 EMPTY_SEGMENT_BYTES = SEGMENT_HEADER.size + BATCH_HEADER.size + HARD_STATE.size + BASE.size
 ONE_ENTRY_SEGMENT_BYTES = EMPTY_SEGMENT_BYTES + BATCH_HEADER.size + ENTRY.size

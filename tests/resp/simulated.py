@@ -10,7 +10,7 @@ from shardkv.resp.connection import Connection
 from shardkv.resp.info import Statistics
 from shardkv.wire.rpc.acceptor import Inbound
 from tests.resp.raw_client import encode_commands, read_reply
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 
 
 class SimulatedProxy:

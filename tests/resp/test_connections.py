@@ -18,7 +18,7 @@ from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc import acceptor
 from tests.live_files import contents
 from tests.resp.raw_client import RawClient, encode_commands
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 from tests.sim.world import in_world
 
 

@@ -23,7 +23,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.replica import LEASE_SECONDS
-from tests.sim.raft_cores import TICK, Cores, Replica
+from tests.sim.raft.cores import TICK, Cores, Replica
 
 
 def show_members(membership):

@@ -14,7 +14,7 @@ from shardkv.raft.sessions import SessionEntry
 from shardkv.state import commands, layout
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, learn, member, value_at
 
 SHARD = 1

@@ -12,7 +12,7 @@ from shardkv.raft import wal
 from shardkv.raft.errors import CorruptLog
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from tests.scenarios.raft_script import show_entry
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 
 BACKGROUND_SECONDS = 0.1  # The WAL's background tasks end within this virtual time.
 

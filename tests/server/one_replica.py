@@ -11,9 +11,9 @@ from shardkv.raft.errors import Stopped
 from shardkv.state import commands, layout
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
-from tests.sim.disk import SimDisk
-from tests.sim.engine import SimEngine
-from tests.sim.slow_reads import ReadSpeed
+from tests.sim.cluster.engine import SimEngine
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.slow_reads import ReadSpeed
 from tests.state.one_machine import CREATED, entry, learn, member
 
 SLOW_READ_SECONDS = 0.05  # After two such reads, the prefetcher offloads for ten seconds.

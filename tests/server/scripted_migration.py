@@ -24,9 +24,9 @@ from shardkv.state.codec import cursor_from_pb, cursor_to_pb, put_items, table_t
 from shardkv.state.machine import JOINS, ShardMachine
 from shardkv.state.ownership import DATA, JOURNAL, START, Cursor
 from shardkv.wire.kv.features import LEVEL
-from tests.sim.disk import SimDisk
-from tests.sim.engine import SimEngine, pack_table
-from tests.sim.slow_reads import ReadSpeed
+from tests.sim.cluster.engine import SimEngine, pack_table
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.slow_reads import ReadSpeed
 from tests.state.one_machine import ONE, TWO, entry, learn
 
 PULL_MS, COMMIT_MS = 10, 100

@@ -29,8 +29,8 @@ from shardkv.wire.status import ReplicaStatus
 from tests.server.test_group_levels import request_level
 from tests.server.test_retained_changes import retain
 from tests.sim import loop
-from tests.sim.disk import SimDisk
-from tests.sim.hosts import group_handler
+from tests.sim.cluster.hosts import group_handler
+from tests.sim.environment.disk import SimDisk
 from tests.sim.world import Process, World, in_world
 
 SILENT = None

@@ -30,7 +30,7 @@ from shardkv.wire.kv.transactions import MAX_RANGE_PAIRS, MAX_RANGES_BYTES, Body
 from shardkv.wire.kv.ttl import pack_ttl, pack_with_ttl
 from shardkv.wire.util.time_slice import SLICE_MS
 from tests.sim import loop
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, entry, learn, member
 
 ENTRIES = 60

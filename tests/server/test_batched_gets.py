@@ -13,7 +13,7 @@ from shardkv.server.reads.reader import Reader
 from shardkv.wire.kv.frames import GET, Limits
 from shardkv.wire.rpc.fairness import FairSlots
 from tests.server.one_replica import SLOW_READ_SECONDS, OneReplica, read_frame, read_section, sections_in
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 KEYS = [b"k%03d" % number for number in range((MAX_LOADING_GROUPS + 2) * COLD_GROUP_GETS)]
 

@@ -10,7 +10,7 @@ from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.state.codec import cursor_to_pb
 from shardkv.state.ownership import JOURNAL, Cursor, ShardDescriptor, State
 from shardkv.wire.kv import frames
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 
 @pytest.mark.parametrize(

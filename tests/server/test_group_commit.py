@@ -20,10 +20,10 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, GET, INCR, PUT, WITH_TTL, Limits, SectionStatus, Status
 from shardkv.wire.kv.ttl import pack_with_ttl
 from tests.cases import cases
-from tests.sim.crowd import Crowd
-from tests.sim.faults import Faults
+from tests.sim.faults.schedule import Faults
 from tests.sim.loop import world_time
 from tests.sim.processes import Process
+from tests.sim.workloads.crowd import Crowd
 from tests.sim.world import World, in_world
 
 one_group = in_world(groups=(1,), controllers=1, shards=1)

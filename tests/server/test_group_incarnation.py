@@ -20,7 +20,7 @@ from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.state.ownership import Ownership, State
 from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
-from tests.sim.workload import Workload
+from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World, in_world
 
 

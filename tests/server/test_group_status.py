@@ -23,8 +23,8 @@ from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.server.one_replica import OneReplica
 from tests.server.test_retained_changes import retain
-from tests.sim.console import Console
 from tests.sim.loop import world_time
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 from tests.state.one_machine import TWO
 from tests.waiting import eventually

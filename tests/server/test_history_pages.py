@@ -18,8 +18,8 @@ from shardkv.wire.kv.history import HistoryPage, HistoryRequest
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchCursor, WatchSegment, pack_poll, unpack_updates
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 from tests.server.one_replica import OneReplica
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
-from tests.sim.virtual_time import in_virtual_time
 from tests.state.one_machine import TWO
 from tests.state.test_change_log import BEGINNING, entries, new_machine, writes
 from tests.state.test_change_log_limits import PUT_ONE, REPLICA, RETAINED, history, restarted_after

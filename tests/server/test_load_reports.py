@@ -34,7 +34,7 @@ from shardkv.storage.tables import TableExtent, middle_between
 from shardkv.wire.kv.frames import NO_SESSION, PUT, Section
 from shardkv.wire.status import ReplicaStatus
 from tests.doubles import controller_double, replica_double
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
 

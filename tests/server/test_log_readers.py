@@ -22,9 +22,9 @@ from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.status import LEASE_SECONDS
 from tests.server.one_replica import OneReplica
-from tests.sim.engine import pack_table
+from tests.sim.cluster.engine import pack_table
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 from tests.state.one_machine import entry, learn
 
 INCARNATION = 0  # This is the incarnation of `OneReplica`'s group.

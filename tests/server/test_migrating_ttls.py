@@ -12,7 +12,7 @@ from shardkv.state.expiry import MAX_TICK_MS, ROUNDING_MS
 from shardkv.state.ownership import DATA, Cursor
 from shardkv.state.values import HEADER_BYTES
 from shardkv.wire.kv.frames import PUT
-from tests.sim.timer_rules import check_timers
+from tests.sim.checks.timer_rules import check_timers
 from tests.state.expiring_group import Group, TimedGroup
 from tests.state.one_machine import LOST, learn
 

@@ -26,10 +26,10 @@ from shardkv.wire.calls import Unreachable
 from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
 from tests.server.migrations import freeze, partition, state_at
-from tests.sim import take_back
 from tests.sim import world as sim
-from tests.sim.hosts import service_of
-from tests.sim.network import SimDialer
+from tests.sim.cluster.hosts import service_of
+from tests.sim.environment.network import SimDialer
+from tests.sim.scenarios import take_back
 from tests.sim.world import World, in_world
 from tests.waiting import eventually
 

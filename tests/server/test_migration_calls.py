@@ -22,7 +22,7 @@ from shardkv.wire.kv.features import Feature
 from tests.doubles import replica_double
 from tests.server.scripted_migration import Target, changes, not_ready
 from tests.server.test_migration_source import request_from
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.expiring_group import Group
 from tests.state.one_machine import LOST, ONE, TWO, learn
 from tests.state.test_journal import Source

@@ -20,8 +20,8 @@ from tests.server.scripted_migration import (
     pages,
     table,
 )
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 OPTIONS = MigrationOptions(load_sample_seconds=0.25, chunk_bytes=1000, chunk_items=10, min_bytes_per_second=500)
 ONE_SLOT = MigrationOptions(max_copies_per_source=1)

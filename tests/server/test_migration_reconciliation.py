@@ -22,7 +22,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from tests.doubles import controller_double
 from tests.server.scripted_migration import COMMIT_MS, PULL_MS, Target, changes, not_ready
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import ONE, TWO, learn
 
 OPTIONS = MigrationOptions(stuck_seconds=0.001, lost_poll_seconds=0.1)  # A stall shows in the status at once.

@@ -25,7 +25,7 @@ from shardkv.wire.util.time_slice import LONG_SLICE_MS
 from tests.doubles import replica_double
 from tests.server.test_apply_prefetch import SLOW, attach_cache
 from tests.sim import loop
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import write
 from tests.state.test_journal import Source
 

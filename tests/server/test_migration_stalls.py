@@ -16,7 +16,7 @@ from shardkv.state import commands
 from shardkv.state.ownership import ShardDescriptor, State
 from tests.doubles import controller_double, double_of
 from tests.server.scripted_migration import PULL_MS, Target, changes, not_ready
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import ONE, TWO
 
 OPTIONS = MigrationOptions(stuck_seconds=10.0, lost_poll_seconds=2.0)

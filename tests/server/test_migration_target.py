@@ -28,7 +28,7 @@ from tests.server.scripted_migration import (
     pages,
     table,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import ONE, TWO, learn
 
 EPOCH = 2  # The configuration in which the first shard moves.

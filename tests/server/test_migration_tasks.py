@@ -15,7 +15,7 @@ from shardkv.server.migration.pipeline import ChunkPipeline
 from shardkv.state import commands, deduplication, layout
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
 from tests.cases import cases
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 
 

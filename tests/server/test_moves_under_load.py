@@ -17,9 +17,9 @@ from shardkv.shardkv_pb2 import PullRequest
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Code, reject
 from tests.cases import cases
-from tests.sim.hosts import service_of
+from tests.sim.cluster.hosts import service_of
 from tests.sim.loop import world_time
-from tests.sim.outrunning import (
+from tests.sim.scenarios.outrunning import (
     LARGE_VALUE,
     LINK_BYTES_PER_SECOND,
     SCALED,

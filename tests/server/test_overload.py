@@ -26,10 +26,10 @@ from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import count_operations
 from tests.cases import cases
+from tests.sim.environment.network import SimDialer
 from tests.sim.loop import Host, world_time
-from tests.sim.network import SimDialer
 from tests.sim.processes import Process
-from tests.sim.workload import offer
+from tests.sim.workloads.mixed import offer
 from tests.sim.world import World, in_world
 
 KEYS = frames.SLICE_PAIRS + 100

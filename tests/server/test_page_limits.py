@@ -22,7 +22,7 @@ from shardkv.wire.kv.frames import ENTRIES, GET, PUT, RANGE, RANGE_BACK, Status,
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.util.time_slice import SLICE_MS, TimeSlice
 from tests.server.one_replica import SLOW_READ_SECONDS, OneReplica, read_frame, read_section, sections_in
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import write
 
 KEYS, VALUE = [b"a", b"b", b"c", b"d"], bytes(8)

@@ -7,7 +7,7 @@ from random import Random
 from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 from tests.sim.world import World, in_world
 from tests.waiting import eventually
 

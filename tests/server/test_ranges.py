@@ -44,7 +44,7 @@ from tests.cases import examples
 from tests.client.one_group import DONE, MUTE, NOW_MS, Fate, OneGroup
 from tests.dialling import Scripted
 from tests.server.four_shards import against_one_group
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
 

@@ -18,7 +18,7 @@ from shardkv.wire.kv.frames import COMPARE, GET, PUT, RANGE, RANGE_BACK, SCAN_OP
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.transactions import NO_LOG_POSITION, Body, pack, pack_comparison
 from tests.server.one_replica import OneReplica, read_frame, read_section, sections_in
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import write
 
 READS = frames.kinds_with(Trait.READS)

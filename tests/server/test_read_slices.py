@@ -27,7 +27,7 @@ from tests.server.one_replica import (
     read_section,
     sections_in,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 
 KEYS = [b"k%04d" % number for number in range(3 * SLICE_PAIRS)]
 PAIRS = [(key, b"v") for key in KEYS]

@@ -36,7 +36,7 @@ from shardkv.wire.kv.frames import (
     pack_range,
 )
 from tests.client.one_group import OneGroup
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 
 MEGABYTE = 1 << 20
 

@@ -18,7 +18,7 @@ from tests.cluster.grpc_world import FrontEnd, service_at
 from tests.server.test_overload import work_slowly
 from tests.sim.loop import world_time
 from tests.sim.processes import Process
-from tests.sim.workload import offer
+from tests.sim.workloads.mixed import offer
 from tests.sim.world import World, in_world
 
 in_one_group = in_world(groups=(1,), controllers=1, shards=1, compact_bytes=64 << 20, segment_bytes=32 << 20)

@@ -16,8 +16,8 @@ from shardkv.state.change_log import MINUTE_MS
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.status import Members, ReplicaStatus, VolumeStatus
 from tests.doubles import replica_double
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 LOG_BYTES, RESERVE_BYTES = 1000, 100
 TRIM, NO_OP = commands.trim_changes(LOG_BYTES // 2), commands.learn([])

@@ -18,8 +18,8 @@ from shardkv.state.ownership import DATA, JOURNAL, SESSIONS, Cursor, ShardDescri
 from shardkv.wire.kv.features import Feature
 from tests.doubles import replica_double
 from tests.server.scripted_migration import LARGE, chunk, target_machine
-from tests.sim.engine import pack_table
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.cluster.engine import pack_table
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import ONE
 
 SHARD = ShardDescriptor(1, State.PULLING, start=b"b", end=b"m")

@@ -18,7 +18,7 @@ from shardkv.wire.kv.frames import (
     pack_section,
     read_header,
 )
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 from tests.state.expiring_group import Group
 

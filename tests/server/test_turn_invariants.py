@@ -12,8 +12,8 @@ from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.reservations import POLL_SECONDS, READ_COVER, WIDE_TURN_SECONDS, WRITE_COVER, Action
 from tests.cases import cases
 from tests.server.test_turn_rules import COMMIT, FREE, GUARD, JOIN, LEAVE, TURN, WAIT, Leader, body
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 KEYS = "abcd"
 NAMES = [f"{client} {number}" for client in "ABC" for number in range(3)]

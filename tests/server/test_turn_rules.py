@@ -32,8 +32,8 @@ from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, pack, p
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.server.one_replica import read_frame, read_section
 from tests.server.test_versions import frame_of
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 from tests.state.versioned_groups import Groups
 
 JOIN, WAIT, GUARD, COMMIT, LEAVE = Action

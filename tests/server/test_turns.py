@@ -19,8 +19,8 @@ from tests.cases import cases
 from tests.cluster.grpc_world import Context, identity, leader, service_at
 from tests.resp.simulated import SimulatedProxy
 from tests.sim import contention, loop
+from tests.sim.cluster.hosts import group_handler
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, started_world
-from tests.sim.hosts import group_handler
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 

@@ -15,7 +15,7 @@ from shardkv.wire.kv.transactions import Body, ParticipantList, ParticipantStatu
 from tests.cases import cases
 from tests.cluster.grpc_world import Context, leader, service_at
 from tests.sim.loop import run
-from tests.sim.starving import BLOCKED_CALLS, HIGH, LOW, MAX_COMMITS, TransactionLoop
+from tests.sim.workloads.starvation import BLOCKED_CALLS, HIGH, LOW, MAX_COMMITS, TransactionLoop
 from tests.sim.world import World, in_world
 
 

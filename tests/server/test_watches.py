@@ -31,7 +31,8 @@ from shardkv.wire.kv.watches import (
 )
 from tests.cases import cases
 from tests.client.one_group import NOW_MS, OneGroup
-from tests.sim import loop, watching
+from tests.sim import loop
+from tests.sim.workloads import watches as watching
 from tests.sim.world import World, in_world
 from tests.state.one_machine import write
 

@@ -19,8 +19,8 @@ from shardkv.server.throttle import (
 )
 from shardkv.wire.kv.frames import NO_SESSION, PUT, WRITE, pack_frame, pack_section, read_header
 from shardkv.wire.status import ReplicaStatus, SlowedWrites
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.sim.virtual_time import in_virtual_time
 
 
 class Leader:

@@ -15,7 +15,7 @@ from shardkv.shardctrler.balance.state import ON, BalancerState
 from shardkv.shardctrler.machine import LEVEL
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.shardctrler.split_merge_gate import SplitMergeGate
-from tests.sim.balance_model import START_MS
+from tests.sim.models.balance_model import START_MS
 
 MB = 1 << 20
 HOUR = 3600

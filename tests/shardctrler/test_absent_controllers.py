@@ -32,8 +32,8 @@ from tests.server.test_absent_members import SILENT, report_level
 from tests.shardctrler.test_history import fresh
 from tests.shardctrler.test_levels import once_old
 from tests.shardctrler.test_revocations import request
-from tests.sim.console import Console
 from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 LAST = "ctl-3:1"

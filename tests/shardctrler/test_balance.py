@@ -1,7 +1,7 @@
 """Tests that the balancer follows the load and the data, and does not oscillate.
 
-A load model drives the planner for virtual hours (`tests/sim/balance_model.py`). The planner's mutants are here
-too. Each is a known mistake of other balancers, and one of these tests finds it.
+A load model drives the planner for virtual hours (`tests/sim/models/balance_model.py`). The planner's mutants
+are here too. Each is a known mistake of other balancers, and one of these tests finds it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import NO_SESSION, SCAN_OP, Section
 from tests.cases import cases
 from tests.shardctrler.load_reports import HOUR, MB
-from tests.sim.balance_model import START_MS, BalanceModel, Load
+from tests.sim.models.balance_model import START_MS, BalanceModel, Load
 
 pytestmark = pytest.mark.costly
 

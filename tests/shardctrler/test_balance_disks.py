@@ -10,7 +10,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.rules import Decision, decide, max_moves_per_hour
 from shardkv.shardctrler.balance.state import ON, BalancerState, OperationRecord
 from tests.shardctrler.load_reports import MB, four_shards, statistics_of, windows_of
-from tests.sim.balance_model import START_MS
+from tests.sim.models.balance_model import START_MS
 
 # Group 1 has the odd shards, and group 2 the even ones.
 EVEN = {

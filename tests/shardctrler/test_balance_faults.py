@@ -33,8 +33,8 @@ from tests.shardctrler.load_reports import (
     windows_of,
 )
 from tests.sim import loop
-from tests.sim.balance_model import START_MS, BalanceModel, Load
 from tests.sim.balance_walk import walk
+from tests.sim.models.balance_model import START_MS, BalanceModel, Load
 
 
 @pytest.mark.costly

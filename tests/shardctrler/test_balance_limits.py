@@ -20,7 +20,7 @@ from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.shardctrler.load_reports import MB, statistics_of, two_groups, windows_of
-from tests.sim.balance_model import START_MS
+from tests.sim.models.balance_model import START_MS
 
 
 def cold(auto: BalancerState, hot: float = 0.0) -> BalanceOperation | None:

@@ -51,8 +51,8 @@ from shardkv.wire.kv.frames import (
     pack_tally,
 )
 from tests.shardctrler.load_reports import MB, Leader, statistics_of, two_groups, windows_of
-from tests.sim.balance_model import START_MS, BalanceModel, Load
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
+from tests.sim.models.balance_model import START_MS, BalanceModel, Load
 
 
 def test_sequential_keys_are_split_above_the_largest_and_the_end_goes_to_the_group_with_least_data() -> None:

@@ -27,9 +27,9 @@ from shardkv.wire.calls import Unreachable, ok_reply
 from tests.cases import examples
 from tests.dialling import Scripted, gone
 from tests.doubles import dialer_double
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run
-from tests.sim.network import SimDialer
 from tests.sim.world import World, in_world
 
 

@@ -14,9 +14,9 @@ from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import ON
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine
-from tests.sim.console import Console
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 CLOCK_MS = 1_800_000_000_000

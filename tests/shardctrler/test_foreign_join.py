@@ -11,8 +11,8 @@ import pytest
 
 from shardkv.process.preflight import PreflightChecks
 from shardkv.shardctrler.server import ControllerServer
-from tests.sim.console import Console
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

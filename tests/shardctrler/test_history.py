@@ -35,7 +35,7 @@ from shardkv.wire.security.secrets import Secrets, key_id
 from tests.dialling import Scripted
 from tests.doubles import replica_double
 from tests.sim import loop
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

@@ -21,7 +21,7 @@ from shardkv.shardctrler.machine import LEVEL, ControllerMachine
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
 from shardkv.wire.util.proto_fields import pack_field, unpack_field
 from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, map_batches, run_at_once
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
 from tests.sim.world import in_world
 

@@ -31,7 +31,7 @@ from tests.shardctrler.load_reports import (
     two_groups,
     windows_of,
 )
-from tests.sim.balance_model import START_MS, BalanceModel, Load
+from tests.sim.models.balance_model import START_MS, BalanceModel, Load
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

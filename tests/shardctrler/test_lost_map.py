@@ -17,9 +17,9 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.security.secrets import Verifier
 from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
-from tests.sim.disk import SimDisk
-from tests.sim.lost_groups import rebuild_map
-from tests.sim.workload import Workload
+from tests.sim.environment.disk import SimDisk
+from tests.sim.faults.lost_data import rebuild_map
+from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World, in_world
 
 

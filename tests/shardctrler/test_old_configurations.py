@@ -15,7 +15,7 @@ from shardkv.shardctrler.codec import MOVES_PER_STEP, config_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.shard_map import Group
 from shardkv.wire.calls import Code, parse_reply
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 
 

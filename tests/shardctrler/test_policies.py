@@ -15,7 +15,7 @@ from shardkv.shardctrler.shard_map import Config, Retention, summarize_change
 from shardkv.wire.util.steps import run_at_once
 from tests.shardctrler.test_controller import AppliedRequests
 from tests.shardctrler.test_revocations import request
-from tests.sim.lost_groups import rebuild_map
+from tests.sim.faults.lost_data import rebuild_map
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

@@ -25,8 +25,8 @@ from shardkv.state.ownership import State
 from shardkv.wire.kv.features import Feature
 from tests.cases import cases
 from tests.server.migrations import freeze, state_at
-from tests.sim.lost_groups import give_up
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
+from tests.sim.faults.lost_data import give_up
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

@@ -15,7 +15,7 @@ from shardkv.shardctrler.balance.loads import LoadStatistics, ShardLoad, Window
 from shardkv.shardctrler.even_shares import plan, plan_by_load
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL, ControllerMachine
 from shardkv.shardctrler.shard_map import Config, Group
-from tests.sim.node_world import NodeWorld, with_nodes
+from tests.sim.nodes.node_world import NodeWorld, with_nodes
 from tests.sim.world import World, in_world
 
 BOTH_LEVELS = pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])

@@ -25,7 +25,7 @@ from shardkv.wire.kv.frames import PUT, WRITE
 from tests.server.sample_frames import frame as written
 from tests.shardctrler.load_reports import MB, balancer_of
 from tests.sim import loop
-from tests.sim.balance_model import START_MS
+from tests.sim.models.balance_model import START_MS
 from tests.sim.processes import Process
 from tests.sim.world import World, in_world
 

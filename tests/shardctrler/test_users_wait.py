@@ -18,10 +18,10 @@ from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.doubles import dialer_double
 from tests.shardctrler.test_revocations import request as revocation_of
-from tests.sim.console import Console
-from tests.sim.hosts import SimGroupHost, group_handler
+from tests.sim.cluster.hosts import SimGroupHost, group_handler
 from tests.sim.loop import world_time
 from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
 MAX_SECONDS = OPTIONS.max_users_wait_seconds

@@ -1,0 +1,50 @@
+"""The deterministic simulator, which runs the production code in one thread, on virtual time, from one seed.
+
+A seed chooses the calls of the workloads and the faults. The checks watch the replicas at every step, and the
+workloads check what their callers have seen. Begin with `world.py`, and then read `soak.py`.
+
+Each part imports only from those above it in this list, which `suite/test_layout.py` enforces:
+
+    loop.py        the event loop, with virtual time
+    environment/   the simulated disk, network, name server and certificates
+    checks/        the invariants of the replicas
+    processes.py   the process of a replica, and the settings of a world
+    cluster/       the parts of a world: storage engine, hosts, queries and trace
+    world.py       a whole cluster, and `in_world`, which runs a test in one
+    raft/          one Raft group without shards, and bare Raft cores
+    models/        models of the balancer, of migration and of two-phase commit, without Raft
+    workloads/     the clients, each with the checks of its guarantees
+    faults/        what goes wrong in a world, and what its admins do
+    nodes/         a cluster of nodes, with its own rules and histories
+    backups/       the archiver and the writers of `backup_soak.py`
+    scenarios/     scenarios that tests run with many parameters
+    large/         clusters with terabytes of data, whose groups are a model
+    the commands   see below
+    suite/         the tests of the simulator, and a few seeds of the commands
+
+Every other file is a command, such as `python -m tests.sim.soak`:
+
+    soak.py                a whole cluster, with most workloads and every kind of fault
+    node_soak.py           a cluster of nodes
+    backup_soak.py         backups, the archiver and restores
+    balance_soak.py        concurrent splits, merges and moves
+    queue_soak.py          a work queue
+    version_soak.py        versions and resumed watches, through upgrades and disasters
+    raft_soak.py           one Raft group, with its log on a disk
+
+    raft_walk.py           random walks over bare Raft cores
+    tx_walk.py             random walks through two-phase commit
+    balance_walk.py        the balancer's model, with a moving hot range
+    coord_model.py         random walks over expiry, locks and watches
+    test_coordination.py   bugs planted in those walks; as a command, it searches for their seeds
+
+    contention.py          transactions on hot keys
+    dead_groups.py         transactions while a group is down
+    grpc_callers.py        gRPC callers that retry
+    lateness.py            how late keys expire
+    lock_order.py          the order of the waiters for a lock
+    lost_groups.py         groups and controllers that lose all their disks
+    slow_sweep.py          what clients see when parts are slow
+    snapshotting.py        read snapshots
+    table_moves.py         crashes while a shard moves as tables
+"""

@@ -2,7 +2,7 @@
 
 Each machine runs one replica of every group. Shards move, split and merge, and groups join and leave,
 also during backups. Each seed adds one of the sets of faults in `PROFILES`. Afterwards every backup is
-restored, as are random times. `backup_model.py` compares them with the writes.
+restored, as are random times. `backups/writers.py` compares them with the writes.
 
 At some points of the run, the store and the status are recorded. Every time that `backup list` or `status`
 offers there must be restored exactly, and `status` must report an archive that has stopped advancing. A restore
@@ -35,14 +35,14 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim import loop
-from tests.sim.backup_archiver import (
+from tests.sim.backups.archiver import (
     MAX_UNREPORTED_SECONDS,
     ROUND_SECONDS,
     Observation,
     SimArchiver,
     SlowMigrations,
 )
-from tests.sim.backup_model import Model, Write, seconds, true_ms
+from tests.sim.backups.writers import Model, Write, seconds, true_ms
 from tests.sim.processes import CONTROLLER, Process, Settings
 from tests.sim.world import World
 

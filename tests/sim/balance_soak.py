@@ -1,7 +1,7 @@
 """Concurrent balancing under faults: `python -m tests.sim.balance_soak --seeds N`.
 
 Six groups take inserts into a hot range that shifts. Shards are split at a few kilobytes and migrations take
-seconds, so splits, merges and moves overlap, also with those of admins. `invariants.py` checks that no
+seconds, so splits, merges and moves overlap, also with those of admins. `checks/invariants.py` checks that no
 migrating shard is split or merged. At the end, the history must be linearizable, and every insert must exist.
 """
 
@@ -29,10 +29,10 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import OFF, ON
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
-from tests.sim.faults import Faults
+from tests.sim.faults.schedule import Faults
 from tests.sim.processes import Settings
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, small_bounds
-from tests.sim.workload import Workload
+from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World
 
 GIDS = range(1, 7)

@@ -27,8 +27,8 @@ from random import Random
 from shardkv.shardctrler.balance import rules
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import HOUR_MS
-from tests.sim.balance_faults import MAX_GROUPS, FaultyModel
-from tests.sim.balance_model import Load
+from tests.sim.models.balance_faults import MAX_GROUPS, FaultyModel
+from tests.sim.models.balance_model import Load
 
 HOURS = 30
 STEPS_AN_HOUR = 10  # The hot range moves this many times per hour.

@@ -16,7 +16,7 @@ from shardkv.server.group import GroupServer
 from shardkv.state.txn.participant import ParticipantState
 from tests.sim import loop
 from tests.sim.processes import Settings
-from tests.sim.transacting import Transacting
+from tests.sim.workloads.transactions import Transacting
 from tests.sim.world import World
 
 CALL_SECONDS = 3.0

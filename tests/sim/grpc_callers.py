@@ -18,7 +18,7 @@ from typing import Any
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused
 from tests.cluster.grpc_world import RpcFailure, SimChannel
-from tests.sim.network import NetworkFaults
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.world import World, in_world
 
 APPLIED, NO_EFFECT, UNKNOWN = "were applied", "had no effect", "have an unknown outcome"

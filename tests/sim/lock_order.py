@@ -18,9 +18,9 @@ from shardkv.client import AsyncShardClerk, ClerkClosed
 from shardkv.client.locks import AsyncLock
 from shardkv.shardctrler.client import AdminRefused
 from tests.sim import loop
-from tests.sim.legacy_locks import with_legacy_locks
 from tests.sim.loop import world_time
 from tests.sim.processes import Settings
+from tests.sim.workloads.legacy_locks import with_legacy_locks
 from tests.sim.world import World
 
 ARRIVAL_SECONDS = 0.05  # A caller has its ticket this long after its call, unless the sites are far apart.

@@ -1,10 +1,10 @@
 """Random histories of a cluster of nodes, under a checked workload and with faults at the planner's steps.
 
 Operators add, decommission and lose machines, disks and directories. Disks fill up, and mounts come late or are
-lost. Nodes share hosts, have closed ports, run an older release or start slowly (`node_history.py`).
-A majority is lost and recovered, and its machines return, revoked or not (`old_machines.py`).
+lost. Nodes share hosts, have closed ports, run an older release or start slowly (`nodes/history.py`).
+A majority is lost and recovered, and its machines return, revoked or not (`nodes/old_machines.py`).
 Meanwhile nodes and processes crash, the network is partitioned, and the controllers' leader dies right after it
-has committed a step. At the end these faults stop, and the cluster must reach the goals of `node_goals.py`.
+has committed a step. At the end these faults stop, and the cluster must reach the goals of `nodes/goals.py`.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from random import Random
 
 from shardkv.wire.util.tasks import cancel
 from tests.sim import loop
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import world_time
-from tests.sim.network import NetworkFaults
-from tests.sim.node_goals import reach_goals
-from tests.sim.node_history import OPERATIONS, History
-from tests.sim.node_world import NodeWorld
+from tests.sim.nodes.goals import reach_goals
+from tests.sim.nodes.history import OPERATIONS, History
+from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import Settings
-from tests.sim.workload import Workload
+from tests.sim.workloads.mixed import Workload
 
 LIMIT_SECONDS = 1000.0
 OPERATIONS_PER_SEED = 3

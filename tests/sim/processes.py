@@ -11,11 +11,11 @@ from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.server.group import GroupServer
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.server import ControllerServer
-from tests.sim.disk import SimDisk
-from tests.sim.durability import DurabilityChecker
+from tests.sim.checks.durability import DurabilityChecker
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.network import NetworkFaults, SimTransport
+from tests.sim.environment.slow_reads import ReadSpeed
 from tests.sim.loop import Host
-from tests.sim.network import NetworkFaults, SimTransport
-from tests.sim.slow_reads import ReadSpeed
 
 CONTROLLER = 0  # This stands for the controller wherever a group ID is expected.
 
@@ -76,8 +76,10 @@ class Settings:
     process_death: float = 0.0
     hanging_disks: bool = False  # The faults include syncs that never return.
     narrow_links: bool = False  # The faults include narrow links with large entries.
-    slow_parts: bool = False  # The faults include those of `slow_parts.py`, at one replica or a whole group.
-    certificates: bool = False  # Processes have certificates, which can expire (`certificates.py`).
+    slow_parts: bool = (
+        False  # The faults include those of `faults/slow_parts.py`, at one replica or a whole group.
+    )
+    certificates: bool = False  # Processes have certificates, which can expire (`environment/certificates.py`).
     auto: str = ""  # The balancer's mode. If it is empty, groups do not report their load at all.
     preflight: bool = False  # The controllers run the preflight checks. Otherwise they allow every request.
     users: bool = False  # The replicas of groups keep copies of the users.

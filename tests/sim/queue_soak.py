@@ -1,7 +1,8 @@
 """Simulates a work queue under faults: `python -m tests.sim.queue_soak`.
 
-Workers are killed and paused, and stamps are written back, while the cluster has the faults of `faults.py`. The
-queue's shard is split, also between the keys of one job, and its parts move. `queueing.py` has the checks.
+Workers are killed and paused, and stamps are written back, while the cluster has the faults of
+`faults/schedule.py`. The queue's shard is split, also between the keys of one job, and its parts move.
+`workloads/queues.py` has the checks.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.client.queues import clock
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from tests.sim import loop
-from tests.sim.faults import ADMIN_SECONDS, Faults
-from tests.sim.queueing import JOBS, Queueing
+from tests.sim.faults.schedule import ADMIN_SECONDS, Faults
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, join_if_empty, settings_of
+from tests.sim.workloads.queues import JOBS, Queueing
 from tests.sim.world import World
 
 STEPS = 30

@@ -15,8 +15,8 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.protocol.ready import Options
 from tests.sim import loop
-from tests.sim.network import NetworkFaults
-from tests.sim.raft_world import RaftWorld
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.raft.group import RaftWorld
 
 STEPS = 150
 NARROW_BYTES_PER_SECOND, LARGE_BYTES = 20_000, 20_000  # A large entry takes longer than an election timeout.

@@ -4,7 +4,7 @@ There is no event loop and no codec here. A bag holds the messages in flight, an
 message arrives, is lost or is duplicated; a write becomes durable; a clock ticks; or a replica crashes and
 restarts from its disk. A message may be three leaders old, and a disk a hundred events late. That is far more
 disorder than the timed simulations produce, at a hundredth of their cost, so this is the place to find bugs
-that need one particular order. `tests/sim/raft_cores.py` executes and checks each step.
+that need one particular order. `tests/sim/raft/cores.py` executes and checks each step.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import NodeId, SnapshotMeta, TimeoutNow
 from shardkv.raft.protocol.ready import Options
-from tests.sim.raft_cores import TICK, Cores, Replica
+from tests.sim.raft.cores import TICK, Cores, Replica
 
 STEPS = 4000
 NODES = range(1, 6)

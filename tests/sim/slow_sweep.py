@@ -19,10 +19,10 @@ from shardkv.backup.create import Backup
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim import loop
-from tests.sim.console import Console
+from tests.sim.environment.uplinks import Uplink
 from tests.sim.loop import world_time
-from tests.sim.slow_group import simulate
-from tests.sim.uplinks import Uplink
+from tests.sim.scenarios.slow_group import simulate
+from tests.sim.workloads.console import Console
 
 # ---- Pairs of faults
 

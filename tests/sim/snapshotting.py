@@ -1,9 +1,10 @@
 """Read snapshots in the simulator: `python -m tests.sim.snapshotting --seeds 500`, or `--seed N --trace`.
 
-Each snapshot joins the history of `transacting.py` as a read-only transaction that lasts as long as the call to
-`snapshot()`. So the checker for strict serializability rejects one that is torn, stale or from the future, even
-if it is read much later. The scenario here is light: it has only the faults that matter to barriers, which are
-migrations, splits, merges, dead clerks, new leaders, restarts and uneven delays. The soak has all others.
+Each snapshot joins the history of `workloads/transactions.py` as a read-only transaction that lasts as long as
+the call to `snapshot()`. So the checker for strict serializability rejects one that is torn, stale or from the
+future, even if it is read much later. The scenario here is light: it has only the faults that matter to
+barriers, which are migrations, splits, merges, dead clerks, new leaders, restarts and uneven delays. The soak
+has all others.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from shardkv.server.snapshots.service import SnapshotService
 from shardkv.shardctrler.client import AdminRefused
 from tests.check.serializability import Appended
 from tests.sim import loop
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import Host, world_time
-from tests.sim.network import NetworkFaults
 from tests.sim.processes import Settings
-from tests.sim.transacting import Reads, Transacting
+from tests.sim.workloads.transactions import Reads, Transacting
 from tests.sim.world import World
 
 STEPS = 8

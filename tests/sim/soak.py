@@ -33,26 +33,27 @@ from shardkv.shardctrler.balance.state import OFF, ON
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import shard_load as work_of_shards
 from shardkv.wire.util.tasks import cancel_and_wait
-from tests.sim import loop, stalling
-from tests.sim.crowd import Crowd
-from tests.sim.expiring import Expiring
-from tests.sim.faults import Faults
-from tests.sim.holding import Holding
+from tests.sim import loop
+from tests.sim.environment.network import NetworkFaults, three_sites
+from tests.sim.faults import stalled_follower
+from tests.sim.faults.replacement import replace_everyone
+from tests.sim.faults.schedule import Faults
+from tests.sim.faults.slow_parts import vary_read_speeds
 from tests.sim.lateness import Lateness
 from tests.sim.lock_order import Round
-from tests.sim.lone_clerks import start_lone_clerks
 from tests.sim.loop import world_time
-from tests.sim.network import NetworkFaults, three_sites
-from tests.sim.pipelines import Pipelines
 from tests.sim.processes import Settings
-from tests.sim.replacing import replace_everyone
-from tests.sim.slow_reads import vary_read_speeds
 from tests.sim.snapshotting import Snapshotting
-from tests.sim.starving import check_no_starvation
-from tests.sim.transacting import Transacting
-from tests.sim.versioning import Versioning
-from tests.sim.watching import Watching
-from tests.sim.workload import Workload
+from tests.sim.workloads.crowd import Crowd
+from tests.sim.workloads.expiry import Expiring
+from tests.sim.workloads.locks import Holding
+from tests.sim.workloads.lone_clerks import start_lone_clerks
+from tests.sim.workloads.mixed import Workload
+from tests.sim.workloads.pipelines import Pipelines
+from tests.sim.workloads.starvation import check_no_starvation
+from tests.sim.workloads.transactions import Transacting
+from tests.sim.workloads.versions import Versioning
+from tests.sim.workloads.watches import Watching
 from tests.sim.world import World
 
 STEPS = 50
@@ -239,8 +240,8 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     can_replace = work.pause_factor > 1 and not _trickles(world.settings)
     if can_replace and rng.random() < 0.7 and world.settings.replicas >= 3:
         await world.settle(SETTLE_SECONDS)
-        fault = rng.choice(stalling.FAULTS)
-        await stalling.stall_a_follower(world, rng, fault)
+        fault = rng.choice(stalled_follower.FAULTS)
+        await stalled_follower.stall_a_follower(world, rng, fault)
         faults.counts[f"stalled follower: {fault}"] += 1
     if can_replace and rng.random() < 0.6:
         await world.settle(SETTLE_SECONDS)
@@ -376,7 +377,7 @@ async def _serve_while_target_lacks_space(world: World, rng: Random, work: Workl
     served.
 
     That also holds while admins request splits and merges of these shards, which have to wait. The map must be
-    stable first, because `faults.py` also forces such changes.
+    stable first, because `faults/schedule.py` also forces such changes.
     """
     await world.settle(SETTLE_SECONDS)
     config = await world.config()

@@ -13,7 +13,7 @@ import time
 from random import Random
 
 from tests.check.serializability import check_appends
-from tests.sim.tx_model import KEYS, TTL_MS, Clerk, LeaderTasks, Shard, World
+from tests.sim.models.two_phase_commit import KEYS, TTL_MS, Clerk, LeaderTasks, Shard, World
 
 STEPS = 700
 REST_STEPS = 8000

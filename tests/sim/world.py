@@ -1,8 +1,8 @@
 """Deterministic simulation of a whole cluster, in one thread and on virtual time.
 
 Controllers, groups and clerks are the production classes, wired as in `shardkv/process/run.py`. Only disk and
-network are simulated, and all randomness comes from one seed. `tests/sim/invariants.py` checks the replicas at
-every step.
+network are simulated, and all randomness comes from one seed. `tests/sim/checks/invariants.py` checks the
+replicas at every step.
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop
-from tests.sim.certificates import TlsNetwork
-from tests.sim.disk import SimDisk
-from tests.sim.durability import DurabilityChecker
-from tests.sim.engine import SimEngine, recover_image
-from tests.sim.hosts import SimControllerHost, SimGroupHost
-from tests.sim.inspection import Inspection
-from tests.sim.invariants import Invariants
+from tests.sim.checks.durability import DurabilityChecker
+from tests.sim.checks.invariants import Invariants
+from tests.sim.cluster.engine import SimEngine, recover_image
+from tests.sim.cluster.hosts import SimControllerHost, SimGroupHost
+from tests.sim.cluster.inspection import Inspection
+from tests.sim.cluster.trace import Trace
+from tests.sim.environment.certificates import TlsNetwork
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.network import SimDialer, SimNetwork, SimTransport
 from tests.sim.loop import Host, world_time
-from tests.sim.network import SimDialer, SimNetwork, SimTransport
 from tests.sim.processes import CONTROLLER, Process, Settings
-from tests.sim.trace import Trace
 
 CLUSTER = "sim"
 START_MS = 1_700_000_000_000
@@ -346,7 +346,7 @@ class World(Inspection):
 
         With `same_number` the replica starts on an empty disk with its old command, and `member replace N N=`
         admits it again. Otherwise the new replica has another ID, and in a group possibly another address.
-        (Controllers keep their addresses here; `replacing.py` moves them.)
+        (Controllers keep their addresses here; `faults/replacement.py` moves them.)
 
         A replica that lost its disk must not simply rejoin, because it has lost votes and acknowledged entries.
         """

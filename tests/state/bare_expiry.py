@@ -12,7 +12,7 @@ from shardkv.state.ownership import Ownership, ShardDescriptor, State
 from shardkv.state.values import ValueBatch
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv.features import LEVEL
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 
 
 class RecordingEngine(MemoryEngine):

@@ -20,7 +20,7 @@ from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.snapshots import ID_BYTES, Action, SnapshotReply, SnapshotRequest
 from shardkv.wire.kv.transactions import Body, ParticipantStatus
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.expiring_group import prepared
 from tests.state.one_machine import ONE, TWO, learn, member, value_at
 

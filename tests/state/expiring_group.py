@@ -20,7 +20,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, entry, learn, member, write
 
 

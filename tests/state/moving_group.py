@@ -19,7 +19,7 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, ONE, TWO, entry, learn, member, value_at
 
 SPLIT = learn(Change(2, split=Split(1, b"m", 2, holder=1)))

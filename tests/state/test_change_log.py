@@ -19,7 +19,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import DELETE, PUT
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, learn, member
 from tests.state.versioned_groups import Groups
 

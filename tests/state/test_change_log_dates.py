@@ -10,7 +10,7 @@ from shardkv.state import commands
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.features import Feature
-from tests.sim.change_log_rules import check_change_log
+from tests.sim.checks.change_log_rules import check_change_log
 from tests.state.test_change_log_format import NOTHING, NOW_MS, RETAINED, START_MS, Group
 
 LEVEL = Feature.SLICE_DATES.level

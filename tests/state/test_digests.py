@@ -25,7 +25,7 @@ from shardkv.storage.engine import Engine, ViewGone
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, entry, learn, member, write
 
 

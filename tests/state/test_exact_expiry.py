@@ -50,7 +50,7 @@ from shardkv.wire.status import ReplicaStatus
 from tests.backup.restoring import KEYS, restore
 from tests.cases import cases
 from tests.sim import lateness, loop
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.state.expiring_group import Group, TimedGroup, commit, prepared, send_to_participant, votes_yes
 from tests.state.one_machine import LOST, entry, learn, member, value_at

@@ -34,7 +34,7 @@ from shardkv.wire.kv.transactions import (
 )
 from shardkv.wire.kv.ttl import pack_ttl, pack_with_ttl
 from tests.cases import examples
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import SMALL_CHUNKS
 from tests.state.one_machine import CREATED, LOST, entry, learn, member, write
 

@@ -16,7 +16,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, INCR, PUT, TRANSACT, Status
 from shardkv.wire.kv.transactions import Body, fingerprint_of_pairs, pack
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, ONE, TWO, entry, learn, member, write
 
 # ---- The state machine

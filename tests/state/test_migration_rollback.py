@@ -14,7 +14,7 @@ import pytest
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state.ownership import Ownership, State
 from tests.cases import cases
-from tests.sim import chains
+from tests.sim.models import migration_chain
 
 ONE, TWO = Group(1, ("a:1",), 1), Group(2, ("b:1",), 1)
 
@@ -22,7 +22,7 @@ ONE, TWO = Group(1, ("a:1",), 1), Group(2, ("b:1",), 1)
 @pytest.mark.costly
 @pytest.mark.parametrize(("groups", "seeds"), cases([(2, 100), (3, 200)], fast=1))
 def test_one_group_serves_the_newest_data_whichever_migrations_are_rolled_back(groups: int, seeds: int) -> None:
-    totals = sum((chains.walk(seed, groups) for seed in range(seeds)), Counter[str]())
+    totals = sum((migration_chain.walk(seed, groups) for seed in range(seeds)), Counter[str]())
     kinds = ["closed", "installed", "released", "kept", "given up", "ended", "thawed", "taken back"]
     assert min(totals[kind] for kind in kinds) > 5, totals
 
@@ -82,11 +82,11 @@ def _abandons_after_it_installed(patch: pytest.MonkeyPatch) -> None:
 
 
 def _installs_any_attempt(patch: pytest.MonkeyPatch) -> None:
-    def install(self: chains.Chain, mine: Ownership, epoch: int, attempt: int, version: int) -> None:
+    def install(self: migration_chain.Chain, mine: Ownership, epoch: int, attempt: int, version: int) -> None:
         original(self, mine, epoch, mine.descriptors[1].attempt, version)
 
-    original = chains.Chain._install
-    patch.setattr(chains.Chain, "_install", install)
+    original = migration_chain.Chain._install
+    patch.setattr(migration_chain.Chain, "_install", install)
 
 
 def _rolls_back_without_querying(patch: pytest.MonkeyPatch) -> None:
@@ -153,7 +153,7 @@ def test_the_random_walk_finds_unsafe_rollbacks(
 ) -> None:
     def walk_on() -> None:
         for seed in range(1500):
-            chains.walk(seed, 2 + seed % 2)
+            migration_chain.walk(seed, 2 + seed % 2)
 
     mutant(monkeypatch)
     with pytest.raises(AssertionError):

@@ -21,7 +21,7 @@ from shardkv.state.ownership import (
     State,
 )
 from shardkv.storage.memory import MemoryEngine
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, LOST, ONE, TWO
 
 EMPTY = MemoryEngine(SimDisk(Random(1)).open())

@@ -27,7 +27,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from tests.cases import cases
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.histories import SEEDS, Operation, digest, history
 from tests.state.one_machine import CREATED, entry, learn, member
 

@@ -21,7 +21,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
 from tests.backup.restoring import NEW, OTHER, Pairs, everything, restore
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.state.one_machine import CREATED, ONE, TWO, entry, learn, member, write
 

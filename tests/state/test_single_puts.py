@@ -15,7 +15,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import APPEND, DELETE, NO_SESSION, PUT, WITH_TTL
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import ONE, TWO, entry, learn, member
 
 pytestmark = pytest.mark.costly

@@ -11,7 +11,7 @@ from shardkv.wire.kv.features import LEVEL, Feature
 from shardkv.wire.kv.frames import DELETE, DELETE_RANGE, HOLD, PUT, pack_range
 from shardkv.wire.kv.transactions import Body, fingerprint
 from shardkv.wire.kv.ttl import TAKES_OVER, pack_hold
-from tests.sim.timer_rules import check_timers
+from tests.sim.checks.timer_rules import check_timers
 from tests.sim.world import World, in_world
 from tests.state.expiring_group import Group, commit, votes_yes
 from tests.state.moving_group import CLOSE_RIGHT, MIGRATE_RIGHT, SPLIT

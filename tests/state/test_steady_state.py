@@ -15,7 +15,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import LEVEL, Feature
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import CLOSE_RIGHT, MIGRATE_RIGHT, SPLIT
 from tests.state.one_machine import CREATED, learn, member
 

@@ -11,7 +11,7 @@ from shardkv.state.table_sizing import COMMIT_SECONDS, TableSizer
 from shardkv.storage import sst
 from tests.backup.restoring import KEYS, everything, restore
 from tests.sim import loop
-from tests.sim.engine import SimTableWriter
+from tests.sim.cluster.engine import SimTableWriter
 from tests.sim.table_moves import SHARD, SMALL_TABLES, owner
 from tests.sim.world import in_world
 from tests.state.test_restored_tables import accept_tables

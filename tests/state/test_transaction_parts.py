@@ -18,7 +18,8 @@ from shardkv.state.txn.participant import Participant, ParticipantState, ShardPa
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
 from tests.cases import cases
-from tests.sim import tx_model, tx_walk
+from tests.sim import tx_walk
+from tests.sim.models import two_phase_commit
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 WALKS = 50
@@ -97,7 +98,7 @@ def a_commit_is_forgotten_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_commit_is_forgotten_by_time(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(tx_model.CollectionCheck, "is_over", property(lambda self: True))
+    patch.setattr(two_phase_commit.CollectionCheck, "is_over", property(lambda self: True))
 
 
 def what_is_forgotten_leaves_no_reply(patch: pytest.MonkeyPatch) -> None:
@@ -191,7 +192,7 @@ def a_merge_does_not_carry_out_a_known_commit(patch: pytest.MonkeyPatch) -> None
 
 
 def only_the_first_shard_holds_its_keys(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(tx_model, "prepare", lambda places, *rest: participant.prepare(places[:1], *rest))
+    patch.setattr(two_phase_commit, "prepare", lambda places, *rest: participant.prepare(places[:1], *rest))
 
 
 def some_yes_are_enough_to_resolve(patch: pytest.MonkeyPatch) -> None:
@@ -202,7 +203,7 @@ def some_yes_are_enough_to_resolve(patch: pytest.MonkeyPatch) -> None:
             else ResolveAction.ABORT
         )
 
-    patch.setattr(tx_model, "decide", resolve)
+    patch.setattr(two_phase_commit, "decide", resolve)
 
 
 MUTANTS: dict[Patch, int] = {

@@ -48,7 +48,7 @@ from shardkv.wire.kv.transactions import (
     unpack_participant_reply,
 )
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import BOTH, CLOSE_RIGHT, MERGE, MIGRATE_RIGHT, SPLIT, Group, prepare, settle
 from tests.state.one_machine import CREATED, entry, learn
 

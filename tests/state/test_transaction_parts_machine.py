@@ -30,7 +30,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
     unpack_participant_reply,
 )
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import SMALL_CHUNKS
 from tests.state.one_machine import CREATED, LOST, entry, learn, member, write
 

@@ -15,7 +15,7 @@ from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.frames import APPEND, PUT, Status
 from shardkv.wire.kv.transactions import Body, fingerprint
 from tests.cases import cases
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import CLOSE_RIGHT, MERGE, MIGRATE_RIGHT, SPLIT, Group, Number, dump
 from tests.state.one_machine import ONE, TWO, entry, learn, member
 

@@ -22,7 +22,7 @@ from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.features import FRAME_VERSIONS
 from shardkv.wire.kv.frames import PREPARE_FULL, SETTLE, Status
 from shardkv.wire.kv.transactions import Body, ParticipantList, ParticipantStatus, Prepare, ResolveAction
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import learn
 
 ONE_ITEM_CHUNKS = MigrationOptions(chunk_items=1)

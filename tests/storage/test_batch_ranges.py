@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.storage.engine import MAX_INSORT_KEYS, WriteBatch
 from shardkv.storage.memory import MemoryEngine
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.storage.rocks_files import META
 
 KEYS = [b"b", b"c", b"c\0", b"d", b"e"]

@@ -20,7 +20,7 @@ from shardkv.storage.database import RocksOptions
 from shardkv.storage.deferred_writer import DeferredWriter
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import FaultReporter
-from tests.sim.raft_world import RaftWorld, in_world
+from tests.sim.raft.group import RaftWorld, in_world
 
 P = ParamSpec("P")
 

@@ -16,7 +16,7 @@ from shardkv.storage.engine import ViewGone
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import no_throttle, read_durable_value
 from shardkv.storage.tombstones import TombstoneOptions
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.storage.rocks_files import META, flip, stream_into, table_of
 
 DELAY_SECONDS = 10

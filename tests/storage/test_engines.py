@@ -23,7 +23,7 @@ from shardkv.storage.rocks import RocksEngine
 from tests.cases import examples
 from tests.live_files import table_bytes
 from tests.sim import loop
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 
 # ---- Engines
 

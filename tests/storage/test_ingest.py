@@ -26,7 +26,7 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.sst import SstWriter
 from shardkv.storage.tables import live_tables
 from tests.live_files import copy_open_database
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.storage.rocks_files import check_all, filled, flip, stream_into
 
 pytestmark = pytest.mark.versions

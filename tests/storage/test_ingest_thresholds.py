@@ -10,7 +10,7 @@ from shardkv.storage import ingest
 from shardkv.storage.engine import Table
 from shardkv.storage.ingest import CROWDED_TABLES, Ingester
 from shardkv.storage.reclaim import STEP_BYTES, CompactionLimit
-from tests.sim.virtual_time import in_virtual_time
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.storage.table_lists import table
 
 START, END = b"m", b"p"

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.storage.engine import ViewGone
 from shardkv.storage.memory import MemoryEngine
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.storage.rocks_files import META
 
 

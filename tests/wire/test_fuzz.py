@@ -37,7 +37,7 @@ from shardkv.wire.rpc.handshake import Hello, Welcome, anonymous_hello
 from shardkv.wire.rpc.stream import CALL, RECORD, MalformedStream, Parser
 from shardkv.wire.security.auth import Member
 from tests.cases import examples
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.wire.raw_records import damage
 

@@ -46,7 +46,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from tests.client.one_group import NOW_MS, OneGroup
-from tests.sim.disk import SimDisk
+from tests.sim.environment.disk import SimDisk
 
 LARGEST = (1 << 64) - 1
 BODY = Body(((b"k", None),), (), ((PUT, b"k", b"1"),))

@@ -20,8 +20,8 @@ from shardkv.wire.rpc import resolver
 from shardkv.wire.rpc.dialer import LOOKUP_SECONDS, REDIAL_SECONDS, Connection
 from shardkv.wire.rpc.resolver import OPTIONS
 from shardkv.wire.util import daemon_calls
+from tests.sim.environment.name_server import NO_SUCH_NAME, OUTAGE, NameServer
 from tests.sim.loop import run
-from tests.sim.name_server import NO_SUCH_NAME, OUTAGE, NameServer
 from tests.wire.test_dial_races import Socket, now
 
 HOST, OLD, NEW = "kv", "127.0.0.1", "127.0.0.2"

@@ -25,8 +25,8 @@ from shardkv.wire.rpc.handshake import Authenticator, Channel
 from shardkv.wire.rpc.resolver import OPTIONS
 from shardkv.wire.rpc.stream import CALL, RECORD, REPLY, Parser
 from shardkv.wire.util.tasks import cancel_and_wait
+from tests.sim.environment.name_server import NO_SUCH_NAME, OUTAGE, NameServer
 from tests.sim.loop import run
-from tests.sim.name_server import NO_SUCH_NAME, OUTAGE, NameServer
 from tests.wire.streams import A, Memory
 
 HOST, ADDRESS, OLD, NEW = "kv", "kv:1", "127.0.0.1", "127.0.0.2"

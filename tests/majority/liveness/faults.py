@@ -9,8 +9,8 @@ from random import Random
 
 from shardkv.raft.protocol.space import Space
 from tests.majority.liveness.situation import CLIENT, OPERATOR
-from tests.sim.node_machine import host_of
-from tests.sim.node_world import NodeWorld
+from tests.sim.nodes.machine import host_of
+from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Process
 from tests.sim.world import World
 

@@ -7,8 +7,8 @@ from itertools import pairwise
 from random import Random
 
 from shardkv.shardctrler.shard_map import Config
-from tests.sim.node_machine import host_of
-from tests.sim.node_world import NodeWorld
+from tests.sim.nodes.machine import host_of
+from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World
 

@@ -16,7 +16,7 @@ from tests.cluster.grpc_world import MAX_ATTEMPTS, FrontEnd, RpcFailure, after_a
 from tests.majority.liveness.model import Caller, Model, Place
 from tests.majority.liveness.operations import AREAS
 from tests.majority.liveness.situation import CLIENT, Situation
-from tests.sim.network import SimDialer
+from tests.sim.environment.network import SimDialer
 from tests.sim.processes import Process
 from tests.sim.world import World
 

@@ -10,9 +10,9 @@ from tests.majority.liveness.model import Caller
 from tests.majority.liveness.operations import AREAS
 from tests.majority.liveness.probes import failure_of, new_clerk
 from tests.majority.liveness.situation import OPERATOR, Situation
-from tests.sim.console import NAMED, Console
-from tests.sim.node_world import NodeWorld
+from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import NAMED, Console
 from tests.sim.world import World
 
 HEADLINE = re.compile(r"(\d+) of (\d+) shards serve(?: at their assigned group; (all|\d+) available)?")

@@ -7,7 +7,7 @@ from itertools import combinations
 from shardkv.shardctrler.shard_map import Config
 from shardkv.state.ownership import ShardDescriptor, State
 from tests.majority.liveness.model import Group, Model, Place
-from tests.sim.node_world import NodeWorld
+from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Process
 from tests.sim.world import World
 

@@ -28,9 +28,9 @@ from tests.majority.liveness.model import Caller
 from tests.majority.liveness.operations import AREAS, Operation, choose_operation
 from tests.majority.liveness.situation import CLIENT, Situation, applied_entries, phase_of
 from tests.sim import loop
-from tests.sim.console import Console
-from tests.sim.node_world import NodeWorld
+from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Process, Settings
+from tests.sim.workloads.console import Console
 from tests.sim.world import World
 
 GRACE_SECONDS = 30.0

@@ -10,14 +10,14 @@ from shardkv.node.founding import found_cluster
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.options import REPLICAS, NodeOptions
 from shardkv.wire.util.tasks import cancel_and_wait
+from tests.sim.environment.network import SimDialer
 from tests.sim.large.data import Data
 from tests.sim.large.groups import CALL_SECONDS, ModelGroup
 from tests.sim.large.machines import NODE_PORT, ModelMachine
 from tests.sim.large.network import InstantCalls
 from tests.sim.large.steps import StepTimer
 from tests.sim.loop import world_time
-from tests.sim.network import SimDialer
-from tests.sim.node_machine import host_of
+from tests.sim.nodes.machine import host_of
 
 TICK_SECONDS = 0.5
 POLL_SECONDS = 10.0  # The duration of a long poll for changes of the map.

@@ -13,10 +13,10 @@ from shardkv.process.identity import Identity
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.options import CONTROLLERS
-from tests.sim.disk import SimDisk
-from tests.sim.hosts import SimControllerHost
+from tests.sim.cluster.hosts import SimControllerHost
+from tests.sim.environment.disk import SimDisk
+from tests.sim.environment.network import SimDialer, SimTransport
 from tests.sim.loop import FIRST_DAY_NS, Host, world_time
-from tests.sim.network import SimDialer, SimTransport
 
 NODE_PORT = 7400
 DISK_BYTES = 4 * 10**12

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.wire.calls import Unreachable
-from tests.sim.network import SimNetwork
+from tests.sim.environment.network import SimNetwork
 
 
 class InstantCalls(SimNetwork):

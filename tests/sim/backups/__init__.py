@@ -1,0 +1,1 @@
+"""The archiver and the writers that `tests/sim/backup_soak.py` runs."""

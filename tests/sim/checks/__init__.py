@@ -1,0 +1,1 @@
+"""The invariants of the replicas, which the simulator checks from the inside."""

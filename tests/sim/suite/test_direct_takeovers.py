@@ -1,0 +1,102 @@
+"""The direct path, step by step: the races between callers, and takeovers of writes that were applied."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from unittest import mock
+
+from shardkv.client.operations import WRITE_TRAFFIC
+from shardkv.client.transport.direct import NOT_SENT, Attempt, Reply, Result, Route
+from shardkv.wire.calls import Unreachable
+from shardkv.wire.kv.frames import INCR, Status, pack_delta
+from tests.sim.workloads.lone_clerks import LoneClerk, SimStream
+from tests.sim.world import World, in_world
+
+one_shard = in_world(groups=(1,), controllers=1, shards=1)
+
+
+async def direct_clerk(world: World) -> LoneClerk:
+    """Return a clerk whose next write takes the direct path."""
+    clerk = world.clerk(kind=LoneClerk)
+    assert isinstance(clerk, LoneClerk)
+    clerk.use_direct_path(Random(0), 0.0)
+    while not clerk.direct.completed:
+        await clerk.put("warm", "up")
+    return clerk
+
+
+def prepare(clerk: LoneClerk, key: bytes) -> Attempt[SimStream]:
+    attempt = clerk.direct.prepare(INCR, key, pack_delta(1), WRITE_TRAFFIC, 60.0)
+    assert attempt is not None
+    return attempt
+
+
+def start(clerk: LoneClerk, attempt: Attempt[SimStream]) -> Route[SimStream]:
+    route = clerk.direct.start(attempt)
+    assert route is not None
+    return route
+
+
+async def send(route: Route[SimStream], attempt: Attempt[SimStream]) -> Reply:
+    return await route.stream.call(route.method, attempt.frame, 60.0)
+
+
+async def transfer_to_core(clerk: LoneClerk, attempt: Attempt[SimStream], reply: Reply) -> Result:
+    waiter: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+    clerk.direct.transfer_to_core(attempt, reply, waiter)
+    return await waiter
+
+
+@one_shard
+async def test_an_interrupted_write_keeps_its_number_through_a_redirect(world: World) -> None:
+    clerk = await direct_clerk(world)
+    attempt = prepare(clerk, b"n")
+    await send(start(clerk, attempt), attempt)
+    leader = await world.leader(1)
+    follower = next(process for process in world.of(1) if process is not leader)
+    clerk._core.batcher_of(1, WRITE_TRAFFIC)._replicas.on_leader_hint(follower.address, by=leader.address)
+    assert await transfer_to_core(clerk, attempt, None) == (Status.OK, b"1")
+
+
+@one_shard
+async def test_a_stream_with_an_unread_reply_is_not_used_again(world: World) -> None:
+    clerk = await direct_clerk(world)
+    attempt = prepare(clerk, b"n")
+    route = start(clerk, attempt)
+    await transfer_to_core(clerk, attempt, None)
+    assert await send(route, attempt) is NOT_SENT and route.stream not in clerk.direct.streams.values()
+
+
+@one_shard
+async def test_an_attempt_that_a_later_one_has_overtaken_is_not_sent(world: World) -> None:
+    clerk = await direct_clerk(world)
+    overtaken = prepare(clerk, b"n")
+    assert await clerk.incr("n") == 1
+    assert clerk.direct.start(overtaken) is None
+    assert await transfer_to_core(clerk, overtaken, NOT_SENT) == (Status.OK, b"2")
+
+
+@one_shard
+async def test_an_attempt_does_not_overtake_a_write_that_began_after_it_was_prepared(world: World) -> None:
+    clerk = await direct_clerk(world)
+    attempt = prepare(clerk, b"n")
+    with mock.patch.object(clerk.direct, "prepare", return_value=None):
+        earlier = asyncio.ensure_future(clerk.put("n", "10"))
+        await asyncio.sleep(0)
+    assert clerk.direct.start(attempt) is None
+    assert await transfer_to_core(clerk, attempt, NOT_SENT) == (Status.OK, b"11")
+    await earlier
+
+
+@one_shard
+async def test_a_cancelled_attempt_does_not_acknowledge_that_of_another_thread(world: World) -> None:
+    clerk = await direct_clerk(world)
+    sent, refused = prepare(clerk, b"n"), prepare(clerk, b"other")
+    route = start(clerk, sent)
+    assert clerk.direct.start(refused) is None
+    await send(route, sent)
+    clerk.direct.cancel(refused)
+    await asyncio.sleep(1)
+    assert await transfer_to_core(clerk, sent, Unreachable("the reply was lost")) == (Status.OK, b"1")
+    assert await clerk.get("other") is None

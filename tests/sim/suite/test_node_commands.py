@@ -1,0 +1,151 @@
+"""Tests which nodes a command means, and what a leave does to the number of groups, in the simulator."""
+
+import asyncio
+import json
+from unittest import mock
+
+import pytest
+
+from shardkv.cli.commands import nodes as node_commands
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.client import ControllerUnavailable
+from shardkv.shardctrler.nodes import service
+from tests.cases import cases
+from tests.sim.faults.lost_data import give_up
+from tests.sim.nodes.node_world import with_nodes
+from tests.sim.suite.test_nodes import refusal
+from tests.sim.workloads.console import Console
+
+pytestmark = pytest.mark.costly
+
+
+async def start_once_on_the_mount_point(world, node):
+    """Leave an identity without replicas at the node's address. Returns the real id and that one."""
+    real, before = node.agent.node.id, set(world.table.nodes)
+    world.crash_node(node)
+    disk = world.unmount(node)
+    world.start_node(node)
+    await world.until(lambda: set(world.table.nodes) - before)
+    world.crash_node(node)
+    world.mount(node, disk)
+    world.start_node(node)
+    await asyncio.sleep(3)
+    (leftover,) = set(world.table.nodes) - before
+    return f"{real:016x}", f"{leftover:016x}"
+
+
+@with_nodes()
+async def test_commands_cover_or_list_all_disks_of_an_address(world):
+    real, leftover = await start_once_on_the_mount_point(world, world.nodes[0])
+    command = Console(world).type
+    for name in ("n1", "n1:7400"):
+        assert real in (text := await refusal(world, decommission=name)) and leftover in text
+    result = await command("admin", "node", "decommission", "n1")
+    assert result.exit_code and f"{real} at n1:7400 (running, 2 replicas)" in " ".join(result.stderr.split())
+    states = {f"{id:016x}": node.state for id, node in world.table.nodes.items()}
+    assert states == dict.fromkeys(states, pb.Node.ACTIVE) | {leftover: pb.Node.DEAD}
+
+    world.crash_node(world.nodes[1])
+    await asyncio.sleep(3)
+    for name in ("n1", "n1:7400", real, leftover):
+        assert "would have 1 caught-up voter" in await refusal(world, can_stop=name)
+    # Controllers of 0.7 judge only the newest identity that the name matches.
+    with mock.patch.object(service, "stopped_with", lambda *given: [newest(*given)]):
+        await world.admin(can_stop="n1")
+        assert "cannot stop now" in (await command("admin", "node", "can-stop", "n1")).stderr
+    world.start_node(world.nodes[1])
+
+    await world.admin(pause=True)
+    await world.admin(decommission=leftover)
+    assert f"{await world.admin(cancel='n1'):016x}" == leftover
+    await world.admin(pause=False)
+    result = await command("admin", "node", "decommission", leftover, "--wait")
+    assert "keep its machine" in result.stdout and "can be stopped" not in result.stdout, result.output
+    assert "too few nodes" in await refusal(world, decommission="n1")
+
+
+def newest(listed, name):
+    found = [each for each in listed.nodes if name in (each.node.address[:2], f"{each.node.id:016x}")]
+    return max(found, key=lambda each: each.node.since)
+
+
+@with_nodes()
+async def test_a_host_can_stop_only_if_all_of_its_nodes_can(world):
+    second = world.add_node(host="n1")
+    await world.until(lambda: len(world.table.nodes) == 4)
+    await world.admin(can_stop="n1")
+    world.crash_node(world.nodes[1])
+    await asyncio.sleep(3)
+    await world.admin(can_stop=second.address)
+    assert "node n1:7400 cannot stop now" in await refusal(world, can_stop="n1")
+    assert second.address in await refusal(world, decommission="n1")
+
+
+@pytest.mark.parametrize("fixed", cases([0, 2], fast=1))
+def test_a_lost_group_is_replaced_and_an_ordinary_leave_says_that_it_is_not(fixed):
+    @with_nodes(slots=(2, 2, 2))
+    async def scenario(world):
+        await world.admin(groups=fixed)
+        for replica in world.running(1):
+            world.lose_directory(world.node_of(replica), replica.replica)
+        world.invariants.forget(1)
+        await give_up(world, 1)
+        settings = world.table.settings
+        assert (settings.HasField("groups"), settings.groups) == (bool(fixed), fixed)
+        await world.rest(0.5)
+        assert sorted((await world.controller.query(None, 10)).groups) == [2, 3]
+
+        result = await Console(world).type("admin", "leave", "2")
+        assert f"fixed at 1: `shardkv admin node groups {fixed}`" in " ".join(result.stderr.split())
+        assert world.table.settings.groups == 1
+
+    scenario()
+
+
+@with_nodes(slots=(1, 1, 1, 1))
+async def test_a_decommission_outlasts_the_wait_of_a_new_leader_for_the_dead_node(world):
+    hosts = ("n1", "n2", "n3", "n4")
+    status = json.loads((await Console(world).type("status", "-o", "json")).stdout)
+    (leader,) = (at.split(":")[0] for at, each in status["controllers"].items() if each["role"] == "leader")
+    world.crash_node(world.nodes[hosts.index(leader)])
+    result = await Console(world).type("admin", "node", "decommission", leader, "--timeout", "5")
+    assert result.exit_code == 0, result.output
+
+
+@with_nodes()
+async def test_a_decommission_waits_for_the_voters_that_a_recovery_has_removed(world):
+    def voters():
+        (leader,) = (each for each in world.of(1) if each.server is not None and each.raft.is_leader)
+        return len(leader.raft.members.voters)
+
+    survivor, *lost = world.running(1)
+    for node in world.nodes:
+        world.crash_node(node)
+    for replica in world.running():
+        if replica.node == survivor.node:
+            await world.force_single_voter(replica)
+    world.start_node(world.node_of(survivor))
+    for replica in lost:
+        world.node_of(replica).start_seconds = 3.0
+    world.wipe_node(world.node_of(lost[0]))
+    await world.until(lambda: world.table.is_recovering)
+    await asyncio.sleep(3)
+    await world.rebuild_map()
+    await world.resume()
+
+    command = Console(world).type
+    first = await command("admin", "node", "decommission", f"{lost[0].node:016x}", "--wait")
+    assert first.exit_code == 0 and voters() == 2
+    assert "group 1 has only 2 voters instead of 3, and the planner adds none" in " ".join(first.stderr.split())
+    world.wipe_node(world.node_of(lost[1]))
+    await world.until(lambda: len(world.table.nodes) == 5)
+    second = await command("admin", "node", "decommission", f"{lost[1].node:016x}", "--wait")
+    assert second.exit_code == 0 and voters() == 3 and "adds none" not in second.stderr
+
+
+@pytest.mark.parametrize("is_unavailable", [False, True])
+def test_a_decommission_says_when_it_waits_for_the_controllers(capsys, is_unavailable):
+    failures = [ControllerUnavailable("no leader")] if is_unavailable else []
+    with mock.patch.object(node_commands, "list_nodes", side_effect=[*failures, pb.NodeList(), pb.NodeList()]):
+        assert asyncio.run(node_commands._wait_until_done(mock.Mock(), 1, 1.0, "text"))[1] == []
+    assert ("waiting: no leader" in capsys.readouterr().err) == is_unavailable

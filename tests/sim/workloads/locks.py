@@ -1,0 +1,82 @@
+"""A workload of callers that acquire locks during faults.
+
+It checks that no two callers have a valid lease on the same lock at once, that fencing tokens only grow, and
+that every lock is free in the end. Every third clerk ignores the locks' queues, as earlier releases do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from random import Random
+
+from shardkv.client import AsyncShardClerk, LockLost
+from shardkv.client.errors import ShardKVError
+from shardkv.client.locks import AsyncLock
+from tests.sim.loop import Host
+from tests.sim.workloads.legacy_locks import with_legacy_locks
+
+LATE_SECONDS = 60.0  # After all faults have ended, every lock must be free within this time.
+
+
+class Holding:
+    def __init__(self, seed: int, letters: int = 6) -> None:
+        self._rng = Random(seed)
+        # The keys share the first letters of `Workload`'s keys and sort before them, since it deletes what lies
+        # after them.
+        self._names = [bytes([0x21 + 90 * n // letters]) + b"/a-lock" for n in range(letters)]
+        self._fences = dict.fromkeys(self._names, 0)
+        self._inside: dict[bytes, tuple[AsyncLock, contextvars.Context]] = {}
+        self.pause_factor = 1.0  # This factor scales the pauses between calls.
+        self.held = self.lost = 0
+        self._stop = False
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self, clerk: AsyncShardClerk, host: Host | None = None) -> None:
+        if len(self._tasks) % 3 == 2:
+            with_legacy_locks(clerk)
+        context = contextvars.copy_context() if host is None else host.context
+        self._tasks.append(asyncio.get_running_loop().create_task(self._run(clerk, context), context=context))
+
+    async def stop(self) -> None:
+        self._stop = True
+        await asyncio.gather(*self._tasks)
+
+    async def verify(self, clerk: AsyncShardClerk) -> int:
+        """Wait until every lock is free. Returns how often one was held."""
+        for name in self._names:
+            async with asyncio.timeout(LATE_SECONDS), clerk.lock(name) as lock:
+                self._enter(name, lock, contextvars.copy_context())
+        return self.held
+
+    async def _run(self, clerk: AsyncShardClerk, context: contextvars.Context) -> None:
+        rng = self._rng
+        while not self._stop:
+            name = rng.choice(self._names)
+            try:
+                # The short timeout cancels some calls at arbitrary points.
+                async with asyncio.timeout(rng.choice([0.3, 30.0])):
+                    async with clerk.lock(name, ttl=rng.choice([2, 4, 8]), wait=rng.choice([0, 5])) as lock:
+                        self._enter(name, lock, context)
+                        await asyncio.sleep(rng.uniform(0, rng.choice([0.1, 6.0])))
+                        assert not lock.held or self._inside[name][0] is lock, f"{name!r} has another holder"
+            except LockLost:
+                self.lost += 1
+            except (ShardKVError, TimeoutError):
+                pass  # The caller did not get the lock.
+            await asyncio.sleep(rng.uniform(0, 0.5) * self.pause_factor)
+
+    def _enter(self, name: bytes, lock: AsyncLock, context: contextvars.Context) -> None:
+        assert lock.fence > self._fences[name], f"the fence of {name!r} falls"
+        self._fences[name] = lock.fence
+        if name in self._inside:
+            other, its_context = self._inside[name]
+            is_valid = its_context.copy().run(_has_valid_lease, other)
+            assert not is_valid or not lock.held, f"two callers have a valid lease on {name!r}"
+        self._inside[name] = lock, context
+        self.held += 1
+
+
+def _has_valid_lease(lock: AsyncLock) -> bool:
+    """Return whether the lock's lease is valid by the clock of its process."""
+    return lock._lease is not None and lock._lease.is_valid
