@@ -133,7 +133,7 @@ def test_the_python_blocks_run_as_printed(
         pages = [names["application"]({}, lambda status, headers: None) for _ in range(2)]
         assert pages == [[b"visitor 11\n"], [b"visitor 12\n"]]
         names["test_ada"](shardkv_clerk)
-    if page.name == "queue.md":
+    if page.name == "celery.md":
         # tests/cli/test_package.py lets a worker run this task.
         assert shardkv_clerk.queue("celery/queues/celery").size() == 1
         names["app"].close()

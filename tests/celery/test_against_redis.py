@@ -2,7 +2,7 @@
 
 No task is lost that Redis keeps, and healthy tasks wait about as long as on Redis.
 
-The exceptions are limits that `docs/queue.md` names. A row's first pool runs in the slow tier if the row says
+The exceptions are limits that `docs/celery.md` names. A row's first pool runs in the slow tier if the row says
 so. `make celery-faults` runs all cases.
 """
 
@@ -121,7 +121,7 @@ def test_no_task_fares_worse_than_on_redis(row, pool, cluster, tmp_path):
 
 
 def test_the_manual_names_each_limit():
-    manual = " ".join((ROOT / "docs/queue.md").read_text().split())
+    manual = " ".join((ROOT / "docs/celery.md").read_text().split())
     assert [row.limit for row in TABLE if row.limit not in manual] == []
 
 

@@ -215,9 +215,9 @@ FOR = {
     "fast": """
         python -c "import shardkv, sys, uvloop; shardkv.ShardClerk(sys.argv[1:]).put('a', 'b')" $HERE
     """,
-    # This is the example of docs/queue.md, with a real worker.
+    # This is the example of docs/celery.md, with a real worker.
     "celery": r"""
-        sed -n '/^from celery import/,/^result = /p' $DOCS/queue.md | sed "s/127.0.0.1:7400/$HERE/" > shop.py
+        sed -n '/^from celery import/,/^result = /p' $DOCS/celery.md | sed "s/127.0.0.1:7400/$HERE/" > shop.py
         python -m celery -A shop worker -c1 --without-mingle &
         trap "kill $!; wait" EXIT
         python -c "import shop; assert shop.result.get(timeout=60) == 3"
