@@ -231,7 +231,7 @@ def test_no_pod_is_evicted_until_a_lost_volume_is_rebuilt(reader, application):
 
 
 def test_a_lost_majority_is_recovered_with_the_keys_that_only_the_archive_has(reader, application):
-    rebuild, put_back = blocks("A majority is lost")
+    give_empty_volumes, rebuild, decommission, put_back = blocks("A majority is lost")
     old_ids = [node["id"] for node in reader.status()["nodes"] if not node["address"].startswith("shardkv-0.")]
     # The survivor is cut off first, so it lacks the last writes. Its link is named after its address.
     link = "pod" + reader.get("pods")["shardkv-0"]["status"]["podIP"].rpartition(".")[2]
@@ -239,18 +239,17 @@ def test_a_lost_majority_is_recovered_with_the_keys_that_only_the_archive_has(re
     application.write("majority")
     reader.wait_until_archived()
     reader.type("destroy-volume data-shardkv-1 data-shardkv-2")
-    give_empty_volume(reader, "shardkv-1")
-    give_empty_volume(reader, "shardkv-2")
+    reader.type(give_empty_volumes)
     reader.type(f"ip link set {link} up")
 
     (recover,) = reader.advice("shardkv recover")
-    reader.type(recover)
-    reader.type(rebuild)
+    assert "is the only voter" in reader.type(recover)
+    assert "the map is rebuilt" in reader.type(rebuild)
     for node_id in old_ids:
         reader.advice(f"decommission {node_id}")
-        reader.type(decommission_command(node_id))
+        assert "is decommissioned" in reader.type(decommission.replace("ID", node_id))
     assert application.incomplete_batches() == ["majority"]
-    reader.type(put_back.replace(FIRST_LOCATION, reader.location))
+    assert "are back" in reader.type(put_back.replace(FIRST_LOCATION, reader.location))
     assert application.incomplete_batches() == []
     reader.wait_until_healthy()
 
