@@ -172,12 +172,13 @@ def test_the_index_leads_to_every_document() -> None:
 def manual() -> dict[str, str]:
     """The hand-written pages about the current release."""
     pages = {doc.name: doc.read_text() for doc in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]}
-    del pages["upgrading.md"]
+    del pages["upgrading.md"], pages["upgrading-old.md"]
     return {name: text for name, text in pages.items() if not text.startswith("<!-- Generated")}
 
 
 def test_the_manual_leaves_earlier_versions_to_the_page_on_upgrading() -> None:
-    version = re.compile(r"\b(?:versions?|before|runs?|of|to|from)\s+0\.\d\b(?!\s+(?:s|seconds|ms|to)\b)", re.I)
+    number = r"0\.\d\b(?!\s+(?:s|seconds|ms|to)\b)"
+    version = re.compile(rf"\b(?:versions?|before|runs?|of|to|from)\s+{number}", re.I)
     pages = {name for name, text in manual().items() if version.search(text)}
     assert pages <= {"formats.md", "performance.md"}  # They name the releases, and the measured version.
 
