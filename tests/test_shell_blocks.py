@@ -17,7 +17,8 @@ from tests.check.sources import ROOT
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 THREE_MACHINES = "tests/cluster/test_three_machines.py runs it in network namespaces."
 GUIDE = "tests/node/test_guide.py runs it in network namespaces."
-REPEATED = "^Before you begin|^A machine is dead|^The whole cluster is lost"
+RESTORE = "^The whole cluster is lost\nshardkv restore"
+REPEATED = f"^Before you begin|^A machine is dead|(?!{RESTORE})^The whole cluster is lost"
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
 NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
@@ -25,8 +26,8 @@ NOT_RUN = [
     ("docs/by-hand.md", r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
     ("docs/containers.md", "", "`make containers` and tests/containers/test_compose.py run it."),
     ("docs/deploy.md", "^(?!One machine)", GUIDE),
-    ("docs/backups.md", "^Schedule backups|^Restore drill|^Restore\n", GUIDE),
-    ("docs/failures.md", "^All controllers lost|^Rebuild the map", GUIDE),
+    ("docs/backups.md", "^Schedule backups|^Restore drill", GUIDE),
+    ("docs/failures.md", f"^All controllers lost|^Rebuild the map|{RESTORE}", GUIDE),
     ("docs/failures.md", REPEATED, "It repeats commands of other pages, which tests/node/test_guide.py runs."),
     ("docs/failures.md", "^A disk is lost", "tests/node/test_failures.py runs it."),
     ("docs/failures.md", "^A majority is lost", "tests/node/test_lost_majority.py runs it."),
@@ -110,7 +111,7 @@ def test_the_blocks_of_a_page_run_as_printed(page: str, tmp_path: Path) -> None:
 
 def test_the_procedures_repeat_the_commands_of_the_guide_exactly() -> None:
     """An emergency needs no other page, so the page on failures has copies of these commands."""
-    guide = "".join(block.text for page in ("deploy", "backups") for block in shell_blocks(f"docs/{page}.md"))
+    guide = "".join(block.text for block in shell_blocks("docs/deploy.md"))
     copies = [block.text for block in shell_blocks("docs/failures.md") if matches(REPEATED, block)]
     lines = "".join(copies).replace("--address 10.0.0.4", "--address 10.0.0.1").splitlines()
     assert lines and set(lines) <= set(guide.splitlines())

@@ -387,7 +387,7 @@ def test_a_grpc_client_outlives_the_first_machines_and_a_restore_keeps_users_and
         assert re.search(rf"(?m)^visits\s+{visits}$", shown) and "stopped 2 processes" in shown, shown
         assert "restored 1 user with tokens, 1 certificate-only user, and 0 quotas" in shown, shown
         assert not (machines.homes[ADMIN] / "drill").exists()
-        shown = admin(*blocks("Restore$", "backups"))
+        shown = admin(blocks("The whole cluster is lost", "failures")[-1])
         assert "added 1 user" in shown and "restored 2 revocations" in shown, shown
         assert admin(f"{as_app} shardkv get visits") == visits
         assert "only an admin" in admin(f"! {as_app} shardkv admin user add other --role admin")
