@@ -145,10 +145,16 @@ def reject(code: Code, text: str = "") -> bytes:
 
 
 def parse_reply(data: bytes) -> tuple[Code, bytes]:
-    """Split a reply into code and body. Raises ValueError for an empty reply or an unknown code."""
+    """Split a reply into code and body. Raises ValueError for an empty reply or an unknown code.
+
+    Outside hot paths, use `wire/rpc/retries.py::call_once` or `CallResult.of`, which handle that error.
+    """
     if not data:
         raise ValueError("the reply is empty")
-    return Code(data[0]) if data[0] else Code.OK, data[1:]
+    try:
+        return Code(data[0]) if data[0] else Code.OK, data[1:]
+    except ValueError:
+        raise ValueError(f"the reply has the unknown code {data[0]}") from None
 
 
 def busy_text(reason: str, seconds: float) -> str:

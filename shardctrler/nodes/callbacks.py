@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from shardkv.raft.service import supported_level
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Callee, Monitor
 from shardkv.shardctrler.nodes.options import NodeOptions
-from shardkv.wire.calls import Code, Dialer, Unreachable, certificate_fault, parse_reply
+from shardkv.wire.calls import Code, Dialer, certificate_fault
+from shardkv.wire.rpc.retries import call_once
 
 
 async def call_back(dialer: Dialer, monitor: Monitor, callees: Sequence[Callee], options: NodeOptions) -> None:
@@ -22,14 +23,13 @@ async def call_back(dialer: Dialer, monitor: Monitor, callees: Sequence[Callee],
 
     async def call_own_port(callee: Callee) -> int | None:
         """Returns None without a reply. A node's own port has no level, and counts as 0."""
-        try:
-            # The node replies with a redirect.
-            code, _ = parse_reply(await dialer.call(callee.address, "ctl.query", b"", options.call_seconds))
-        except (Unreachable, ValueError) as error:
-            monitor.certificate_faults[callee.node] = certificate_fault(str(error))
+        # The node replies with a redirect.
+        result = await call_once(dialer, callee.address, "ctl.query", b"", options.call_seconds)
+        if result.error is not None:
+            monitor.certificate_faults[callee.node] = certificate_fault(str(result.error))
             return None
         monitor.certificate_faults.pop(callee.node, None)
-        return None if code is Code.DENIED else 0
+        return None if result.code is Code.DENIED else 0
 
     async def call(callee: Callee) -> None:
         async with slots:

@@ -28,7 +28,8 @@ from shardkv.shardctrler.nodes.reports import fetch_report, report_members
 from shardkv.shardctrler.nodes.retention import ArchiverRecord
 from shardkv.shardctrler.nodes.state import RUNNING, name_of
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import NEW_LEADER, Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import NEW_LEADER, Code, Dialer
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.tasks import cancel_and_wait
 
 log = logging.getLogger(__name__)
@@ -197,18 +198,12 @@ class Executor:
         else:
             method, payload = "raft.members", _encode(request)
         try:
-            code, body = parse_reply(await self._dialer.call(report.leader, method, payload, REQUEST_SECONDS))
-            if code in (Code.OK, Code.NOT_LEADER):  # The next round finds the new leader.
-                failure = ""
-            else:
-                failure = body.decode(errors="replace") or code.name
-        except (Unreachable, ValueError) as error:
-            failure = str(error)
+            result = await call_once(self._dialer, report.leader, method, payload, REQUEST_SECONDS)
         finally:
             del self._requests[report.gid]
         self._failures.pop(report.gid, None)
-        if failure:
-            text = f"a request to {name_of(report.gid)} has failed: {failure}"
+        if result.code not in (Code.OK, Code.NOT_LEADER):  # The next round finds the new leader.
+            text = f"a request to {name_of(report.gid)} has failed: {result.detail}"
             self._failures[report.gid] = PlannerLine(text, [report.gid])
         self.wake()
 

@@ -15,7 +15,8 @@ from shardkv.raft.replica import Replica
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.rpc.retries import call_once
 
 
 async def report_members(replica: Replica, gid: Gid, level: int) -> pb.GroupReport:
@@ -72,10 +73,10 @@ async def fetch_report(
     """
 
     async def fetch(address: str) -> pb.GroupReport:
-        with suppress(Unreachable, ValueError, DecodeError):
-            code, body = parse_reply(await dialer.call(address, "raft.report", b"", timeout))
-            if code is Code.OK:
-                report = pb.GroupReport.FromString(body)
+        result = await call_once(dialer, address, "raft.report", b"", timeout)
+        if result.code is Code.OK:
+            with suppress(ValueError, DecodeError):
+                report = pb.GroupReport.FromString(result.body)
                 if report.gid == gid and _is_own(table, report):
                     return report
         return pb.GroupReport()

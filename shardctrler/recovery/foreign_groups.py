@@ -27,9 +27,10 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.recovery.rebuild import describe_rebuild, plan
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
-from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable, parse_reply
+from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.rpc.attempts import attempt
 from shardkv.wire.rpc.lookups import unanswered_lookup
+from shardkv.wire.rpc.retries import CallResult
 from shardkv.wire.security.sealing import Sealing
 from shardkv.wire.status import ForeignGroup
 from shardkv.wire.util.text import plural
@@ -223,11 +224,12 @@ async def fetch_holdings(dialer: Dialer, addresses: Iterable[str]) -> pb.Holding
     reason, rejection = "no address is known", ""
     for address in addresses:
         try:
-            code, body = parse_reply(await attempt(dialer, address, "kv.holdings", b"", CALL_TIMEOUT_SECONDS))
-            if code is Code.OK:
-                return pb.Holdings.FromString(body)
-            reason = body.decode(errors="replace") or code.name
-            if code is Code.DENIED:
+            reply = await attempt(dialer, address, "kv.holdings", b"", CALL_TIMEOUT_SECONDS)
+            result = CallResult.of(address, reply)
+            if result.code is Code.OK:
+                return pb.Holdings.FromString(result.body)
+            reason = result.detail
+            if result.code is Code.DENIED:
                 rejection = reason
         except HandshakeFailed as error:
             rejection = str(error)

@@ -11,7 +11,8 @@ import asyncio
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.replicas import group_name, query_replicas, query_statuses, require_leader, rpc_name
 from shardkv.admin.session import Session
-from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.calls import Code
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.status import ReplicaStatus
 
 # The interval between two polls for the new leader.
@@ -49,14 +50,11 @@ async def transfer_leadership(
 async def _request_transfer(
     session: Session, gid: int, leader: str, replica: int | None, timeout: float
 ) -> None:
-    try:
-        reply = await session.dialer.call(
-            leader, rpc_name(gid, "transfer"), str(replica or 0).encode(), timeout
-        )
-    except Unreachable as error:
-        raise Failed(str(error), UNREACHABLE) from None
-    code, body = parse_reply(reply)
-    if code is Code.NOT_LEADER:
+    payload = str(replica or 0).encode()
+    result = await call_once(session.dialer, leader, rpc_name(gid, "transfer"), payload, timeout)
+    if result.error is not None:
+        raise Failed(result.detail, UNREACHABLE)
+    if result.code is Code.NOT_LEADER:
         raise Failed(f"another replica has just become the leader of {group_name(gid)}: try again")
-    if code is not Code.OK:
-        raise Failed(f"{group_name(gid)} keeps its leader: {body.decode(errors='replace') or code.name}")
+    if result.code is not Code.OK:
+        raise Failed(f"{group_name(gid)} keeps its leader: {result.detail}")

@@ -21,7 +21,8 @@ from shardkv.observe.logins import describe_rejection, has_invalid_certificate, 
 from shardkv.observe.replica_problems import catch_up_obstacle
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.service import QUERY_INCARNATION
-from shardkv.wire.calls import Code, Rejection, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Rejection
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, Statuses
 from shardkv.wire.util.text import plural
@@ -264,18 +265,10 @@ async def _request_change(
     session: Session, leader: str, request: Mapping[str, object], seconds: float
 ) -> tuple[bool, str]:
     """Send one membership request. Returns whether the change is done, and the reason if not."""
-    try:
-        reply = await session.dialer.call(
-            leader,
-            "raft.members",
-            json.dumps(request).encode(),
-            min(REQUEST_TIMEOUT_SECONDS, max(1.0, seconds)),
-        )
-    except Unreachable as error:
-        return False, str(error)
-    code, body = parse_reply(reply)
-    if code is Code.DENIED:
-        raise Failed(body.decode(errors="replace"), kind="PermissionDenied")
-    if code is Code.BAD_REQUEST:
-        raise Failed(f"refused: {body.decode(errors='replace')}")
-    return code is Code.OK, body.decode(errors="replace") or code.name
+    timeout = min(REQUEST_TIMEOUT_SECONDS, max(1.0, seconds))
+    result = await call_once(session.dialer, leader, "raft.members", json.dumps(request).encode(), timeout)
+    if result.code is Code.DENIED:
+        raise Failed(result.text, kind="PermissionDenied")
+    if result.code is Code.BAD_REQUEST:
+        raise Failed(f"refused: {result.text}")
+    return result.code is Code.OK, result.detail

@@ -19,11 +19,10 @@ from shardkv.wire.calls import (
     Code,
     Dialer,
     Reason,
-    Rejection,
-    Unreachable,
     parse_reply,
     retry_after,
 )
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util import backoff
 from shardkv.wire.util.shield import shielded
@@ -109,20 +108,19 @@ class ControllerService:
             raise _not_leader(leader)
         dialer = self._dial(login)
         try:
-            reply = await dialer.call(leader, "ctl.admin", request.SerializeToString(), timeout)
-            code, body = parse_reply(reply)
-        except (Unreachable, ValueError) as error:  # A ValueError stands for a malformed reply.
-            if isinstance(error, Unreachable) and not error.was_sent:
-                raise NotLeader from error
-            raise CallFailed(ErrorCode.UNKNOWN, f"the leader did not reply: {error}") from error
+            result = await call_once(dialer, leader, "ctl.admin", request.SerializeToString(), timeout)
         finally:
             await shielded(asyncio.create_task(dialer.close()))
-        if code is Code.OK:
-            return body
-        text = body.decode(errors="replace")
+        if result.error is not None:
+            if not result.error.was_sent:
+                raise NotLeader from result.error
+            raise CallFailed(ErrorCode.UNKNOWN, f"the leader did not reply: {result.error}") from result.error
+        if result.code is Code.OK:
+            return result.body
+        code, text = result.code, result.text
         if code is Code.NOT_LEADER:
             raise NotLeader
-        if Rejection.parse(code, text).reason is Reason.ASSERTION_REJECTED:
+        if result.rejection.reason is Reason.ASSERTION_REJECTED:
             raise _not_leader(leader)
         if code in (Code.BUSY, Code.OUT_OF_SPACE):  # The caller gets the same error as from the leader itself.
             raise Busy(text) if code is Code.BUSY else OutOfSpace(text)

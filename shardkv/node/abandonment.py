@@ -55,7 +55,8 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.shardctrler.nodes.state import describe_replica, directory_name
-from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, reject
+from shardkv.wire.rpc.retries import CallResult
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.address import split_address
@@ -262,10 +263,10 @@ class NoticeReceiver:
             )
         payload = question.SerializeToString()
         reply = await self._channel.dialer.call(address, QUESTION, payload, self._options.call_seconds)
-        with suppress(ValueError, DecodeError):
-            code, body = parse_reply(reply)
-            if code is Code.OK:
-                return pb.AbandonmentReply.FromString(body).notices
+        result = CallResult.of(address, reply)
+        if result.code is Code.OK:
+            with suppress(ValueError, DecodeError):
+                return pb.AbandonmentReply.FromString(result.body).notices
         return ()
 
     def _directory_of(self, replica: pb.Assignment) -> pb.ReplicaDirectory:

@@ -48,7 +48,8 @@ from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS, NodeOptions
 from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
 from shardkv.shardctrler.nodes.state import RUNNING, changed, check_node, checksum_of, describe_replica
 from shardkv.shardctrler.nodes.timers import HeldTimers
-from shardkv.wire.calls import NOT_FOUNDED, Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.calls import NOT_FOUNDED, Code, Dialer, ok_reply, reject
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import NodeReport
 from shardkv.wire.util.backoff import delay_after
@@ -339,10 +340,11 @@ class NodeAgent:
         """Look for the controllers through this node's replicas, and through a few of the other nodes."""
 
         async def try_node(address: str) -> None:
-            with suppress(Unreachable, ValueError, DecodeError):
-                reply = await self._dialer.call(address, "node.found", b"", self._options.call_seconds)
-                code, body = parse_reply(reply)
-                info = pb.NodeInfo.FromString(body if code is Code.OK else b"")
+            result = await call_once(self._dialer, address, "node.found", b"", self._options.call_seconds)
+            if result.code is not Code.OK:
+                return
+            with suppress(ValueError, DecodeError):
+                info = pb.NodeInfo.FromString(result.body)
                 if info.has_controllers and info.founding.id == self._stored.founding.id:
                     self.controllers.add_hints([address])  # That node's port redirects to the leader.
 

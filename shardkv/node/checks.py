@@ -19,8 +19,9 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.service import BY_HAND
 from shardkv.shardctrler.nodes.state import changed, check_node
-from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer, HandshakeFailed
 from shardkv.wire.rpc.candidates import by_family, candidates_of
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import node_names_in
 from shardkv.wire.security.tls import Tls
@@ -148,15 +149,12 @@ async def _rejection_by_name(dialer: Dialer, address: str) -> str:
 
 async def _login_rejection(dialer: Dialer, address: str) -> str:
     """Why the process at this address rejects our login, or an empty string. Raises CannotStart."""
-    try:
-        # Without a founding, this call changes nothing.
-        code, body = parse_reply(await dialer.call(address, "node.found", b"", OPTIONS.call_seconds))
-    except HandshakeFailed as error:
-        return str(error)
-    except (Unreachable, ValueError):
-        return ""
-    if code is not Code.OK:
+    # Without a founding, this call changes nothing.
+    result = await call_once(dialer, address, "node.found", b"", OPTIONS.call_seconds)
+    if result.error is not None:
+        return result.detail if isinstance(result.error, HandshakeFailed) else ""
+    if result.code is not Code.OK:
         status = await fetch_status(dialer, address, "ctl.status", OPTIONS.call_seconds)
         if status and status.config_num and not status.has_nodes:
             raise CannotStart(f"{address}: {BY_HAND}")
-    return f"{address}: {body.decode(errors='replace')}" if code is Code.DENIED else ""
+    return f"{address}: {result.text}" if result.code is Code.DENIED else ""

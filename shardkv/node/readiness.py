@@ -32,7 +32,8 @@ from shardkv.shardctrler.nodes.names import id_of
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.shortages import find_shortages
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica
-from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.calls import Code, Dialer, ok_reply, reject
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import plural
@@ -90,11 +91,10 @@ class NodeReadiness:
         """Why one of the node's replicas is not ready, or an empty string."""
         if self._agent.notices.is_stopped(replica):
             return describe_abandonment(replica)
-        try:
-            code, body = parse_reply(await self._dialer.call(replica.address, "node.ready", b"", CALL_SECONDS))
-        except (Unreachable, ValueError):
+        result = await call_once(self._dialer, replica.address, "node.ready", b"", CALL_SECONDS)
+        if result.error is not None:
             return f"{describe_replica(replica)} does not reply. If this lasts, see `shardkv status`"
-        return "" if code is Code.OK else f"{describe_replica(replica)}: {body.decode(errors='replace')}"
+        return "" if result.code is Code.OK else f"{describe_replica(replica)}: {result.text}"
 
     async def _controllers_reason(self, checked: Collection[int]) -> str:
         """Why the controllers do not confirm that the `checked` replicas are all that belong here."""

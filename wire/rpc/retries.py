@@ -10,6 +10,8 @@ A caller's loop keeps only its own policy, which is what each reply means for it
     while (reply := await caller.call_leader(leader, addresses, method, payload, 2.0)).code is not Code.OK:
         if not await retries.pause():
             raise Failed(str(reply))
+
+A call that is not repeated uses `call_once`. Either way, a malformed reply counts as no reply (`CallResult`).
 """
 
 from __future__ import annotations
@@ -60,6 +62,13 @@ class CallResult:
         return self.body.decode(errors="replace")
 
     @property
+    def detail(self) -> str:
+        """Why the attempt has failed, for a message that already says who was called."""
+        if self.error is not None:
+            return str(self.error)
+        return self.text or self.code.name
+
+    @property
     def rejection(self) -> Rejection:
         return Rejection.parse(self.code, self.text)
 
@@ -76,6 +85,15 @@ class CallResult:
         if self.leader:
             return describe_redirect(self.address, self.leader)
         return f"{self.address}: {self.code.name} {self.text}".strip()
+
+
+async def call_once(dialer: Dialer, address: str, method: str, payload: bytes, timeout: float) -> CallResult:
+    """Make one call with a fixed timeout. Every failure is part of the result."""
+    try:
+        reply = await dialer.call(address, method, payload, timeout)
+    except Unreachable as error:
+        return CallResult.of(address, error)
+    return CallResult.of(address, reply)
 
 
 class ReplicaCaller:

@@ -24,7 +24,8 @@ from enum import IntEnum
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from shardkv.wire.calls import Code, Dialer, Unreachable, ok_reply, parse_reply, reject
+from shardkv.wire.calls import Code, Dialer, ok_reply, reject
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -147,17 +148,16 @@ class SecretRotation:
         """Fetch the public key of a process, with retries. Raises RotationFailed."""
         deadline = asyncio.get_running_loop().time() + RPC_TIMEOUT_SECONDS
         while True:
-            try:
-                code, body = parse_reply(await self._dialer.call(address, METHOD, b"", RPC_TIMEOUT_SECONDS))
-            except (Unreachable, ValueError) as error:
-                reason = f"does not answer, so it would be locked out after the renewal: {error}"
+            result = await call_once(self._dialer, address, METHOD, b"", RPC_TIMEOUT_SECONDS)
+            if result.error is not None:
+                reason = f"does not answer, so it would be locked out after the renewal: {result.error}"
                 unreachable = address
             else:
-                if code is Code.OK and len(body) == KEY_BYTES:
-                    return body
-                reason = f"does not accept a new secret: {code.name} {body.decode(errors='replace')}".strip()
+                if result.code is Code.OK and len(result.body) == KEY_BYTES:
+                    return result.body
+                reason = f"does not accept a new secret: {result.code.name} {result.text}".strip()
                 unreachable = ""
-                if code is Code.DENIED:
+                if result.code is Code.DENIED:
                     reason = "rejects the cluster's secret: copy the secret file there from another machine"
             # Right after another rotation, an old connection is rejected until it is replaced.
             if asyncio.get_running_loop().time() > deadline:
@@ -173,16 +173,13 @@ class SecretRotation:
         deadline = asyncio.get_running_loop().time() + STEP_TIMEOUT_SECONDS
         while True:
             sealed = seal(self._secrets, purpose, bytes([step]) + new_secret.encode())
-            try:
-                payload = ephemeral_key.public_key().public_bytes_raw() + sealed
-                code, body = parse_reply(await self._dialer.call(address, METHOD, payload, RPC_TIMEOUT_SECONDS))
-                reason = f"{code.name} {body.decode(errors='replace')}".strip()
-                if code is Code.OK:
-                    return
-                if code is Code.BAD_REQUEST:
-                    deadline = 0.0  # The process has rejected the step itself, so a retry would not help.
-            except (Unreachable, ValueError) as error:
-                reason = str(error)
+            payload = ephemeral_key.public_key().public_bytes_raw() + sealed
+            result = await call_once(self._dialer, address, METHOD, payload, RPC_TIMEOUT_SECONDS)
+            if result.code is Code.OK:
+                return
+            if result.code is Code.BAD_REQUEST:
+                deadline = 0.0  # The process has rejected the step itself, so a retry would not help.
+            reason = str(result.error or f"{result.code.name} {result.text}".strip())
             if asyncio.get_running_loop().time() > deadline:
                 raise RotationFailed(
                     f"{address} did not take the step {step.name}: {reason}. All processes still accept each "

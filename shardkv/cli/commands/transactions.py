@@ -22,7 +22,8 @@ from shardkv.cli.session import with_session
 from shardkv.client.requests import quoted
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code, Unreachable, parse_reply
+from shardkv.wire.calls import Code
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text import plural
 from shardkv.wire.util.text_files import UnreadableText, decode_text
@@ -165,17 +166,15 @@ async def _query_leaders(
         leader = overview.leader(gid)
         if leader is None:
             return None
+        result = await call_once(session.dialer, leader.leader, "kv.undecided", name.encode(), timeout)
+        if result.code is Code.DENIED:
+            raise Failed(result.text, kind="PermissionDenied")
+        if result.code is not Code.OK:
+            return None
         try:
-            code, body = parse_reply(
-                await session.dialer.call(leader.leader, "kv.undecided", name.encode(), timeout)
-            )
-        except Unreachable:
-            return None
-        if code is Code.DENIED:
-            raise Failed(body.decode(errors="replace"), kind="PermissionDenied")
-        if code is not Code.OK:
-            return None
-        return parse_json(body)
+            return parse_json(result.body)
+        except ValueError:
+            return None  # A malformed reply counts as no reply, as in `CallResult`.
 
     gids = sorted(overview.groups)
     results = dict(zip(gids, await asyncio.gather(*map(query, gids)), strict=True))
