@@ -39,6 +39,7 @@ from shardkv.raft.protocol.progress import Progress
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.retention import RetentionLeases
 from shardkv.raft.wal import pack_entries, unpack_entries
+from shardkv.wire.util.text import format_size
 
 log = logging.getLogger(__name__)
 
@@ -235,13 +236,13 @@ class Backlog:
         lag_bytes = self._bytes_after(needed) + arriving_bytes
         if lag_bytes > self._max_disk_bytes():
             return (
-                f"the leader's disk has no space for the {lag_bytes / 1e6:,.1f} MB that clients have written "
-                "since the snapshot. Free some space there, or reduce the writes"
+                f"the leader's disk has no space for the {format_size(lag_bytes, 'MB')} that clients have "
+                "written since the snapshot. Free some space there, or reduce the writes"
             )
         max_bytes = self._max_lag_bytes(is_catching_up)
         if lag_bytes > max_bytes:
             return (
-                f"clients write faster than it receives, and it fell more than {max_bytes / 1e6:,.1f} MB "
+                f"clients write faster than it receives, and it fell more than {format_size(max_bytes, 'MB')} "
                 "behind. Give it a faster disk or network, or reduce the writes"
             )
         return ""

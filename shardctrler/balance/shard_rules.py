@@ -8,8 +8,9 @@ from itertools import islice, pairwise
 from shardkv.shardctrler.balance.decision import BalanceOperation, Steps
 from shardkv.shardctrler.balance.move_limits import max_moves_per_hour
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.shardctrler.balance.view import ClusterView, format_mib
+from shardkv.shardctrler.balance.view import ClusterView
 from shardkv.shardctrler.shard_map import Gid, Shard
+from shardkv.wire.util.text import format_mib
 
 
 def split_large(view: ClusterView) -> Steps[None]:

@@ -6,9 +6,10 @@ from shardkv.shardctrler.balance.decision import BalanceOperation, Steps
 from shardkv.shardctrler.balance.loads import ShardLoad
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
-from shardkv.shardctrler.balance.view import ClusterView, format_mib
+from shardkv.shardctrler.balance.view import ClusterView
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Gid, Shard, quote_key, successor_key
+from shardkv.wire.util.text import format_mib
 
 
 def relieve_full(view: ClusterView) -> Steps[None]:

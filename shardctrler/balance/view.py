@@ -369,7 +369,3 @@ def _mean_work(windows: Sequence[Window]) -> float:
 
 def describe_unsettled(gid: Gid) -> str:
     return f"waiting for {OPTIONS.decision_windows} load reports from group {gid} with no move, split or merge"
-
-
-def format_mib(size: int) -> str:
-    return f"{size / (1 << 20):,.0f} MiB"

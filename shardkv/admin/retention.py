@@ -23,7 +23,7 @@ from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus, reachable
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
-from shardkv.wire.util.text import format_time
+from shardkv.wire.util.text import format_size, format_time
 
 POLL_SECONDS = 0.1
 
@@ -83,7 +83,7 @@ def describe_losses(old: Retention, new: Retention) -> list[str]:
         )
     if new.max_bytes < old.max_bytes:
         losses.append(
-            f"the new rule lowers the size from {format_size(old)} to {format_size(new)}, "
+            f"the new rule lowers the size from {format_max_size(old)} to {format_max_size(new)}, "
             "which deletes the oldest changes of each larger log"
         )
     return losses
@@ -93,8 +93,8 @@ def format_period(rule: Retention) -> str:
     return f"{rule.minutes}m" if rule.minutes % 60 else f"{rule.minutes // 60}h"
 
 
-def format_size(rule: Retention) -> str:
-    return f"{rule.max_bytes // 10**6:,} MB"
+def format_max_size(rule: Retention) -> str:
+    return format_size(rule.max_bytes, "MB", decimals=0)
 
 
 async def repeat_rule(session: Session, timeout: float) -> None:
@@ -151,7 +151,7 @@ def describe_change_logs(overview: Overview) -> list[str]:
         log = status.change_log
         if log is not None:
             since = format_time(log.since_ms) if log.since_ms else "it joined"
-            lines.append(f"group {gid} retains {log.size_bytes / 1e6:,.1f} MB of changes, since {since}")
+            lines.append(f"group {gid} retains {format_size(log.size_bytes, 'MB')} of changes, since {since}")
         elif status.config_num >= overview.config.num:
             lines.append(f"! group {gid} retains no changes: upgrade it, and run `shardkv admin raise-level`")
     return lines

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from rich.filesize import decimal
-
 from shardkv.cli.output import print_table
 from shardkv.observe.nodes import node_rows
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.wire.util.text import format_size
 
 HEADERS = ("node", "state", "zone", "slots", "leaders", "controller", "spare disk", "id")
 
@@ -21,7 +20,7 @@ def print_nodes(listed: pb.NodeList) -> None:
             f"{row['used_slots']} of {row['slots']}",
             row["leaders"],
             "yes" if row["has_controller"] else "-",
-            decimal(row["spare_bytes"]) if row["is_reachable"] else "-",
+            format_size(row["spare_bytes"]) if row["is_reachable"] else "-",
             row["id"],
         )
         for row in node_rows(listed)

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from rich.filesize import decimal
-
 from shardkv.cli.output import print_table
 from shardkv.observe.overview import Overview
 from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
+from shardkv.wire.util.text import format_size
 
 NamedGroups = Iterable[tuple[str, Statuses]]
 
@@ -63,7 +62,7 @@ def _size_cell(replica_status: ReplicaStatus | None) -> str:
     is_partial = any(shard.is_size_partial for shard in shards)
     if not known or (is_partial and not any(known)):
         return "unknown" if is_partial else ""
-    text = decimal(sum(known))
+    text = format_size(sum(known))
     if any(shard.estimated for shard in shards):
         text = f"about {text}"
     return f"at least {text}" if is_partial else text

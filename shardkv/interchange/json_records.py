@@ -35,6 +35,7 @@ from shardkv.interchange.records import (
     to_base64,
 )
 from shardkv.wire.util.bounded_json import MAX_BYTES
+from shardkv.wire.util.text import format_mib
 
 MIXED_HINT = "give all records the same fields, or put each format in a file of its own"
 
@@ -87,7 +88,8 @@ def _document(first: tuple[int, str], lines: Lines) -> Any:
     text = io.StringIO()
     for _, line in chain([first], lines):
         if text.tell() + len(line) > MAX_BYTES:
-            reason = "an array may have 64 MB: write one object a line instead (`jq -c '.[]'` does)"
+            limit = format_mib(MAX_BYTES)
+            reason = f"an array may have {limit}: write one object a line instead (`jq -c '.[]'` does)"
             raise BadRecord(first_number, reason)
         text.write(line)
     try:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from shardkv.access.audit import AUDIT_FILE
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, replace_durably, sync_directory
+from shardkv.wire.util.text import format_mib
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +62,8 @@ def trim_retired(data: Path, max_bytes: int = MAX_RETIRED_BYTES) -> None:
             excess -= size_before - _counted_bytes(_thin(file))
     for file in _retired_logs(data):
         if excess > 0:
-            log.warning("deleting %s, because retired audit logs may use only %d MiB", file, max_bytes >> 20)
+            limit = format_mib(max_bytes)
+            log.warning("deleting %s, because retired audit logs may use only %s", file, limit)
             excess -= _counted_bytes(file)
             file.unlink()
             if not any(file.parent.iterdir()):

@@ -26,13 +26,14 @@ from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
 from shardkv.resp.work import Step, value_or_nil
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.security.auth import AuthState
+from shardkv.wire.util.text import format_mib
 
 READ_AHEAD_BYTES = 1 << 20  # The connection stops reading when so many bytes of commands wait for the cluster.
 WRITE_AHEAD_BYTES = 4 << 20  # It stops running commands when so many bytes of replies wait for the client.
 MAX_BUFFER_BYTES = 64 << 20  # The hard limit of each of the two buffers.
 # A client that has not logged in may have this many bytes buffered.
 MAX_BYTES_BEFORE_LOGIN = 64 << 10
-UNREAD_REPLIES = f"ERR nothing was done: {MAX_BUFFER_BYTES >> 20} MB of replies wait to be read"
+UNREAD_REPLIES = f"ERR nothing was done: {format_mib(MAX_BUFFER_BYTES)} of replies wait to be read"
 BEHIND_UNKNOWN = "UNAVAILABLE nothing was done: the outcome of an earlier write in this pipeline is unknown"
 # These words of an HTTP request abort the connection. Otherwise a web page could make a browser send commands
 # to a proxy on the browser's machine.

@@ -33,11 +33,12 @@ from shardkv.resp.replies import (
 )
 from shardkv.resp.transaction import Expected, plan_reads
 from shardkv.resp.work import MultiKeyWork, ReadModifyWrite, TransactionalWork, TransactionContext, put
+from shardkv.wire.util.text import format_mib
 
 MAX_QUEUE_BYTES = 64 << 20
 STRING_OVERHEAD_BYTES = 128  # The approximate memory that a queued argument takes beside its content.
 TOO_MANY = (
-    f"ERR the queued commands take more than {MAX_QUEUE_BYTES >> 20} MiB: use pipeline(transaction=False)"
+    f"ERR the queued commands take more than {format_mib(MAX_QUEUE_BYTES)}: use pipeline(transaction=False)"
 )
 IDEMPOTENCY_PREFIX = b"once:"
 IDEMPOTENCY_TTL_MS = 600_000  # The replies are stored for this long. Clients retry for at most a minute.

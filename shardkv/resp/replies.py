@@ -23,6 +23,7 @@ from shardkv.client.errors import (
     Unavailable,
     ValueTooLarge,
 )
+from shardkv.wire.util.text import format_mib
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ NULLS = {2: b"$-1\r\n", 3: b"_\r\n"}
 NULL_ARRAYS = {2: Encoded(b"*-1\r\n"), 3: Encoded(NULLS[3])}
 SYNTAX_ERROR = "ERR syntax error"
 MAX_REPLY_BYTES = 64 << 20
-REPLY_TOO_LARGE = f"ERR the command reads more than {MAX_REPLY_BYTES >> 20} MiB: request fewer keys at a time"
+REPLY_TOO_LARGE = f"ERR the command reads more than {format_mib(MAX_REPLY_BYTES)}: request fewer keys at a time"
 
 
 def encode(reply: Reply, version: int) -> bytes:  # Hot path: runs per command.

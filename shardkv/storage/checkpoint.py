@@ -67,6 +67,7 @@ from shardkv.storage.tables import (
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import sync_directory
 from shardkv.wire.util.platform import sync_file
+from shardkv.wire.util.text import format_size
 
 HEAD = struct.Struct("<8sQ")
 MAGIC = b"SKVCHKP1"
@@ -384,8 +385,8 @@ class CheckpointSink:
         free = shutil.disk_usage(self.path).free
         if needed > free:
             raise ValueError(
-                f"the snapshot needs {needed / 1e6:,.1f} MB, but only {free / 1e6:,.1f} MB are free on this "
-                "replica's disk"
+                f"the snapshot needs {format_size(needed, 'MB')}, but only {format_size(free, 'MB')} are free "
+                "on this replica's disk"
             )
 
     def _next_file(self) -> bool:

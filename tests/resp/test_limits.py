@@ -107,4 +107,4 @@ def test_a_client_that_never_reads_gets_errors_instead_of_a_deadlock(proxy):
     commands = [*[["GET", "a"]] * 120, *[["SET", "z", bytes(MIB)]] * 150]
     replies = proxy.pipeline(commands)
     errors = {reply for reply in replies if reply not in (bytes(MIB), "+OK")}
-    assert errors == {"-ERR nothing was done: 64 MB of replies wait to be read"}
+    assert errors == {"-ERR nothing was done: 64 MiB of replies wait to be read"}

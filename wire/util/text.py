@@ -2,8 +2,11 @@
 
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
+from typing import Literal
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+DECIMAL_UNITS = {"kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12, "PB": 10**15, "EB": 10**18}
+BYTES_PER_UNIT = {**DECIMAL_UNITS, "MiB": 1 << 20}
 
 
 def plural(number: int, singular: str, plural_form: str = "") -> str:
@@ -20,6 +23,23 @@ def format_duration(seconds: float) -> str:
         if seconds >= 2 * length:
             return plural(round(seconds / length), unit)
     return plural(round(seconds), "second") if seconds >= 1 else f"{seconds:g} seconds"
+
+
+def format_size(size_bytes: float, unit: Literal["MB", "MiB"] | None = None, *, decimals: int = 1) -> str:
+    """Return a size such as "1.5 GB". Without a `unit`, it has the largest decimal unit that fits into it.
+
+    A message names its unit if it compares sizes, or refers to a limit or an option that has this unit.
+    """
+    fitting_units = [name for name, unit_bytes in DECIMAL_UNITS.items() if size_bytes >= unit_bytes]
+    if unit is None and not fitting_units:
+        return plural(round(size_bytes), "byte")
+    name = unit or fitting_units[-1]
+    return f"{size_bytes / BYTES_PER_UNIT[name]:,.{decimals}f} {name}"
+
+
+def format_mib(size_bytes: float) -> str:
+    """Return a size in whole MiB, such as "64 MiB". Most limits are powers of two."""
+    return format_size(size_bytes, "MiB", decimals=0)
 
 
 def format_time(time_ms: int) -> str:

@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from shardkv.wire.util.text import format_mib
+
 # The size limit of a whole file, or of one line of a streamed file.
 MAX_BYTES = 64 << 20
 CHUNK_BYTES = 1 << 20
@@ -102,7 +104,7 @@ def lines_of(stream: BinaryIO, name: str, encoding: str | None = None) -> Iterat
         *complete_lines, partial_line = (partial_line + text).split("\n")
         if len(partial_line) > MAX_BYTES or "\0" in text:
             reason = (
-                "is longer than 64 MB"
+                f"is longer than {format_mib(MAX_BYTES)}"
                 if len(partial_line) > MAX_BYTES
                 else "has a zero byte, so this is not text"
             )

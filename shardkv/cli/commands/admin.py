@@ -10,7 +10,6 @@ from typing import Any
 
 import click
 from click.core import ParameterSource
-from rich.filesize import decimal
 
 from shardkv.admin.errors import INTERRUPTED, UNREACHABLE, Failed, convert_errors
 from shardkv.admin.retention import describe_change_logs, warnings_for_leave
@@ -73,7 +72,7 @@ from shardkv.shardctrler.shard_map import RETURN_REASON, Change, Config, Shard, 
 from shardkv.wire.status import BalancerStatus, Statuses, reachable
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.key_text import escape_key
-from shardkv.wire.util.text import format_time, plural
+from shardkv.wire.util.text import format_size, format_time, plural
 
 wait_option = click.option(
     "--wait",
@@ -813,7 +812,7 @@ def _describe_read_snapshots(replicas: Statuses) -> str:
         return ""
     seconds = max(report.oldest_seconds for report in reports)
     size = max(report.held_bytes for report in reports)
-    return f"{plural(count, 'open snapshot')}, the oldest for {seconds} s, holding about {decimal(size)}"
+    return f"{plural(count, 'open snapshot')}, the oldest for {seconds} s, holding about {format_size(size)}"
 
 
 @admin.command("abort-restore")

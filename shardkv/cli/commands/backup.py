@@ -13,7 +13,6 @@ from pathlib import Path
 from random import Random
 
 import click
-from rich.filesize import decimal
 from rich.progress import (
     Progress,
 )
@@ -69,7 +68,7 @@ from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.backup_times import forget_archiver, report_backup
 from shardkv.shardctrler.shard_map import overlap
-from shardkv.wire.util.text import format_duration, format_time, plural
+from shardkv.wire.util.text import format_duration, format_size, format_time, plural
 
 NICENESS = 10  # A backup lowers its CPU priority by this much, because its machine may also run servers.
 PUT_BACK_SECONDS = 60.0  # The timeout for putting back one page of keys.
@@ -179,9 +178,9 @@ def create(
         print_json({"ok": True, **fields})
         return
     print_line(
-        f"backup {manifest.id} shows {format_time(manifest.time_ms)}: {decimal(manifest.size)} of "
+        f"backup {manifest.id} shows {format_time(manifest.time_ms)}: {format_size(manifest.size)} of "
         f"{plural(len(manifest.groups), 'group')} under configuration {manifest.config_num}; "
-        f"{plural(done.written, 'chunk is', 'chunks are')} new ({decimal(done.stored)} compressed), "
+        f"{plural(done.written, 'chunk is', 'chunks are')} new ({format_size(done.stored)} compressed), "
         f"{plural(done.reused, 'was', 'were')} there"
     )
     for warning in work.warnings:
@@ -194,7 +193,7 @@ async def _report_progress(work: Backup) -> None:
         await asyncio.sleep(PROGRESS_SECONDS)
         done = work.progress
         print_note(
-            f"{decimal(done.read)} read so far, {plural(done.written, 'chunk')} stored, "
+            f"{format_size(done.read)} read so far, {plural(done.written, 'chunk')} stored, "
             f"{plural(done.reused, 'was', 'were')} there"
         )
 
@@ -311,7 +310,7 @@ def _print_listing(listed: list[_ListedBackup]) -> None:
             format_time(manifest.time_ms),
             len(manifest.groups),
             f"{manifest.key_count:,}",
-            decimal(manifest.size),
+            format_size(manifest.size),
             each.cluster_label,
         ]
         if has_holds:

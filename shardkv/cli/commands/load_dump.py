@@ -150,7 +150,7 @@ def load(
 
     CSV may have a title row above its header, columns in any order, `;`, tabs or `|` as separators, blank
     lines, and quoted line breaks, which become line feeds. JSON may be one array of objects. An array, or an
-    export of etcd or Consul, can have up to 64 MB.
+    export of etcd or Consul, can have up to 64 MiB.
 
     Ambiguous input is rejected. In CSV, that is an unknown column, a cell in an unnamed column, a row such as
     `value,key` that could be a second header, and a TTL such as `1.800` or `1,800`, whose meaning depends on

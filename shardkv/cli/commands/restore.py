@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 
 import click
-from rich.filesize import decimal
 
 from shardkv.admin.restore_settings import import_user, restore_retention, restore_users, warn_of_skipped_users
 from shardkv.admin.session import Session
@@ -51,7 +50,7 @@ from shardkv.cli.restore_options import (
     warn_and_keep,
 )
 from shardkv.cli.session import with_session
-from shardkv.wire.util.text import format_time, plural
+from shardkv.wire.util.text import format_size, format_time, plural
 
 
 @dataclass
@@ -227,7 +226,7 @@ def _report_json(point: RestorePoint, report: _RestoreReport) -> dict[str, objec
 
 def _print_report(point: RestorePoint, report: _RestoreReport) -> None:
     print_line(
-        f"restored {plural(report.keys, 'key')} ({decimal(report.size)}) as they were at "
+        f"restored {plural(report.keys, 'key')} ({format_size(report.size)}) as they were at "
         f"{format_time(point.time_ms)}, from backup {point.manifest.id}"
     )
     print_line(f"it is a backup of cluster {point.cluster.label}")
@@ -296,7 +295,7 @@ def upgrade(directory: Path, scratch: Path | None, rate: float, controllers: str
         print_json({"ok": True, "keys": keys, "bytes": size, "tokens": tokens, "access": accounts.enabled})
         return
     verb = "is" if keys == 1 else "are"
-    print_line(f"{plural(keys, 'key')} ({decimal(size)}) of {directory} {verb} in the new cluster")
+    print_line(f"{plural(keys, 'key')} ({format_size(size)}) of {directory} {verb} in the new cluster")
     if tokens:
         print_table(("user", "role", "new token"), [(u.name, u.role, tokens[u.name]) for u in accounts.users])
     if accounts.enabled:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from shardkv.resp.parser import MAX_COMMAND_BYTES, TOO_LARGE
 from shardkv.resp.replies import CommandError
+from shardkv.wire.util.text import format_mib
 
 DOCS_PAGE = "docs/redis.md"
 _OTHER_TYPES = """
@@ -31,7 +32,7 @@ ERRORS = {
         _OTHER_TYPES.encode().split(), f"ERR shardkv has strings only: {{}} is not supported ({DOCS_PAGE})"
     ),
     **dict.fromkeys(_ADMIN_COMMANDS.encode().split(), "ERR {} is not supported: use `shardkv admin`"),
-    TOO_LARGE.upper(): f"ERR the command has more than {MAX_COMMAND_BYTES >> 20} MB",
+    TOO_LARGE.upper(): f"ERR the command has more than {format_mib(MAX_COMMAND_BYTES)}",
     b"FLUSHALL": "ERR {} is not supported: use FLUSHDB, which empties one database",
     **dict.fromkeys(
         _PUBLISHING.encode().split(), f"ERR no publish/subscribe: {{}} is not supported ({DOCS_PAGE})"
