@@ -252,9 +252,10 @@ def _differs(path: Path, content: bytes) -> bool:
     return not path.exists() or path.read_bytes() != content
 
 
-def mount_point(path: Path, table: Path = Path("/proc/self/mountinfo")) -> Path:
-    """The mount point of the file system that has `path`. The table also shows bind mounts, unlike stat(2)."""
-    # The fifth field of each line is a mount point.
+def mount_point(path: Path) -> Path:
+    """The mount point of the file system that has `path`."""
+    # This table also shows bind mounts, unlike stat(2). The fifth field of each line is a mount point.
+    table = Path("/proc/self/mountinfo")
     mounts = {Path(os.fsdecode(line.split()[4])) for line in table.read_bytes().splitlines()}
     path = path.resolve()
     return next((each for each in (path, *path.parents) if each in mounts), Path("/"))

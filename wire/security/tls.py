@@ -108,7 +108,7 @@ class TlsFiles:
     # A server loads a shortened file at once (see `Reloader`), because a removed CA must not stay trusted.
     _truncation_seconds = 0.0
 
-    def __init__(self, tls: Tls, audit: Audit | None = None, holder: Holder | None = None) -> None:
+    def __init__(self, tls: Tls, *, holder: Holder | None = None) -> None:
         """Load the files. Raises BadCertificate."""
         self.tls = tls
         self.holder = holder or Holder()
@@ -117,7 +117,7 @@ class TlsFiles:
         self._is_rejected = False  # The defect keeps out all clients, and not only those of gRPC.
         # The files and the number of revoked certificates from which `defect` was last computed.
         self._checked: tuple[_Loaded, int] | None = None
-        self.audit: Audit = audit or NoAudit()
+        self.audit: Audit = NoAudit()  # A server replaces it once it has opened its audit log.
         self.revoked: set[bytes] = set()  # The ids of the certificates that the cluster has revoked.
         self.outgoing: WeakKeyDictionary[Any, bytes] = WeakKeyDictionary()  # Each stream's peer certificate.
         # `ssl` creates connections from a class, and passes no arguments of ours. So each `TlsFiles` has a

@@ -86,12 +86,11 @@ class GroupCommit:
         backlog: WriteBacklog,
         obstacles: Callable[[int, int, int], int],
         propose: Callable[[bytes, FrameHeader], Awaitable[bytes]],
-        options: GroupCommitOptions | None = None,
     ) -> None:
         """`obstacles` returns 0 if a plain frame with this version, size and `remaining_ms` may enter the log
         unchanged now. `propose` commits a frame and returns its reply, or raises RaftError.
         """
-        options = options or GroupCommitOptions()
+        options = GroupCommitOptions()
         self._clock, self._limits, self._obstacles, self._propose = machine.clock, limits, obstacles, propose
         self._backlog, self._max_hold_seconds = backlog, options.max_hold_seconds
         self._base_latency_share = options.base_latency_share
