@@ -23,11 +23,12 @@ from shardkv.client.errors import (
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
-from shardkv.wire.kv.frames import Limits
+from shardkv.wire.kv.frames import MAX_VALUE_BYTES, Limits
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 DEFAULT_LIMITS = Limits()
-HIGHEST_LIMITS = Limits(65_535, 16 << 20, 64 << 20)  # The most that a server can be configured to accept.
+# The most that a server can be configured to accept.
+HIGHEST_LIMITS = Limits(key_bytes=65_535, value_bytes=MAX_VALUE_BYTES, frame_bytes=64 << 20)
 FRESH_SECONDS = 30.0  # For this long, the clerk rejects oversized data without asking the servers again.
 # The backoff after a round without a reply, and the wait for more replies after the first.
 RETRY_SECONDS = 0.25

@@ -27,14 +27,13 @@ from typing import Generic, NamedTuple, TypeVar
 
 from shardkv.raft.errors import CorruptState, DirectoryInUse
 from shardkv.raft.file_permissions import FILE_MODE, make_directory
-from shardkv.wire.util.files import sync_directory, write_all
+from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, write_all
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_file
 
 log = logger_with_aliases(__name__, "raft.disk")
 
 SLOW_APPEND_SECONDS = 1.0  # An append that takes longer than this is logged.
-TEMPORARY_SUFFIX = ".tmp"
 # A file is preallocated with up to this many bytes of zeros at a time (see `RealFile`).
 PREALLOCATE_BYTES = 1 << 20
 # Only an append of up to this many bytes preallocates space.

@@ -7,11 +7,10 @@ from collections.abc import Iterable
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
+from shardkv.shardctrler.nodes.options import CONTROLLERS as CONTROLLERS
 from shardkv.wire.calls import Rejection
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
-
-CONTROLLERS = 0  # The group number of the controllers.
 
 
 def group_name(gid: int) -> str:

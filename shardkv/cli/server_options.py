@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from shardkv.cli.common import NonEmptyPath
+from shardkv.wire.kv.frames import MAX_VALUE_BYTES
 from shardkv.wire.util.text_files import UnreadableText, read_text
 
 CACHE_MB = click.IntRange(1, 1 << 24)  # `serve` and `node` have different defaults for `--cache-mb`.
@@ -125,7 +126,7 @@ max_key_bytes_option = click.option(
 )
 max_value_bytes_option = click.option(
     "--max-value-bytes",
-    type=click.IntRange(1, 16 << 20),
+    type=click.IntRange(1, MAX_VALUE_BYTES),
     default=1 << 20,
     show_default=True,
     help="Maximum size of a value in bytes.",

@@ -18,13 +18,12 @@ from collections.abc import Callable, Sequence
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.state import layout
-from shardkv.storage.engine import WriteBatch
+from shardkv.storage.engine import MIN_RANGE_TOMBSTONE_KEYS, WriteBatch
 
 # An expiry entry: the key's deadline, the time of its timer, and its fencing token (0 unless it is held as a
 # lock).
 EXPIRY_ENTRY = struct.Struct(">QQQ")
 PARKED = 1  # The time of a parked key's timer. All real timers are later.
-MIN_RANGE_TOMBSTONE_KEYS = 100  # At least this many adjacent timers are deleted by one range tombstone.
 # A dropped range with at most this many TTLs needs no sweep. Changing this needs a feature level.
 MAX_KEYS_WITHOUT_SWEEP = 1000
 

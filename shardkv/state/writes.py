@@ -32,6 +32,7 @@ from shardkv.state.write_context import (
     OK_PREFIX,
     VALUE_TOO_LARGE,
 )
+from shardkv.storage.engine import MIN_RANGE_TOMBSTONE_KEYS
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import (
@@ -72,8 +73,6 @@ MAX_BATCH_BYTES = 64 << 20
 # The limits of a page are part of the format: replicas that counted differently would diverge.
 DELETE_PAGE_KEYS = 1000  # One delete_range operation deletes at most this many keys.
 DELETE_PAGE_BYTES = 4 << 20  # It also stops once it has read this many bytes of keys and values.
-# A page with at least this many keys is deleted by one range tombstone. Each of those slows every get a little.
-MIN_RANGE_TOMBSTONE_KEYS = 100
 KEY_COST_BYTES = 1 << 10  # A fixed charge to the work budget for each key of a page.
 
 # Transactions check the lock tables themselves, and ABANDON needs no check.

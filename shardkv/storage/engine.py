@@ -20,6 +20,8 @@ from shardkv.wire.status import ScrubProgress
 Range = tuple[bytes, bytes]
 # Up to this many new keys are inserted into the sorted list one by one. For more, sorting again is faster.
 MAX_INSORT_KEYS = 64
+# At least this many adjacent keys are deleted by one range tombstone. Each of those slows every get a little.
+MIN_RANGE_TOMBSTONE_KEYS = 100
 
 
 class View(Protocol):

@@ -40,6 +40,7 @@ from shardkv.load.workers import MAX_CALLERS, Job, WorkerFailed, measure_capacit
 from shardkv.load.workload import DISTRIBUTIONS, KINDS, READ, SHAPES, UPDATE, WORKLOADS, Workload, parse_mix
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, quote_key
+from shardkv.wire.kv.frames import MAX_VALUE_BYTES
 from shardkv.wire.util.extras import install_advice
 from shardkv.wire.util.text import plural
 
@@ -48,7 +49,6 @@ DEFAULT_OPS = 50_000
 LIVE_COLUMNS = 80
 # The largest --processes, and the largest --clients with --blocking.
 MAX_WORKERS, MAX_THREADS = 256, 5_000
-MAX_VALUE_BYTES = 16 << 20  # The largest value that a cluster can be configured to accept.
 MAX_KEYS = 1_000_000_000
 # With a skewed distribution, each worker keeps the popularity of every key in memory.
 MAX_SKEWED_KEYS = 20_000_000

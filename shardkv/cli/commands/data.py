@@ -35,10 +35,8 @@ from shardkv.cli.output import (
     print_table,
 )
 from shardkv.cli.ttl_options import TTL_SECONDS, ttl_option
+from shardkv.wire.kv.frames import MAX_VALUE_BYTES
 from shardkv.wire.kv.versions import ABSENT, ANY_VERSION
-
-# The largest value that any server can allow with --max-value-bytes. Input is read only up to this size.
-MAX_VALUE_BYTES = 16 << 20
 
 
 def _report_ok(output: str, **fields: object) -> None:
