@@ -1,7 +1,7 @@
 """The client's fallbacks for servers of older releases. Each names the last release that needs it.
 
 A clerk meets such servers during a rolling upgrade, or if it was upgraded before its cluster. It works with
-every release, so none of these may be deleted.
+every release from 0.2 on, so none of these may be deleted.
 """
 
 from __future__ import annotations
