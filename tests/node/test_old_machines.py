@@ -1,4 +1,4 @@
-"""Real nodes with TLS: the majority is lost, recovered and revoked, and then returns (docs/failures.md)."""
+"""Real nodes with TLS: the majority is lost, recovered and revoked, and then returns."""
 
 import subprocess
 import sys
