@@ -1,4 +1,9 @@
-"""The mutation operators: finds the small bugs that can be planted in a module's functions, and plants one."""
+"""The mutation operators: finds the small bugs that can be planted in a module's functions, and plants one.
+
+A mutant drops a clause of an `and` or `or`, moves a boundary, negates a condition, removes a guard (an early
+exit), or removes a statement that changes state. Messages, logging, assertions, a constructor's attributes and
+generated code are left alone.
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,8 @@ operation. Any other write is sent once. It is left out of the history if its er
 applied, so a read that shows its value is not linearizable.
 
 The callers share the workload's keys with its clerks. A put or a delete could hide a duplicate there, so they
-also append to keys that nothing overwrites.
+also append to keys that nothing overwrites. To see a run find duplicates, use
+`python -m tests.chaos.run --idempotency-key drop`, or `change`.
 """
 
 from __future__ import annotations
