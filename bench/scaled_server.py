@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from shardkv.process.group_process import GroupProcess
+from shardkv.process.serving.group_process import GroupProcess
 from shardkv.server.reports.load_reports import OPTIONS as REPORTS
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER
 from shardkv.state.shard_load import MIN_STRIDE

@@ -32,7 +32,7 @@ The protocols of transactions are in `txn/`, and those of locks and watches in `
 
 import sys
 
-from shardkv.client._former_paths import register_former_paths
+from shardkv._former_paths import register_former_paths
 from shardkv.client._sync.keys import Batch
 from shardkv.client._sync.namespaces import Namespace, NamespaceAtomic, NamespaceSnapshot, NamespaceTransaction
 from shardkv.client._sync.queues import Queue
@@ -189,7 +189,7 @@ __all__ = [
     "Watch",
 ]
 
-register_former_paths()
+register_former_paths("shardkv.client")
 
 if __name__ == "client":
     # A checkout exposes the same modules under shorter names. Loading them twice would duplicate each error

@@ -20,7 +20,7 @@ import shardkv
 from shardkv.admin import errors
 from shardkv.admin.errors import DEFAULT_KINDS, REJECTED, explain_error
 from shardkv.cli.commands.lock import NOT_FOUND, NOT_RUNNABLE
-from shardkv.process.identity import CannotStart
+from shardkv.process.directory.identity import CannotStart
 from shardkv.raft.errors import StorageError
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.rpc.acceptor import TooFewDescriptors
@@ -36,7 +36,7 @@ COMPUTED_KINDS = {
     "cli/commands/serve.py": {"error.kind"},
     "cli/common.py": {"getattr(error, 'kind', '') or type(error).__name__"},
     "cli/main.py": {"error.kind", "type(error).__name__"},
-    "process/run.py": {"type(error).__name__"},
+    "process/serving/run.py": {"type(error).__name__"},
 }
 # `serve` and `node` report these errors and their subclasses by name, without `explain_error`.
 SERVER_ERRORS = (CannotStart, StorageError, TooFewDescriptors)

@@ -60,7 +60,7 @@ async def force_single_voter(
         if not address:
             raise ValueError("the log does not have this replica's address")
         # The lost replicas may have had leaders that this one never saw. Skip their terms, because an entry's
-        # index and term must identify the log that it belongs to (`shardkv/backup/archive.py`).
+        # index and term must identify the log that it belongs to (`shardkv/backup/history/archive.py`).
         last_term = entries[-1].term if entries else applied.term
         term = max(recovered.hard_state.term, last_term, applied.term) + SKIPPED_TERMS
         abandoned = {node: before.incarnations.get(node, 0) for node in before.members() if node != id}

@@ -180,7 +180,7 @@ def test_prometheus_scrapes_what_the_units_serve_and_accepts_the_alerts():
     (job,) = yaml.safe_load((DEPLOY / "prometheus.yml").read_text())["scrape_configs"]
     assert {target.rpartition(":")[2] for target in job["static_configs"][0]["targets"]} == ports
     rules = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"][0]["rules"]
-    metrics = (ROOT / "shardkv/observe/metrics.py").read_text()
+    metrics = (ROOT / "shardkv/observe/exporting/metrics.py").read_text()
     for rule in rules:
         for name in re.findall(r"\bshardkv_(\w+)", rule["expr"]):
             assert f'"{name}"' in metrics, f"{rule['alert']}: no process has shardkv_{name}"

@@ -7,3 +7,7 @@
 - `kv/`: the binary formats of key-value requests: frames, transactions, TTLs and watches.
 - `util/`: small utilities that the client and the servers share.
 """
+
+from shardkv._former_paths import forward_former_paths
+
+forward_former_paths(__name__)

@@ -226,7 +226,7 @@ class Damage(Document):
 
 
 class BackupStatus(Document):
-    """What a controller knows about the backups, or about the archive (`observe/backup_times.py`)."""
+    """What a controller knows about the backups or the archive (`observe/collecting/backup_times.py`)."""
 
     has_succeeded: bool = False
     age_ms: int = 0  # The age of the latest success. Without one, the time since one was first expected.

@@ -1,3 +1,3 @@
-# This module has moved. The stub is for type checkers: see `client/_former_paths.py`.
+# This module has moved. The stub is for type checkers: see `shardkv/_former_paths.py`.
 
 from shardkv.client.namespace_api import *  # noqa: F403

@@ -16,7 +16,8 @@ those migrations (`VoidedChain`), which is safe for these reasons:
 - Older releases do neither. So all groups of the chain must be at a feature level that rules them out.
 
 No two groups may serve a shard afterwards. So all other groups must first report their holdings. A replica of a
-lost group that comes back queries the controllers before it serves, and exits (`shardkv/process/users.py`).
+lost group that comes back queries the controllers before it serves, and exits
+(`shardkv/process/serving/user_sources.py`).
 """
 
 from __future__ import annotations

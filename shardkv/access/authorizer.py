@@ -127,7 +127,8 @@ class AccessControl:
         self.refresh = refresh  # It fetches the latest users after a failed login, whose user may be new.
         self.users_lost_reason = users_lost_reason  # It says why a controller has lost the users, if it has.
         self.migration_target = migration_target  # It returns a pull's target group, if this is its source.
-        # A group first confirms with the controllers that it belongs to the cluster (`process/users.py`).
+        # A group first confirms with the controllers that it belongs to the cluster
+        # (`process/serving/user_sources.py`).
         self.admits_clients = admits_clients
 
     @property

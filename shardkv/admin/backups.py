@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shardkv.admin.session import Session
-from shardkv.backup.store import Store
+from shardkv.backup.stores.store import Store
 from shardkv.wire.security.auth import Login, Operator
 
 CONTROLLER_TIMEOUT_SECONDS = 10.0  # The timeout of one request to the controllers.

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from shardkv.admin.session import Session
 from shardkv.client import AsyncShardClerk
-from shardkv.observe.overview import POLL_INTERVAL_SECONDS
+from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import ON
 from shardkv.shardctrler.client import AdminRefused

@@ -17,8 +17,8 @@ from math import inf
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.replicas import group_name, query_replicas, require_leader, rpc_name
 from shardkv.admin.session import Session
-from shardkv.observe.logins import describe_rejection, has_invalid_certificate, login_advice
-from shardkv.observe.replica_problems import catch_up_obstacle
+from shardkv.observe.symptoms.login_problems import describe_rejection, has_invalid_certificate, login_advice
+from shardkv.observe.symptoms.replica_problems import catch_up_obstacle
 from shardkv.raft.protocol.membership import majority
 from shardkv.raft.service import QUERY_INCARNATION
 from shardkv.wire.calls import Code, Rejection

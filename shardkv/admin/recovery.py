@@ -3,9 +3,9 @@
 It works on the data directory of a stopped replica, and makes that replica the only voter of its group. Writes
 that only the lost replicas had are lost. The change of the log itself is in `raft/recover.py`.
 
-A running node stops its replicas for this (`process/pauses.py`). All directories are checked before any replica
-stops, and again before any is changed. Each change is one atomic append, and repeating it does no harm. So an
-interrupted recovery can be repeated.
+A running node stops its replicas for this (`process/directory/pauses.py`). All directories are checked before
+any replica stops, and again before any is changed. Each change is one atomic append, and repeating it does no
+harm. So an interrupted recovery can be repeated.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.ownership import as_owner_of
 from shardkv.admin.stored_members import UnlockedDirectory, read_membership
 from shardkv.process.child import STOP_SECONDS
+from shardkv.process.directory.identity import Identity, read_identity
+from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
+from shardkv.process.directory.recovered_members import record_recovery
 from shardkv.process.file_names import ABANDONED, IDENTITY, NODE_FILE, REINSTATED
-from shardkv.process.identity import Identity, read_identity
 from shardkv.process.options import CONTROLLER_GROUP
-from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_requested
-from shardkv.process.recovered_members import record_recovery
-from shardkv.process.wiring import store_of
+from shardkv.process.serving.wiring import store_of
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import DirectoryInUse, StorageError

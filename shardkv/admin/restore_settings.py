@@ -17,9 +17,9 @@ from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
 from shardkv.admin.unconfirmed import unconfirmed_warning
 from shardkv.backup.manifest import BackupError, Damaged, Manifest
-from shardkv.backup.merge_users import merge_users
-from shardkv.backup.restored_accounts import RestoredAccounts
-from shardkv.backup.store import Store
+from shardkv.backup.restoring.merge_users import merge_users
+from shardkv.backup.restoring.restored_accounts import RestoredAccounts
+from shardkv.backup.stores.store import Store
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode

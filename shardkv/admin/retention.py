@@ -17,7 +17,7 @@ from collections.abc import Collection
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature

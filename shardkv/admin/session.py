@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Collection
 from random import Random
 
-from shardkv.observe.departed import DepartedGroup, find_departed
-from shardkv.observe.outage import overview_or_outage
-from shardkv.observe.overview import Overview, fetch_controller_statuses, fetch_overview
+from shardkv.observe.collecting.outage import overview_or_outage
+from shardkv.observe.collecting.overview import Overview, fetch_controller_statuses, fetch_overview
+from shardkv.observe.diagnosing.departed import DepartedGroup, find_departed
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.rpc.dialer import TcpDialer

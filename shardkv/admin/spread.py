@@ -15,7 +15,7 @@ from itertools import takewhile
 from shardkv.admin.errors import Failed, explain_error
 from shardkv.admin.session import Session
 from shardkv.client import AsyncShardClerk, DeadlineExceeded, ShardKVError, Unavailable
-from shardkv.observe.overview import POLL_INTERVAL_SECONDS
+from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES

@@ -13,20 +13,20 @@ from pathlib import Path
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.client import ShardClerk
-from shardkv.observe.backup_problems import backup_problems
-from shardkv.observe.departed import find_departed
-from shardkv.observe.diagnosis import problems, restore_problems
-from shardkv.observe.overview import Overview, fetch_controller_statuses, wait_until_served
-from shardkv.observe.replica_problems import no_leader_problem
-from shardkv.observe.slow_parts import SLOW_KINDS
+from shardkv.observe.collecting.overview import Overview, fetch_controller_statuses, wait_until_served
+from shardkv.observe.diagnosing.departed import find_departed
+from shardkv.observe.diagnosing.diagnosis import problems, restore_problems
+from shardkv.observe.symptoms.backup_problems import backup_problems
+from shardkv.observe.symptoms.replica_problems import no_leader_problem
+from shardkv.observe.symptoms.slow_parts import SLOW_KINDS
+from shardkv.process.directory.identity import Identity, UnsupportedFormat
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity, UnsupportedFormat
 from shardkv.process.local_cluster import (
     Cluster,
     Interrupted,
     Process,
 )
-from shardkv.process.repair import has_lost_quorum, lost_groups, lost_replicas
+from shardkv.process.lost_disks import has_lost_quorum, lost_groups, lost_replicas
 from shardkv.process.supervision import describe_exits
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable

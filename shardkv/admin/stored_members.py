@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from shardkv.process.identity import Identity
+from shardkv.process.directory.identity import Identity
 from shardkv.process.options import CONTROLLER_GROUP
-from shardkv.process.wiring import ROCKS, store_of
+from shardkv.process.serving.wiring import ROCKS, store_of
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.protocol.membership import Membership, MembershipHistory
 from shardkv.raft.protocol.messages import SnapshotMeta

@@ -1,1 +1,26 @@
-"""Backup and restore: consistent snapshots, continuous log archiving, and point-in-time recovery."""
+"""Backup and restore: consistent snapshots, continuous log archiving, and point-in-time recovery.
+
+This code runs in the commands, as a client of the cluster. `creation/` copies the state of each group to a
+store, and `archiving/` keeps adding the groups' logs to it. `restoring/` loads a backup, replays the archived
+logs up to the requested time, and writes the result to a cluster.
+
+Begin with `manifest.py`, and then read `creation/create.py`. These files are shared by the folders:
+
+    manifest.py         the format of a backup, and `BackupError`
+    source.py           reads a group's data and log from its replicas
+    known_levels.py     rejects data whose feature level is too new
+    release_0_1.py      converts the formats of release 0.1
+
+A folder imports only those files, and the folders that are listed before it:
+
+    stores/             the directory or S3 bucket that holds the objects, and their encryption
+    history/            the format of the archive, and what it shows about the cluster's past
+    retention/          lists, verifies and deletes backups
+    archiving/          the archiver, which writes the archive
+    creation/           makes a backup, once or on a schedule
+    restoring/          restores a cluster, or puts keys back
+"""
+
+from shardkv._former_paths import forward_former_paths
+
+forward_former_paths(__name__)

@@ -14,7 +14,12 @@ from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
-from shardkv.observe.consistency_check import CheckNotStarted, StartedCheck, release_check, start_check
+from shardkv.observe.collecting.consistency_check import (
+    CheckNotStarted,
+    StartedCheck,
+    release_check,
+    start_check,
+)
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.state import layout

@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from shardkv.admin.errors import Failed, convert_errors
-from shardkv.backup import aws_config
-from shardkv.backup.encryption import KEY_ID_FILE, read_key_file
-from shardkv.backup.open import normalize_url
-from shardkv.backup.store import TOP_DIRECTORIES
+from shardkv.backup.stores import aws_config
+from shardkv.backup.stores.encryption import KEY_ID_FILE, read_key_file
+from shardkv.backup.stores.open import normalize_url
+from shardkv.backup.stores.store import TOP_DIRECTORIES
 from shardkv.cli.options import find_login, find_tls
 from shardkv.cli.output import warn
 from shardkv.node import systemd
-from shardkv.process.identity import CannotStart
+from shardkv.process.directory.identity import CannotStart
 from shardkv.wire.security.auth import Login, Operator
 
 # The service cannot read the operator's profiles, so it gets their contents instead of these variables.

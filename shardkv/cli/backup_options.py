@@ -17,9 +17,9 @@ from rich.progress import (
     TransferSpeedColumn,
 )
 
-from shardkv.backup.encryption import EncryptedStore, read_key_file
-from shardkv.backup.open import open_store
-from shardkv.backup.store import Store
+from shardkv.backup.stores.encryption import EncryptedStore, read_key_file
+from shardkv.backup.stores.open import open_store
+from shardkv.backup.stores.store import Store
 from shardkv.cli.common import FiniteRange, NonEmptyPath
 from shardkv.cli.output import console, print_line
 from shardkv.wire.util.platform import raise_open_file_limit

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shardkv.cli.output import print_table
-from shardkv.observe.nodes import node_rows
+from shardkv.observe.diagnosing.node_summary import node_rows
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.wire.util.text import format_size
 

@@ -10,9 +10,9 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Column
 
 from shardkv.cli.output import console, escaped, print_line
-from shardkv.observe.diagnosis import unserved_reasons
-from shardkv.observe.migrations import MoveProgress, describe_migrations
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import unserved_reasons
+from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
 
 CHANGED_SECONDS = 2.0  # The minimum time between two lines with different texts.
 REPEAT_SECONDS = 10.0  # An unchanged line is repeated at this interval.

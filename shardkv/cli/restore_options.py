@@ -10,7 +10,7 @@ import click
 from click.core import ParameterSource
 
 from shardkv.backup.manifest import Manifest
-from shardkv.backup.restore_point import LATEST, RestorePoint, TargetTime
+from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
 from shardkv.cli.times import parse_iso_time

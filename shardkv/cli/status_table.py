@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from shardkv.cli.output import print_table
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
 from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
 from shardkv.wire.util.text import format_size
 

@@ -16,7 +16,8 @@ of today's nodes. In a cluster that was never recovered, only a start causes any
 A notice must never stop a replica that is in use. These rules ensure that:
 
 1. **A notice is first-hand.** A witness gives one only for what the log of one of its own running replicas says
-   (`process/recovered_members.py`), and never passes on a notice. So no node can be used to launder one.
+   (`process/directory/recovered_members.py`), and never passes on a notice. So no node can be used to launder
+   one.
 2. **The witness is authenticated.** Under TLS, it needs a node's certificate that the asking node does not know
    to be revoked. With a secret, the notice must be sealed with one that the asking node accepts. With neither,
    any process can pose as a node anyway. An invitation proves nothing, and only causes a question. A node
@@ -49,7 +50,7 @@ from typing import Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from shardkv.process import recovered_members
+from shardkv.process.directory import recovered_members
 from shardkv.process.file_names import ABANDONED, RECOVERED_MEMBERS, REINSTATED
 from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb

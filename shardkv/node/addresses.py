@@ -15,7 +15,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 
 from shardkv.node.options import SupervisorOptions
-from shardkv.process.identity import CannotStart
+from shardkv.process.directory.identity import CannotStart
 from shardkv.wire.rpc.resolver import is_loopback, resolve
 from shardkv.wire.util.address import split_address
 

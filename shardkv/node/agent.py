@@ -28,9 +28,9 @@ from google.protobuf.message import DecodeError
 from shardkv.access.accounts import ACCOUNTS
 from shardkv.node.abandonment import QUESTION, Channel, NoticeReceiver, ReplicaFiles, describe_abandonment
 from shardkv.node.witness import Witness
-from shardkv.observe.node_reports import report_of
+from shardkv.observe.collecting.node_reports import report_of
+from shardkv.process.directory.identity import CannotStart, Identity, claim_directory
 from shardkv.process.file_names import FOUNDING, NODE_FILE
-from shardkv.process.identity import CannotStart, Identity, claim_directory
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.errors import StorageError
 from shardkv.raft.interfaces import Directory
@@ -88,7 +88,8 @@ class Machine(ReplicaFiles, Protocol):
         """Run the replica's process until it exits, and return the reason. When this is cancelled, it stops the
         process gracefully, and waits for it.
 
-        It also stops the process for a pause (`process/pauses.py`), and returns None once that has ended.
+        It also stops the process for a pause (`process/directory/pauses.py`), and returns None once that has
+        ended.
         """
 
     def used_bytes(self, replica: pb.Assignment) -> int:

@@ -11,8 +11,8 @@ from itertools import product
 from shardkv.node.addresses import bind
 from shardkv.node.agent import check_address, decode_node_file
 from shardkv.node.options import SupervisorOptions, ports_of
+from shardkv.process.directory.identity import CannotStart, open_data
 from shardkv.process.file_names import IDENTITY, NODE_FILE
-from shardkv.process.identity import CannotStart, open_data
 from shardkv.process.secret_file import MANIFEST
 from shardkv.raft.protocol.membership import majority
 from shardkv.shardctrler import nodes_pb2 as pb

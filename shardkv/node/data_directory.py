@@ -12,7 +12,7 @@ import errno
 import os
 from pathlib import Path
 
-from shardkv.process.identity import CannotStart, open_data
+from shardkv.process.directory.identity import CannotStart, open_data
 from shardkv.raft.disk import RealDirectory
 
 HERE = Path()  # The working directory.

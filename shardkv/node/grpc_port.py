@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import count
 
-from shardkv.observe.http import http_response
+from shardkv.observe.exporting.http import http_response
 from shardkv.wire.rpc.acceptor import OPTIONS, TLS
 from shardkv.wire.rpc.handoff import HandoffSender
 from shardkv.wire.rpc.listener import is_grpc

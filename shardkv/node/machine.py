@@ -26,9 +26,9 @@ from shardkv.process.child import (
     serve_command,
     spawn,
 )
+from shardkv.process.directory.identity import Identity
+from shardkv.process.directory.pauses import DirectoryLock, is_pause_requested
 from shardkv.process.file_names import IDENTITY, LOG_FILE
-from shardkv.process.identity import Identity
-from shardkv.process.pauses import DirectoryLock, is_pause_requested
 from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.file_permissions import DIRECTORY_MODE, FILE_MODE
 from shardkv.raft.interfaces import Directory

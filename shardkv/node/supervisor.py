@@ -36,10 +36,10 @@ from shardkv.node.machine import RealMachine
 from shardkv.node.notice_port import NoticeDialer, NoticePort
 from shardkv.node.options import DISCOVERY_OFFSET, SupervisorOptions, metrics_address, ports_of
 from shardkv.node.readiness import NodeReadiness
-from shardkv.observe.http import http_response, serve_http
-from shardkv.observe.tls_problems import tls_problems
-from shardkv.process.identity import CannotStart
-from shardkv.process.pauses import DirectoryLock, is_pause_requested
+from shardkv.observe.exporting.http import http_response, serve_http
+from shardkv.observe.symptoms.tls_problems import tls_problems
+from shardkv.process.directory.identity import CannotStart
+from shardkv.process.directory.pauses import DirectoryLock, is_pause_requested
 from shardkv.process.secret_file import SecretFile, read_secrets
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open

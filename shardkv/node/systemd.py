@@ -20,7 +20,7 @@ from shardkv.node.checks import LoginRejected, check_directory, check_join, chec
 from shardkv.node.options import SupervisorOptions
 from shardkv.node.supervisor import Supervisor
 from shardkv.node.tls_installation import TlsInstallation
-from shardkv.process.identity import CannotStart
+from shardkv.process.directory.identity import CannotStart
 from shardkv.raft.errors import DirectoryInUse
 from shardkv.raft.file_permissions import DIRECTORY_MODE
 from shardkv.wire.calls import Dialer

@@ -10,8 +10,8 @@ from contextlib import suppress
 from shardkv.access.accounts import ACCOUNTS, AccountsFollower
 from shardkv.node.checks import cluster_of
 from shardkv.node.options import SupervisorOptions
-from shardkv.observe.node_reports import fetch_node_report
-from shardkv.process.identity import CannotStart
+from shardkv.observe.collecting.node_reports import fetch_node_report
+from shardkv.process.directory.identity import CannotStart
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.calls import Dialer
 from shardkv.wire.security.certificate_checks import DefectKind, Holder, continuity_defect, server_defect

@@ -1,1 +1,17 @@
-"""Observability: a process's metrics, health checks and logs, and a cluster's overview and diagnosis."""
+"""Observability: a process's metrics, health checks and logs, and a cluster's overview and diagnosis.
+
+Each process reports its status on request. `collecting/` gathers those statuses into an *overview* of the
+cluster, and `diagnosing/` derives the problems and the advice that `status`, `top` and the web page show.
+
+Begin with `collecting/overview.py`, and then read `diagnosing/diagnosis.py`. A folder imports only the folders
+that are listed before it:
+
+    symptoms/       the problems that the statuses of one process or one group show
+    collecting/     requests the statuses, and builds the overview
+    diagnosing/     the problems of the whole cluster, and what to do about them
+    exporting/      a process's own metrics, health checks and log
+"""
+
+from shardkv._former_paths import forward_former_paths
+
+forward_former_paths(__name__)

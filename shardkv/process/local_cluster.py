@@ -318,7 +318,7 @@ class Cluster:
             port = str(split_address(process.address)[1])
             return [*command, "--port", port, "--controllers", ",".join(self.addresses("controller", 0)), *tls]
         # --peers lists the initial members, even if some have been replaced since, because it must never change
-        # (`identity.py`).
+        # (`directory/identity.py`).
         peers = ",".join(
             each.address
             for each in self.processes

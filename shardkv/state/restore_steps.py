@@ -16,7 +16,7 @@ above all earlier data (`incoming_tables.py`).
 
 A run that takes over a lock needs a higher *generation*, and must name the lock's current heartbeat count.
 Between two runs for the whole cluster, the lock on the first shard in key order decides
-(`backup/restore_run.py`).
+(`backup/restoring/cluster_writer.py`).
 """
 
 from __future__ import annotations

@@ -11,16 +11,16 @@ from dataclasses import asdict, replace
 from itertools import islice
 from typing import Any
 
-from shardkv.observe.backup_problems import backup_age_seconds
-from shardkv.observe.controller_view import ShardCounters
-from shardkv.observe.diagnosis import balancer_notes, headline, problem_steps
-from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
-from shardkv.observe.load import Load
-from shardkv.observe.node_reports import NodeReports, report_rows
-from shardkv.observe.nodes import node_notes, node_rows
-from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import Problem
-from shardkv.observe.slow_parts import slow_notes
+from shardkv.observe.collecting.controller_view import ShardCounters
+from shardkv.observe.collecting.group_load import Load
+from shardkv.observe.collecting.node_reports import NodeReports, report_rows
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import balancer_notes, headline, problem_steps
+from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
+from shardkv.observe.diagnosing.node_summary import node_notes, node_rows
+from shardkv.observe.symptoms.backup_problems import backup_age_seconds
+from shardkv.observe.symptoms.replica_problems import Problem
+from shardkv.observe.symptoms.slow_parts import slow_notes
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility, round_up
 from shardkv.web.history import HistoryOptions, Point, visible_rate

@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import NamedTuple
 
-from shardkv.observe.load import Load, LoadTracker
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.group_load import Load, LoadTracker
+from shardkv.observe.collecting.overview import Overview
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.shardctrler.visibility import KeyVisibility, round_up
 from shardkv.wire.util.steps import Steps, run_at_once

@@ -23,9 +23,9 @@ from typing import Any, NamedTuple
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from shardkv.observe.controller_view import ShardCounters
-from shardkv.observe.logs import TracebackToWarning
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.controller_view import ShardCounters
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.exporting.log_output import TracebackToWarning
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility

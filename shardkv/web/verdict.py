@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from shardkv.observe.availability import unavailable_shards
-from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import Problem, ProblemKind
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.availability import unavailable_shards
+from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.wire.status import reachable
 from shardkv.wire.util.steps import Steps, run_at_once
 

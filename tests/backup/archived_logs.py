@@ -9,11 +9,11 @@ from pathlib import Path
 from random import Random
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archive import ArchivedGroup, Segment, Watermark, watermark_name
-from shardkv.backup.archiver import Archiver
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.history.archive import ArchivedGroup, Segment, Watermark, watermark_name
 from shardkv.backup.manifest import Chunker, GroupBackup, Manifest, ShardDigest, manifest_name
-from shardkv.backup.restore import Restore
-from shardkv.backup.store import ZLIB_LEVEL, chunk_name
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.stores.store import ZLIB_LEVEL, chunk_name
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.codec import change_to_pb

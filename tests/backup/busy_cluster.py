@@ -12,8 +12,8 @@ from random import Random
 from tempfile import TemporaryDirectory
 from unittest import mock
 
-from shardkv.backup import catalog
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.retention import catalog
 from shardkv.shardctrler.client import AdminRefused, ControllerClient
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory

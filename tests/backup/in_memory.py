@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
 from shardkv.backup.manifest import Missing
-from shardkv.backup.store import ObjectInfo, Store
+from shardkv.backup.stores.store import ObjectInfo, Store
 
 
 class InMemory(Store):

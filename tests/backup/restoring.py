@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
-from shardkv.backup.restore import HeldRange, Restore
+from shardkv.backup.restoring.restore import HeldRange, Restore
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import layout
 from shardkv.wire.calls import Dialer

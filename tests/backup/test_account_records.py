@@ -10,11 +10,11 @@ import pytest
 from bench.live import LiveCluster, attempt
 from shardkv.admin import revocations
 from shardkv.admin.errors import Failed
-from shardkv.backup.account_records import AccountRecorder, list_records, read_record
-from shardkv.backup.archiver import Archiver
-from shardkv.backup.clusters import claimed_groups
-from shardkv.backup.encryption import BackupKey, EncryptedStore
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.history.account_records import AccountRecorder, list_records, read_record
 from shardkv.backup.manifest import BackupError, Damaged
+from shardkv.backup.stores.clusters import claimed_groups
+from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import AccessDenied, AdminRefused

@@ -10,9 +10,9 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archive import ArchivedGroup, Watermark, list_segments, read_watermark
-from shardkv.backup.archiver import Archiver
-from shardkv.backup.create import Backup
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.archive import ArchivedGroup, Watermark, list_segments, read_watermark
 from shardkv.backup.manifest import Damaged
 from shardkv.backup.source import Compacted, read_log
 from shardkv.wire.calls import ok_reply

@@ -11,8 +11,8 @@ from obstore.exceptions import GenericError
 from obstore.store import MemoryStore
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup import catalog, object_store
-from shardkv.backup.archive import (
+from shardkv.backup.archiving.archiver import Archiver, Break
+from shardkv.backup.history.archive import (
     LOOKBACK_FACTOR,
     ArchivedGroup,
     Segment,
@@ -24,17 +24,18 @@ from shardkv.backup.archive import (
     segments_of,
     watermark_name,
 )
-from shardkv.backup.archiver import Archiver, Break
-from shardkv.backup.encryption import BackupKey, EncryptedStore, WrongKey, check_store_key
-from shardkv.backup.incident_advice import how_to_restore_later_writes, past_incident_warnings
-from shardkv.backup.incident_times import Timeline
+from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import Damaged, GroupBackup, Manifest, manifest_name
-from shardkv.backup.object_store import ObjectStore
-from shardkv.backup.open import open_store
-from shardkv.backup.recovery_window import RecoveryWindows
-from shardkv.backup.restore import Restore
-from shardkv.backup.restore_point import LATEST, choose_restore_point
-from shardkv.backup.store import DirectoryStore
+from shardkv.backup.restoring.incident_advice import how_to_restore_later_writes, past_incident_warnings
+from shardkv.backup.restoring.incident_times import Timeline
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv.backup.retention import catalog
+from shardkv.backup.stores import object_store
+from shardkv.backup.stores.encryption import BackupKey, EncryptedStore, WrongKey, check_store_key
+from shardkv.backup.stores.object_store import ObjectStore
+from shardkv.backup.stores.open import open_store
+from shardkv.backup.stores.store import DirectoryStore
 from shardkv.wire.calls import ok_reply
 from tests.backup.archived_logs import CLUSTER, HOUR, START, Cluster, Log, made, puts, single_group_log
 from tests.backup.in_memory import InMemory

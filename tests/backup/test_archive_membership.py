@@ -18,14 +18,14 @@ from unittest import mock
 import pytest
 
 from shardkv.admin.archiving import ArchiveRunner
-from shardkv.backup import catalog
-from shardkv.backup.archive import Watermark, read_all_ends, watermark_name
-from shardkv.backup.archiver import Archiver, Break
-from shardkv.backup.create import Backup
+from shardkv.backup.archiving.archiver import Archiver, Break
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.archive import Watermark, read_all_ends, watermark_name
+from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, Manifest, manifest_name
-from shardkv.backup.recovery_window import RecoveryWindows
-from shardkv.backup.restore import Restore
-from shardkv.backup.restore_point import LATEST, choose_restore_point
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv.backup.retention import catalog
 from shardkv.cli.commands.backup import _print_listing, _read_listing
 from shardkv.server.reports import shard_status
 from shardkv.shardctrler import shardctrler_pb2 as pb

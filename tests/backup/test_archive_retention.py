@@ -7,11 +7,11 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup import restore_run
-from shardkv.backup.archiver import Archiver
-from shardkv.backup.create import Backup
-from shardkv.backup.leases import RENEW_SECONDS
-from shardkv.observe.migrations import stuck_migrations
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.archiving.leases import RENEW_SECONDS
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.restoring import cluster_writer
+from shardkv.observe.diagnosing.migrations import stuck_migrations
 from shardkv.raft import backlog, retention
 from shardkv.raft.protocol.space import Space
 from shardkv.server.log_readers import renew_lease
@@ -229,8 +229,8 @@ async def test_a_move_that_waits_for_the_archiver_can_be_undone(world):
 @pytest.mark.costly
 @pytest.mark.usefixtures("low_bound")
 def test_a_restore_into_an_archived_cluster_keeps_the_archive(tmp_path, monkeypatch):
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_bytes", 1000)
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "max_chunks_in_flight", 2)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_bytes", 1000)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "max_chunks_in_flight", 2)
     archive = Archive()
 
     @with_short_logs(groups=(1,))

@@ -16,9 +16,9 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.admin.archiving import ArchiveRunner
-from shardkv.backup.account_records import AccountRecorder
-from shardkv.backup.archive import READ_AHEAD_OBJECTS, ArchivedGroup
-from shardkv.backup.archiver import MAX_TRANSFERS, Archiver
+from shardkv.backup.archiving.archiver import MAX_TRANSFERS, Archiver
+from shardkv.backup.history.account_records import AccountRecorder
+from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, ArchivedGroup
 from shardkv.backup.manifest import BackupError
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable

@@ -20,12 +20,12 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
-from shardkv.backup import create, log_tail
 from shardkv.backup import source as source_module
+from shardkv.backup.creation import create, log_tail
 from shardkv.backup.manifest import BackupError, Manifest
-from shardkv.backup.open import open_store
 from shardkv.backup.source import Compacted
-from shardkv.backup.store import ZLIB_LEVEL, chunk_name
+from shardkv.backup.stores.open import open_store
+from shardkv.backup.stores.store import ZLIB_LEVEL, chunk_name
 from shardkv.cli.main import main
 from shardkv.client import BeingRestored
 from shardkv.shardctrler.client import ControllerClient

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.create import Backup
 from shardkv.state import commands
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import KeyRanges

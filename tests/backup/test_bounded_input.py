@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from bench.live import attempt
-from shardkv.backup.archive import ArchivedGroup, Watermark
+from shardkv.backup.history.archive import ArchivedGroup, Watermark
 from shardkv.backup.manifest import FORMAT, BackupError, Damaged, GroupBackup, Manifest
-from shardkv.backup.store import MAX_CONTENT_BYTES, log_entries
-from shardkv.process.identity import Identity
+from shardkv.backup.stores.store import MAX_CONTENT_BYTES, log_entries
+from shardkv.process.directory.identity import Identity
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.checkpoint import read_manifest

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.archiver import Archiver
-from shardkv.backup.create import Backup
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.creation.create import Backup
 from tests.backup.archived_logs import restored
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory

@@ -15,7 +15,6 @@ from click.testing import CliRunner
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.backup import catalog
 from shardkv.backup.manifest import (
     BackupError,
     Chunker,
@@ -25,8 +24,9 @@ from shardkv.backup.manifest import (
     manifest_name,
     pairs_of,
 )
-from shardkv.backup.open import open_store
-from shardkv.backup.store import chunk_name, compress
+from shardkv.backup.retention import catalog
+from shardkv.backup.stores.open import open_store
+from shardkv.backup.stores.store import chunk_name, compress
 from shardkv.cli.commands.restore import restore
 from shardkv.wire.util.text import format_time
 from tests.cases import examples

@@ -7,9 +7,9 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.clock_readings import MAX_DELAY_MS, reading_of
-from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes, Reading
-from shardkv.backup.log_samples import LogSamples, Sample
+from shardkv.backup.archiving.clock_readings import MAX_DELAY_MS, reading_of
+from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes, Reading
+from shardkv.backup.history.log_samples import LogSamples, Sample
 from shardkv.backup.source import ClockReply
 from shardkv.raft.protocol.clock import ReplicatedClock
 

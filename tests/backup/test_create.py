@@ -6,8 +6,8 @@ import asyncio
 from random import Random
 from unittest import mock
 
-from shardkv.backup import copy_set
-from shardkv.backup.create import Backup
+from shardkv.backup.creation import copy_set
+from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import FORMAT, FORMAT_WITH_TTLS, FORMAT_WITH_VERSIONS
 from shardkv.backup.source import GroupView
 from shardkv.server.migration import tasks

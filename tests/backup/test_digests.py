@@ -16,10 +16,8 @@ from unittest import mock
 import pytest
 
 from bench.live import LiveCluster, attempt
-from shardkv.backup import catalog
-from shardkv.backup.catalog import CompletenessCheck
-from shardkv.backup.confirmation import SourceDiffers, confirm, confirm_copy
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.confirmation import SourceDiffers, confirm, confirm_copy
+from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import (
     BackupError,
     Chunker,
@@ -29,9 +27,11 @@ from shardkv.backup.manifest import (
     ShardDigest,
     manifest_name,
 )
+from shardkv.backup.retention import catalog
+from shardkv.backup.retention.catalog import CompletenessCheck
 from shardkv.backup.source import GroupView, SourceLost
-from shardkv.backup.store import Store, chunk_name
-from shardkv.observe.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
+from shardkv.backup.stores.store import Store, chunk_name
+from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
 from shardkv.raft.protocol.space import Space
 from shardkv.state.digests import Digest, Digester, ShardRange
 from shardkv.storage.memory import MemoryEngine, MemoryView

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from shardkv.backup import catalog
-from shardkv.backup.archive import ArchivedGroup, Segment, list_segments, watermark_name
-from shardkv.backup.create import Backup
-from shardkv.backup.encryption import BackupKey, EncryptedStore
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.archive import ArchivedGroup, Segment, list_segments, watermark_name
 from shardkv.backup.manifest import BackupError, Manifest
-from shardkv.backup.store import DirectoryStore, Store, chunk_name
+from shardkv.backup.retention import catalog
+from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
+from shardkv.backup.stores.store import DirectoryStore, Store, chunk_name
 from shardkv.shardctrler.client import ControllerUnavailable
 from tests.cases import cases
 from tests.power import Killed, Power

@@ -8,10 +8,10 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.__main__ import trim_environment
-from shardkv.backup.encryption import make_key_file, read_key_file
-from shardkv.backup.object_store import find_credentials
-from shardkv.backup.open import open_store
 from shardkv.backup.release_0_1 import newest_replicas
+from shardkv.backup.stores.encryption import make_key_file, read_key_file
+from shardkv.backup.stores.object_store import find_credentials
+from shardkv.backup.stores.open import open_store
 from shardkv.cli.main import main
 from shardkv.cli.options import find_controllers, read_token
 from shardkv.client._sync import driver

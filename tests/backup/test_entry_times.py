@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.backup.entry_times import TOLERANCE_MS, EntryTimes
+from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes
 from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
 from tests.cases import examples
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.restore_run import locked_cluster
+from shardkv.backup.restoring.cluster_writer import locked_cluster
 from tests.cases import cases
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console

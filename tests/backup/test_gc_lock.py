@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from shardkv.backup import catalog, gc_lock
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.open import open_store
-from shardkv.backup.store import ObjectInfo, Store
+from shardkv.backup.retention import catalog, gc_lock
+from shardkv.backup.stores.open import open_store
+from shardkv.backup.stores.store import ObjectInfo, Store
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server
 from tests.cases import cases

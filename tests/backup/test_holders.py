@@ -6,11 +6,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archive import ArchivedGroup
-from shardkv.backup.consistent_cut import consistent_cut, events_in
-from shardkv.backup.holders import HOLDER_RANKS, GroupShards, held_ranges, unproven_range
+from shardkv.backup.creation.ownership_replay import OwnershipReplay, step_without_data
+from shardkv.backup.history.archive import ArchivedGroup
+from shardkv.backup.history.consistent_cut import consistent_cut, events_in
+from shardkv.backup.history.last_holders import HOLDER_RANKS, GroupShards, held_ranges, unproven_range
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.ownership_replay import OwnershipReplay, step_without_data
 from shardkv.shardctrler.shard_map import Change, KeyRange, Move, Split
 from shardkv.state import commands, layout
 from shardkv.state.ownership import Ownership, ShardDescriptor, State

@@ -6,11 +6,12 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup import catalog, gc_lock, holds, schedule
-from shardkv.backup.archive import ArchivedGroup, Watermark, watermark_name
-from shardkv.backup.incidents import find_incidents
+from shardkv.backup.creation import schedule
+from shardkv.backup.history.archive import ArchivedGroup, Watermark, watermark_name
+from shardkv.backup.history.incidents import find_incidents
 from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
-from shardkv.backup.store import StoreFull, chunk_name
+from shardkv.backup.retention import catalog, gc_lock, incident_holds
+from shardkv.backup.stores.store import StoreFull, chunk_name
 from shardkv.raft.recover import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from tests.backup.archived_logs import puts, restored, single_group_log
@@ -95,7 +96,7 @@ async def test_a_hold_lasts_a_week_despite_restarts_clock_jumps_and_a_second_cop
             for copy in copies:
                 await copy.run_once()
         assert await world.backups() == expected
-    assert not await holds.active_holds(world.store)
+    assert not await incident_holds.active_holds(world.store)
     said = [note for note in world.notes if "held" in note]
     assert said == ["b1 is held for another 7 days, because group 1 was recovered after it was made"]
 
@@ -143,7 +144,9 @@ async def test_a_hold_begins_before_the_next_backup_and_again_if_its_record_is_c
     await running.archiver.run_round()
     await running.wait()
     await running.run_once()
-    assert world_time() == 0 and list(await holds.active_holds(world.store)) == await world.backups() == ["b1"]
+    assert world_time() == 0 and list(
+        await incident_holds.active_holds(world.store)
+    ) == await world.backups() == ["b1"]
     (name,) = [name for name in world.store.objects if name.startswith("holds/")]
     for content in (b"", b"[]", b"{}"):
         world.store.objects[name] = content
@@ -156,7 +159,7 @@ async def test_a_hold_outlasts_its_evidence_and_is_not_counted_down_by_another_c
     world.other_joins = [Claim(gid=2, joined=2, incarnation=2, lost=True)]
     await world.run()
     world.other_joins = []
-    of_other_cluster = holds.Holds(world.store, None, None)
+    of_other_cluster = incident_holds.Holds(world.store, None, None)
     for pause in (0, WEEK_SECONDS):
         await asyncio.sleep(pause)
         assert not await of_other_cluster.update([], [])
@@ -203,19 +206,19 @@ async def test_an_incident_knows_the_backups_before_it(case):
 @pytest.mark.parametrize("joins_after_loss", [[LOST], []])
 @in_virtual_time
 async def test_a_group_that_once_seemed_lost_gets_a_whole_hold_when_it_is(joins_after_loss, monkeypatch):
-    monkeypatch.setattr(holds, "HOLD_SECONDS", 100)
+    monkeypatch.setattr(incident_holds, "HOLD_SECONDS", 100)
     store, groups = InMemory(), {2: GroupBackup(1, 1, f"{2:016x}")}
     first, second = (Manifest(f"b{n}", "c", n, n, groups=groups) for n in (1, 2))
-    keeper = holds.Holds(store, mock.AsyncMock(return_value=True), lambda note: None)
+    keeper = incident_holds.Holds(store, mock.AsyncMock(return_value=True), lambda note: None)
 
     async def held(backups, joins):
         return await keeper.update(await find_incidents(store, backups, joins, {}), backups)
 
     assert await held([first], []) == {"b1"}  # Recovered controllers lack the join until the map is rebuilt.
-    await asyncio.sleep(holds.HOLD_SECONDS)
+    await asyncio.sleep(incident_holds.HOLD_SECONDS)
     assert not await held([first, second], [JOINED])
     assert await held([second], joins_after_loss) == {"b2"}
-    await asyncio.sleep(holds.HOLD_SECONDS)
+    await asyncio.sleep(incident_holds.HOLD_SECONDS)
     assert not await held([second], joins_after_loss)
 
 

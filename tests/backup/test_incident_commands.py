@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.archiver import Archiver
-from shardkv.backup.create import Backup
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.creation.create import Backup
 from shardkv.wire.util.text import format_time
 from tests.backup.in_memory import InMemory
 from tests.server.test_versions import inline

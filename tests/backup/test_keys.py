@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from bench.live import LiveCluster, attempt
-from shardkv.backup.encryption import (
+from shardkv.backup.manifest import BackupError, Damaged
+from shardkv.backup.stores.encryption import (
     KEY_ID_FILE,
     BackupKey,
     EncryptedStore,
@@ -22,7 +23,6 @@ from shardkv.backup.encryption import (
     make_key_file,
     read_key_file,
 )
-from shardkv.backup.manifest import BackupError, Damaged
 from tests.backup.in_memory import InMemory
 
 pytestmark = pytest.mark.timeout(180)

@@ -8,10 +8,10 @@ from itertools import count
 
 import pytest
 
-from shardkv.backup import catalog
+from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, manifest_name
-from shardkv.backup.recovery_window import RecoveryWindows
-from shardkv.backup.restore import Restore
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.retention import catalog
 from tests.backup.archived_logs import Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.cases import cases

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv.backup.open import normalize_url
+from shardkv.backup.stores.open import normalize_url
 
 
 def test_a_bare_name_is_a_directory_if_that_exists_but_a_url_never_is(tmp_path, monkeypatch):

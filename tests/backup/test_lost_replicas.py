@@ -9,8 +9,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup import create, group_copy, log_tail, source
-from shardkv.backup.copy_set import MAX_ATTEMPTS
+from shardkv.backup import source
+from shardkv.backup.creation import create, group_copy, log_tail
+from shardkv.backup.creation.copy_set import MAX_ATTEMPTS
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.source import GroupView, SourceLost
 from shardkv.server import state_views

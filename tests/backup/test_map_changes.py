@@ -9,10 +9,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup import catalog, cut
-from shardkv.backup.archiver import Archiver
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.creation import backup_point
+from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import FORMAT_WITH_PREDECESSORS, FORMAT_WITH_VERSIONS, BackupError
-from shardkv.backup.recovery_window import RecoveryWindows
+from shardkv.backup.retention import catalog
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -53,13 +54,13 @@ def once_the_time_is_chosen(action):
     """Run `action` within the first attempt at a cut."""
     actions = [action]
 
-    async def choose_and_act(cutter, choose=cut._Cutter._choose_time):
+    async def choose_and_act(cutter, choose=backup_point._Cutter._choose_time):
         time_ms = await choose(cutter)
         if actions:
             await actions.pop()()
         return time_ms
 
-    return mock.patch.object(cut._Cutter, "_choose_time", choose_and_act)
+    return mock.patch.object(backup_point._Cutter, "_choose_time", choose_and_act)
 
 
 @pytest.mark.costly

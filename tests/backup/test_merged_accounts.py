@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.merge_users import merge_users
+from shardkv.backup.restoring.merge_users import merge_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.security.auth import Login
 from shardkv.wire.security.secrets import Verifier

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.archive import WATERMARK_FORMAT, ArchivedGroup, Watermark
+from shardkv.backup.creation.ownership_replay import OwnershipReplay
+from shardkv.backup.history.archive import WATERMARK_FORMAT, ArchivedGroup, Watermark
 from shardkv.backup.manifest import FORMAT_WITH_PREDECESSORS, BackupError, Damaged, Manifest
-from shardkv.backup.ownership_replay import OwnershipReplay
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.state import commands, layout
 from shardkv.wire.kv.features import LEVEL

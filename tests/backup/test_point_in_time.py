@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.archive import Segment, Watermark, watermark_name
+from shardkv.backup.history.archive import Segment, Watermark, watermark_name
 from shardkv.backup.manifest import BackupError, manifest_name
 from shardkv.shardctrler.shard_map import Change, Group, Merge, Move
 from shardkv.state import commands

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.backup import catalog
 from shardkv.backup.manifest import Damaged
-from shardkv.backup.store import DirectoryStore, chunk_name
+from shardkv.backup.retention import catalog
+from shardkv.backup.stores.store import DirectoryStore, chunk_name
 from shardkv.state.digests import Digester
 from shardkv.wire.kv.frames import pack_page
 

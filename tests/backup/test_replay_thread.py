@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.rebuilt_group import RebuiltGroup
-from shardkv.backup.restore import Restore
+from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
+from shardkv.backup.restoring.restore import Restore
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.scratch_database import ScratchDatabase
 from tests.backup.archived_logs import made, puts, single_group_log

@@ -11,9 +11,9 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup import restore_run
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.restore_run import HAS_DATA, RestoreRun, abort, locked_cluster
+from shardkv.backup.restoring import cluster_writer
+from shardkv.backup.restoring.cluster_writer import HAS_DATA, RestoreRun, abort, locked_cluster
 from shardkv.client import BeingRestored
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.shard_map import Shard
@@ -39,7 +39,7 @@ pytestmark = pytest.mark.costly
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_pairs", 10)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_pairs", 10)
 
 
 async def neighbours(world: World) -> list[Shard]:

@@ -14,10 +14,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shardkv.backup.holders import HeldRange
+from shardkv.backup.history.last_holders import HeldRange
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.restore import Restore
-from shardkv.backup.restore_run import (
+from shardkv.backup.restoring.cluster_writer import (
     HAS_DATA,
     OPTIONS,
     Installer,
@@ -28,6 +27,7 @@ from shardkv.backup.restore_run import (
     abort,
     locked_cluster,
 )
+from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.source import Throttle
 from shardkv.cli.backup_options import open_given_store
 from shardkv.raft.machine import STAMP

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.restore_run import OPTIONS, locked_cluster
+from shardkv.backup.restoring.cluster_writer import OPTIONS, locked_cluster
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, ok_reply, parse_reply
 from tests.sim.loop import world_time

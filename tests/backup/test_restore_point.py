@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.backup.archive import watermark_name
-from shardkv.backup.clusters import cluster_labels
+from shardkv.backup.history.archive import watermark_name
 from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
-from shardkv.backup.restore_point import LATEST, MAX_ROUND_MS, choose_restore_point
-from shardkv.backup.store import chunk_name
+from shardkv.backup.restoring.restore_point import LATEST, MAX_ROUND_MS, choose_restore_point
+from shardkv.backup.stores.clusters import cluster_labels
+from shardkv.backup.stores.store import chunk_name
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from tests.backup.archived_logs import CLUSTER, Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory

@@ -8,11 +8,11 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.account_records import AccountRecord, list_records, prune_records, write_record
+from shardkv.backup.history.account_records import AccountRecord, list_records, prune_records, write_record
 from shardkv.backup.manifest import Damaged
-from shardkv.backup.restore_point import choose_restore_point
-from shardkv.backup.restored_accounts import RestoredAccounts, read_accounts
-from shardkv.backup.store import chunk_name
+from shardkv.backup.restoring.restore_point import choose_restore_point
+from shardkv.backup.restoring.restored_accounts import RestoredAccounts, read_accounts
+from shardkv.backup.stores.store import chunk_name
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.wire.security.secrets import Verifier

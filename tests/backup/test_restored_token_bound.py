@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.backup.restore import Restore
+from shardkv.backup.restoring.restore import Restore
 from shardkv.state.locks import MIN_SKIP, MIN_SKIP_WITH_VERSIONS, token_ceiling
 from tests.backup.archived_logs import START
 from tests.backup.restoring import Group
@@ -12,7 +12,7 @@ from tests.backup.restoring import Group
 
 @pytest.mark.parametrize(("has_versions", "skip"), [(False, MIN_SKIP), (True, MIN_SKIP_WITH_VERSIONS)])
 def test_a_used_ceiling_is_skipped_further_if_any_group_has_versions(tmp_path, monkeypatch, has_versions, skip):
-    monkeypatch.setattr("shardkv.backup.restore.time.time", lambda: START / 1000)
+    monkeypatch.setattr("shardkv.backup.restoring.restore.time.time", lambda: START / 1000)
     newest, other = Group([], {}), Group([], {})
     newest.machine.locks.token_bound = token_ceiling(START)
     other.machine.locks.token_bound, other.machine.has_versions = 1, has_versions

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.backup import object_store
 from shardkv.backup.manifest import BackupError, Missing
-from shardkv.backup.object_store import find_credentials
-from shardkv.backup.open import open_store
-from shardkv.backup.store import Store
+from shardkv.backup.stores import object_store
+from shardkv.backup.stores.object_store import find_credentials
+from shardkv.backup.stores.open import open_store
+from shardkv.backup.stores.store import Store
 from shardkv.process.certificates import Authority
 from shardkv.wire.security.auth import NodeName
 from tests.backup.object_servers import NAMES, serving

@@ -10,13 +10,14 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup import catalog, gc_lock, schedule
-from shardkv.backup.archiver import Archiver, Break
-from shardkv.backup.corrupt_backups import CorruptBackups
-from shardkv.backup.entry_times import TOLERANCE_MS
+from shardkv.backup.archiving.archiver import Archiver, Break
+from shardkv.backup.creation import schedule
+from shardkv.backup.creation.schedule import Schedule
+from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError, Damaged, manifest_name
-from shardkv.backup.schedule import Schedule
-from shardkv.backup.store import DirectoryStore, StoreFull, chunk_name
+from shardkv.backup.retention import catalog, gc_lock
+from shardkv.backup.retention.corrupt_backups import CorruptBackups
+from shardkv.backup.stores.store import DirectoryStore, StoreFull, chunk_name
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.wire.calls import Code, reject
 from tests.backup.archived_logs import HOUR, Cluster, made, puts, restored, single_group_log

@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from shardkv.backup import catalog, gc_lock
 from shardkv.backup.manifest import BackupError
-from shardkv.backup.store import StoreFull
+from shardkv.backup.retention import catalog, gc_lock
+from shardkv.backup.stores.store import StoreFull
 from shardkv.wire.util import platform
 from tests.backup.in_memory import InMemory
 from tests.sim.environment.virtual_time import in_virtual_time

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import BackupError
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.state import commands

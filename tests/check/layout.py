@@ -51,6 +51,13 @@ LAYERS: dict[str, set[str]] = {
         "admin",
     },
 }
+# The folders of three layers, lowest first. A folder may import the files at the top of its layer, and the
+# lower folders. The files at the top import no folder.
+FOLDERS = {
+    "backup": ("stores", "history", "retention", "archiving", "creation", "restoring"),
+    "observe": ("symptoms", "collecting", "diagnosing", "exporting"),
+    "process": ("directory", "cluster_wide", "serving"),
+}
 # These files belong to no layer. Only clients may import them, and `shardkv` itself imports the client lazily.
 OUTSIDE_LAYERS = {
     "shardkv/__init__.py",
@@ -59,6 +66,8 @@ OUTSIDE_LAYERS = {
     "shardkv/kombu_plugin.py",
     "shardkv/testing.py",
 }
+# This file belongs to no layer either. It imports nothing of ours, and any `__init__.py` may import it.
+FORMER_PATHS = "shardkv/_former_paths.py"
 # These parts of `shardkv` are clients themselves.
 CLIENTS = (
     "shardkv/admin/",
@@ -128,7 +137,7 @@ PURE = {
     "shardctrler/balance/liveness.py",
     "shardctrler/rejections.py",
     "shardctrler/shard_map.py",
-    "shardkv/backup/entry_times.py",
+    "shardkv/backup/history/entry_times.py",
     "shardkv/load/results.py",
     "shardkv/load/workload.py",
     "shardkv/resp/parser.py",
@@ -190,7 +199,7 @@ ALLOWED_IMPORTERS = {
         "wire/security/tls_contexts.py",
         "shardkv/admin/issuers.py",
         "shardkv/admin/revocations.py",
-        "shardkv/backup/encryption.py",
+        "shardkv/backup/stores/encryption.py",
         "shardkv/process/certificates.py",
     ),
     "google": ("",),
@@ -198,7 +207,7 @@ ALLOWED_IMPORTERS = {
         "bench/life/data.py",
         "raft/",
         "shardkv/storage/",
-        "shardkv/process/identity.py",
+        "shardkv/process/directory/identity.py",
         "shardkv/backup/release_0_1.py",
     ),
     "grpc": ("shardkv/gateway/", "shardkv/http/errors.py", "bench/", "shardkv/cli/commands/health.py"),
@@ -206,9 +215,13 @@ ALLOWED_IMPORTERS = {
     "grpc_reflection": ("shardkv/gateway/health.py",),
     "kombu": ("shardkv/celery/", "shardkv/kombu_plugin.py"),
     "matplotlib": ("shardkv/load/plot.py",),
-    "isal": ("shardkv/backup/store.py",),
+    "isal": ("shardkv/backup/stores/store.py",),
     "obstore": ("shardkv/backup/",),
-    "prometheus_client": ("shardkv/http/metrics.py", "shardkv/observe/", "shardkv/process/problem_metrics.py"),
+    "prometheus_client": (
+        "shardkv/http/metrics.py",
+        "shardkv/observe/",
+        "shardkv/process/cluster_wide/problem_metrics.py",
+    ),
     "psutil": ("wire/util/platform.py",),
     "pydantic": ("client/typed_json.py",),
     "pytest": ("shardkv/testing.py",),
@@ -223,7 +236,7 @@ ALLOWED_IMPORTERS = {
     "uvloop": (
         "client/_sync/driver.py",
         "shardkv/load/workers.py",
-        "shardkv/process/run.py",
+        "shardkv/process/serving/run.py",
         "shardkv/resp/run.py",
         "bench/",
     ),
@@ -231,8 +244,8 @@ ALLOWED_IMPORTERS = {
 
 # These files must not even inherit private names: they use `client/internal.py`.
 USE_CLERK_INTERNALS = ("shardkv/gateway/", "shardkv/resp/clerk.py")
-# These files may import dynamically, because they load the clients and the commands lazily.
-DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py"}
+# These files may import dynamically, because they load clients, commands or moved modules lazily.
+DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
 # These files format errors for people, so they may use class names. Between processes, an error is a code.
 MAY_NAME_CLASSES = (
     *("client/codecs.py", "client/namespaces.py", "client/typed_json.py"),
@@ -279,6 +292,8 @@ def imports_respect_layers(source: Source) -> Iterator[str]:
 
 def _layer_violations(source: Source, found: Import) -> Iterator[str]:
     file = found.file
+    if file == FORMER_PATHS and source.name.endswith("/__init__.py"):
+        return
     if PACKAGES.index(found.top) > PACKAGES.index(source.package):
         yield f"{source.package} must not import {file}"
     elif source.name.startswith("raft/protocol/"):
@@ -299,6 +314,26 @@ def _layer_violations(source: Source, found: Import) -> Iterator[str]:
     layer = file.split("/")[1] if file.startswith("shardkv/") and file.count("/") > 1 else ""
     if source.layer and layer and layer != source.layer and layer not in LAYERS.get(source.layer, set()):
         yield f"{source.layer} must not import {layer} ({file})"
+
+
+def imports_respect_folders(source: Source) -> Iterator[str]:
+    if source.layer not in FOLDERS:
+        return
+    order = ("", *FOLDERS[source.layer])
+    own = _folder_of(source.name)
+    if own not in order:
+        yield "add the new folder to FOLDERS in tests/check/layout.py, and to the packages in pyproject.toml"
+        return
+    allowed = order[: order.index(own) + 1]
+    for found in source.imports:
+        if found.file.startswith(f"shardkv/{source.layer}/") and _folder_of(found.file) not in allowed:
+            yield f"{found.file} is in a higher folder: see FOLDERS in tests/check/layout.py"
+
+
+def _folder_of(file: str) -> str:
+    """The folder of a file within its layer, or empty for a file at the top of the layer."""
+    _package, _layer, *folders, _name = file.split("/")
+    return "/".join(folders)
 
 
 def celery_stays_apart(source: Source) -> Iterator[str]:
@@ -338,7 +373,7 @@ def commands_stay_apart(source: Source) -> Iterator[str]:
 def files_lie_in_known_folders(source: Source) -> Iterator[str]:
     if source.layer and source.layer not in LAYERS:
         yield "add the new folder to LAYERS in tests/check/layout.py, and to the packages in pyproject.toml"
-    if source.package == "shardkv" and not source.layer and source.name not in OUTSIDE_LAYERS:
+    if source.package == "shardkv" and not source.layer and source.name not in (*OUTSIDE_LAYERS, FORMER_PATHS):
         yield "move the file into one of the layers of shardkv/"
 
 
@@ -525,6 +560,7 @@ def every_file_has_a_docstring(source: Source) -> Iterator[str]:
 
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     imports_respect_layers,
+    imports_respect_folders,
     celery_stays_apart,
     celery_internals_stay_in_one_file,
     commands_stay_apart,

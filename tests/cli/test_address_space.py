@@ -13,8 +13,8 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv import ShardClerk
-from shardkv.process import address_space
-from shardkv.process.address_space import LIMITS, RECOMMENDED_GROUP_MIB, fit_address_space
+from shardkv.process.serving import address_space
+from shardkv.process.serving.address_space import LIMITS, RECOMMENDED_GROUP_MIB, fit_address_space
 from shardkv.testing import SHARDKV
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the limit")

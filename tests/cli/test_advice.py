@@ -21,13 +21,14 @@ from click.testing import Result
 from shardkv.access.accounts import AccountsFollower
 from shardkv.access.authorizer import AccessControl
 from shardkv.admin.errors import UNREACHABLE
-from shardkv.backup import restore_run
+from shardkv.backup.restoring import cluster_writer
 from shardkv.client import OutcomeUnknown
-from shardkv.observe import diagnosis, replica_problems
-from shardkv.observe.backup_times import BackupTimes, announce_periods
-from shardkv.observe.replica_problems import Problem, ProblemKind
-from shardkv.process.listeners import Listeners
+from shardkv.observe.collecting.backup_times import BackupTimes, announce_periods
+from shardkv.observe.diagnosing import diagnosis
+from shardkv.observe.symptoms import replica_problems
+from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.process.secret_file import fresh_secret
+from shardkv.process.serving.listeners import Listeners
 from shardkv.raft.corruption import SUSPECT_DISK_EVENTS
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
@@ -476,7 +477,7 @@ async def two_groups_cannot_reach_each_other(operator: Operator) -> None:
 
 @scenario_for(ProblemKind.RESTORING, controllers=1)
 async def a_restore_was_interrupted(operator: Operator) -> None:
-    with mock.patch.dict(vars(restore_run.OPTIONS), chunk_pairs=10):
+    with mock.patch.dict(vars(cluster_writer.OPTIONS), chunk_pairs=10):
         await interrupted_restore(operator.world, 0.3)
     line = await operator.wait_for_problem(ProblemKind.RESTORING)
     await asyncio.sleep(10.0)  # Wait until the run has certainly ended.

@@ -102,7 +102,7 @@ async def test_a_group_that_left_long_ago_is_queried_only_while_it_may_be_needed
         await world.start_all()
         await world.settle()
         await asyncio.sleep(10)
-        with mock.patch("shardkv.observe.departed.fetch_status", return_value=None) as ask:
+        with mock.patch("shardkv.observe.diagnosing.departed.fetch_status", return_value=None) as ask:
             assert "left" not in (await console.type("status")).stdout
         ask.assert_not_called()
 

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.archiver import Archiver
+from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.source import wall_clocks
-from shardkv.observe.backup_times import report_backup
+from shardkv.observe.collecting.backup_times import report_backup
 from shardkv.server.backups import BackupService
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.status import ReplicaStatus

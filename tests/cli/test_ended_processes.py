@@ -101,7 +101,7 @@ def test_a_cluster_whose_directory_is_gone_can_still_be_stopped(tmp_path: Path) 
 WAITING = """
 import os, signal
 from types import SimpleNamespace
-from shardkv.process import run
+from shardkv.process.serving import run
 run.free_bytes = lambda path: os.kill(os.getpid(), signal.SIGTERM) or 0
 run._wait_for_space(SimpleNamespace(reserve_bytes=8, data="."))
 """

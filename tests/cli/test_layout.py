@@ -11,7 +11,7 @@ from shardkv.cli import output
 from shardkv.cli.commands.top import Screen
 from shardkv.cli.layout import lay_out_table, wrap_advice
 from shardkv.cli.status_table import _size_cell
-from shardkv.observe.load import LoadTracker
+from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.sim.world import in_world
 

@@ -8,8 +8,8 @@ import pytest
 
 from shardkv.admin.errors import UNREACHABLE
 from shardkv.node.agent import NodeAgent
-from shardkv.observe.diagnosis import problems
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import HostedReplica, NodeReport

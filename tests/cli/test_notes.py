@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from shardkv.observe.diagnosis import notes
-from shardkv.observe.replica_problems import NOTE_LIFETIME_MS, corruption_problems, replica_notes
-from shardkv.process.wiring import with_relative_path
+from shardkv.observe.diagnosing.diagnosis import notes
+from shardkv.observe.symptoms.replica_problems import NOTE_LIFETIME_MS, corruption_problems, replica_notes
+from shardkv.process.serving.wiring import with_relative_path
 from shardkv.raft.errors import CorruptState
 from shardkv.shardctrler.balance.state import HOUR_MS
 from shardkv.shardctrler.shard_map import Config

@@ -7,13 +7,13 @@ from unittest import mock
 import pytest
 
 from shardkv.node.agent import NodeAgent
-from shardkv.observe.diagnosis import problems
-from shardkv.observe.node_advice import machine_problems
-from shardkv.observe.nodes import REVOKED_ADVICE, node_notes, node_problems
-from shardkv.observe.overview import Overview
-from shardkv.observe.pods import Pod, pod_of
-from shardkv.observe.recovery_advice import rebuild_problems
-from shardkv.observe.replica_problems import replica_problems
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.diagnosing.node_advice import machine_problems
+from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, node_notes, node_problems
+from shardkv.observe.diagnosing.recovery_advice import rebuild_problems
+from shardkv.observe.symptoms.pods import Pod, pod_of
+from shardkv.observe.symptoms.replica_problems import replica_problems
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList
 from shardkv.shardctrler.shard_map import Config

@@ -4,7 +4,8 @@ from itertools import combinations_with_replacement, product
 
 import pytest
 
-from shardkv.observe.old_disks import (
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.old_disks import (
     OldDisk,
     abandoned_disk_advice,
     empty_node_advice,
@@ -12,8 +13,7 @@ from shardkv.observe.old_disks import (
     listed_disk,
     silent_node_advice,
 )
-from shardkv.observe.overview import Overview
-from shardkv.observe.pods import Pod
+from shardkv.observe.symptoms.pods import Pod
 from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList, NodeStatus
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import NodeReport, ReplicaStatus

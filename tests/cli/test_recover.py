@@ -14,10 +14,10 @@ from shardkv.admin import ownership, recovery
 from shardkv.admin.ownership import as_owner_of
 from shardkv.admin.stored_members import UnlockedDirectory, read_membership
 from shardkv.cli.main import main
+from shardkv.process.directory.identity import Identity, claim_directory, read_identity
+from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
 from shardkv.process.file_names import NODE_FILE
-from shardkv.process.identity import Identity, claim_directory, read_identity
-from shardkv.process.pauses import DirectoryLock, has_pausing_node, is_pause_requested
-from shardkv.process.wiring import ROCKS
+from shardkv.process.serving.wiring import ROCKS
 from shardkv.raft.corruption import CORRUPTION_FILE
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState

@@ -17,7 +17,7 @@ SERVER = {
     "rocksdict",
     "shardkv.raft.protocol.core",
     "shardkv.raft.replica",
-    "shardkv.process.run",
+    "shardkv.process.serving.run",
     "shardkv.state.machine",
     "prometheus_client",
 }

@@ -16,8 +16,8 @@ from shardkv.cli.commands.restore import restore
 from shardkv.cli.commands.undo import undo
 from shardkv.cli.times import TimeOption
 from shardkv.client.history import to_wall_ms
-from shardkv.observe.logs import TEXT_FORMAT, JsonFormatter, TextFormatter
-from shardkv.observe.replica_problems import replica_notes
+from shardkv.observe.exporting.log_output import TEXT_FORMAT, JsonFormatter, TextFormatter
+from shardkv.observe.symptoms.replica_problems import replica_notes
 from shardkv.wire.status import LogCut, ReplicaStatus
 from shardkv.wire.util.text import format_time
 from tests.check.sources import ROOT

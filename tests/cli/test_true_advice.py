@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.diagnosis import problems
-from shardkv.observe.replica_problems import MAX_LAG_ENTRIES
+from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.symptoms.replica_problems import MAX_LAG_ENTRIES
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Code, Rejection

@@ -26,9 +26,9 @@ from shardkv.admin.errors import Failed
 from shardkv.cli.commands.up import _print_repair_advice, _wait_ready
 from shardkv.cli.main import main
 from shardkv.client import ShardClerk, Unavailable
-from shardkv.observe.overview import Overview, fetch_overview
+from shardkv.observe.collecting.overview import Overview, fetch_overview
 from shardkv.process.local_cluster import Cluster, ClusterError, Process, acquire_start_lock, sync_members
-from shardkv.process.repair import has_lost_quorum, lost_replicas
+from shardkv.process.lost_disks import has_lost_quorum, lost_replicas
 from shardkv.process.supervision import ExitMonitor
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
@@ -609,7 +609,7 @@ def test_half_of_the_disks_are_no_majority(
 ) -> None:
     addresses = [f"127.0.0.1:{port}" for port in range(replicas)]
     monkeypatch.setattr(
-        "shardkv.process.repair.lost_replicas",
+        "shardkv.process.lost_disks.lost_replicas",
         lambda _: [SimpleNamespace(address=each) for each in addresses[:lost]],
     )
     voters = {str(number): address for number, address in enumerate(addresses)}

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.cli.commands import admin
-from shardkv.observe.migrations import MoveProgress, describe_migrations
-from shardkv.observe.overview import AwaitedShards
+from shardkv.observe.collecting.overview import AwaitedShards
+from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.cases import cases
 from tests.observe.statuses import overview_of

@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.router import STALE_SECONDS
-from shardkv.observe.overview import fetch_overview
+from shardkv.observe.collecting.overview import fetch_overview
 from shardkv.server.peers import PeerClient
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb

@@ -15,9 +15,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from bench.live import Appenders, LiveCluster, attempt
-from shardkv.process.identity import CannotStart, Identity, learn_cluster, read_identity
+from shardkv.process.directory.identity import CannotStart, Identity, learn_cluster, read_identity
 from shardkv.process.options import ProcessOptions
-from shardkv.process.run import record_corruption_when_space_is_free, try_record_corruption
+from shardkv.process.serving.run import record_corruption_when_space_is_free, try_record_corruption
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState, WrongDirectory

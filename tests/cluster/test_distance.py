@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.create import Backup
 from shardkv.client import AsyncShardClerk
 from shardkv.client.operations import TRAFFIC_BY_CONSISTENCY
 from shardkv.client.transport.replica_selector import RTT_CHECK_SECONDS
-from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
+from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.raft.protocol.waits import RoundTrips
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.rpc.status import fetch_status

@@ -22,8 +22,8 @@ from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.access.authorizer import AccessControl
 from shardkv.client import Login, ShardClerk, Tls
 from shardkv.client.core import ClerkCore
-from shardkv.process.listeners import Listeners, remote_browser_denial
 from shardkv.process.options import ProcessOptions
+from shardkv.process.serving.listeners import Listeners, remote_browser_denial
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.web.server import check_origin
 from shardkv.wire.calls import Code, parse_reply

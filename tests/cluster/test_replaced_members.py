@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from shardkv.client.transport.router import STALE_SECONDS
-from shardkv.process import controller_addresses
+from shardkv.process.directory import controller_addresses
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Follower
 from shardkv.raft.stall import STALL_SECONDS, StallDetector

@@ -11,11 +11,11 @@ import pytest
 
 from shardkv import ShardKVError
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.create import Backup
 from shardkv.backup.source import MAX_INDEX, PAGE_RETRIES, GroupView, SourceLost, read_log, wall_clocks
 from shardkv.client.transport.router import Router
-from shardkv.observe.backup_times import report_backup
-from shardkv.observe.consistency_check import (
+from shardkv.observe.collecting.backup_times import report_backup
+from shardkv.observe.collecting.consistency_check import (
     SILENT_SECONDS,
     CheckNotStarted,
     DigestPolls,
@@ -24,7 +24,7 @@ from shardkv.observe.consistency_check import (
     poll_digests,
     start_check,
 )
-from shardkv.observe.overview import STATUS_TIMEOUT_SECONDS
+from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
 from shardkv.server.peers import PeerClient
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames

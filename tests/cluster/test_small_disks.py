@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.capacity import describe_shortage
-from shardkv.observe.diagnosis import notes, problems
-from shardkv.process.preflight import PreflightChecks
+from shardkv.observe.diagnosing.capacity import describe_shortage
+from shardkv.observe.diagnosing.diagnosis import notes, problems
+from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.wire.status import ReplicaStatus
 from tests.sim.environment.network import SimDialer

@@ -19,7 +19,7 @@ from shardkv.client.errors import (
     TransactionConflict,
 )
 from shardkv.client.txn.idempotent import transact
-from shardkv.observe.diagnosis import problems
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.server import transaction_recovery
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.frames import APPEND, FORBIDDEN, SETTLE, Status, overwrite_kinds

@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 
 from bench.live import LiveCluster, attempt, free_port_base
+from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity
 from shardkv.process.local_cluster import Process
 from shardkv.shardctrler import oldest_member
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, POLICY_LEVEL

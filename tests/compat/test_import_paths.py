@@ -1,16 +1,23 @@
-"""The modules from which programs of earlier releases imported public types still provide them."""
+"""The import paths of earlier releases still provide their modules and types (`shardkv/_former_paths.py`)."""
 
 import importlib
 import pickle
+import re
+import subprocess
+import sys
 from functools import reduce
 from unittest import mock
 
 import pytest
 
 import shardkv
-from shardkv.client._former_paths import MOVED
+from shardkv._former_paths import MOVED
 from shardkv.frames import Limits
-from tests.check.sources import ROOT, sources
+from shardkv.process.local_cluster import Cluster, ClusterError, Process
+from shardkv.process.watchdog import Watchdog
+from shardkv.testing import ThrowawayCluster
+from tests.check.sources import MOUNTED, PACKAGES, ROOT, Source
+from tests.compat.releases import code_of, run_with
 
 FORMER_PATHS = {
     "client._async.clerk": "AsyncShardClerk",
@@ -38,6 +45,7 @@ FORMER_PATHS = {
     "wire.frames": "Limits",
     "wire.tls": "BadCertificate Tls",
 }
+WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py")
 
 
 @pytest.mark.parametrize("path", FORMER_PATHS)
@@ -48,14 +56,76 @@ def test_a_former_import_path_gives_the_same_types(path):
         assert getattr(module, name) is current.get(name, getattr(module, name))
 
 
-@pytest.mark.parametrize("root", ["shardkv.client", "client"])
+def run_python(code: str) -> str:
+    """Run the code in a new interpreter, which has imported nothing, and return its output."""
+    ran = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout
+
+
 @pytest.mark.parametrize(("former", "present"), MOVED.items())
-def test_a_moved_module_is_the_same_object_under_its_former_path(root, former, present):
-    module = importlib.import_module(f"shardkv.client.{present}")
-    assert importlib.import_module(f"{root}.{former}") is module
-    assert reduce(getattr, former.split("."), importlib.import_module(root)) is module
-    with mock.patch(f"{root}.{former}.annotations") as patched:
-        assert module.annotations is patched
+def test_a_moved_module_is_the_same_object_under_its_former_path(former, present):
+    module = importlib.import_module(f"shardkv.{present}")
+    # A checkout has these packages under their short names too.
+    names = [f"shardkv.{former}", former] if former.startswith(MOUNTED) else [f"shardkv.{former}"]
+    for name in names:
+        top, *attributes = name.split(".")
+        assert importlib.import_module(name) is module
+        assert reduce(getattr, attributes, importlib.import_module(top)) is module
+        with mock.patch(f"{name}.__doc__") as patched:
+            assert module.__doc__ is patched
+    assert module.__name__ == module.__spec__.name == f"shardkv.{present}"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "first_use",
+    [
+        "import shardkv.observe.logs; found = shardkv.observe.logs",
+        "import shardkv.observe.logs as found",
+        "from shardkv.observe import logs as found",
+        "from shardkv.observe.logs import __name__ as name; found = sys.modules[name]",
+        "import shardkv.observe; found = shardkv.observe.logs",
+        "found = mock.patch('shardkv.observe.logs.logging').getter()",
+        "found = sys.modules[pickle.loads(b'cshardkv.observe.logs\\n__name__\\n.')]",
+    ],
+)
+def test_a_former_path_may_be_used_before_the_present_one(first_use):
+    code = f"import pickle, sys; from unittest import mock; {first_use}; print(found.__name__)"
+    assert run_python(code) == "shardkv.observe.exporting.log_output\n"
+
+
+def test_a_name_that_never_existed_is_still_an_error():
+    package = importlib.import_module("shardkv.backup")
+    assert not hasattr(package, "nothing")
+    with pytest.raises(ModuleNotFoundError, match=r"shardkv\.backup\.nothing"):
+        importlib.import_module("shardkv.backup.nothing")
+
+
+@pytest.mark.processes
+def test_a_former_path_can_be_run_as_a_program():
+    command = [sys.executable, "-X", "importtime", "-m", "shardkv.observe.logs"]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert ran.returncode == 0 and "logging.handlers" in ran.stderr
+
+
+@pytest.mark.processes
+def test_the_client_imports_no_module_for_the_sake_of_a_former_path():
+    loaded = run_python("import sys; from shardkv import ShardClerk; print(*sys.modules)").split()
+    assert not [
+        name for name in loaded if name.startswith(("shardkv.backup", "shardkv.observe", "shardkv.process"))
+    ]
+
+
+@pytest.mark.processes
+def test_every_module_of_0_10_in_a_divided_package_still_imports(tmp_path_factory):
+    code = code_of("0.10", tmp_path_factory)
+    folders = ("shardkv/backup", "shardkv/observe", "shardkv/process", "client", "wire")
+    files = [file.relative_to(code) for folder in folders for file in (code / folder).glob("*.py")]
+    # A name that begins with an underscore was private.
+    names = [".".join(file.with_suffix("").parts) for file in files if not file.name.startswith("_")]
+    assert "shardkv.backup.restore_run" in names
+    run_python("\n".join(f"import shardkv.{name.removeprefix('shardkv.')}" for name in names))
 
 
 def test_a_pickle_finds_its_class_under_the_former_path():
@@ -72,13 +142,34 @@ def test_a_pickle_names_no_module_that_earlier_releases_lack():
     assert [type(view) for view in pickle.loads(pickled)] == [type(view) for view in views]
 
 
-@pytest.mark.parametrize(("former", "present"), MOVED.items())
-def test_a_moved_module_has_a_stub_for_type_checkers(former, present):
-    stub = ROOT / "client" / f"{former.replace('.', '/')}.pyi"
-    assert f"from shardkv.client.{present} import *" in stub.read_text()
+@pytest.mark.processes
+def test_0_10_reads_a_pickle_of_the_classes_that_a_throwaway_cluster_exposes(tmp_path_factory):
+    pickled = pickle.dumps([ThrowawayCluster, Cluster, Process, ClusterError, Watchdog])
+    command = [sys.executable, "-P", "-c", f"import pickle; pickle.loads({pickled!r})"]
+    ran = run_with(code_of("0.10", tmp_path_factory), command)
+    assert ran.returncode == 0, ran.stderr
+
+
+@pytest.mark.parametrize("former", [path for path in MOVED if path in FORMER_PATHS])
+def test_the_former_path_of_a_public_type_has_a_stub_for_type_checkers(former):
+    stub = ROOT / f"{former.replace('.', '/')}.pyi"
+    assert f"from shardkv.{MOVED[former]} import *" in stub.read_text()
 
 
 @pytest.mark.costly
-def test_the_source_imports_no_former_path():
-    former = {f"client.{path}" for path in MOVED}
-    assert not [each.name for each in sources() if any(found.module in former for found in each.imports)]
+def test_our_own_code_uses_no_former_path():
+    former = {f"shardkv.{path}" for path in MOVED}
+    # The targets of mocks are strings. A string that has only the module's name may be the name of a logger.
+    in_string = re.compile(r"[\"'](shardkv\.\w+\.\w+)\.\w")
+    uses = []
+    for folder in (*PACKAGES, "docs", "examples", "scripts", "tests"):
+        for path in (ROOT / folder).rglob("*.py"):
+            source = Source(str(path.relative_to(ROOT)), path.read_text())
+            if source.name.startswith(WRITTEN_FOR_EARLIER_RELEASES):
+                continue
+            names = set(in_string.findall(source.text))
+            for found in source.imports:
+                module = f"shardkv.{found.module}" if found.top in MOUNTED else found.module
+                names |= {module, f"{module}.{found.name}"}
+            uses += [f"{source.name}: {name}" for name in sorted(names & former)]
+    assert uses == []

@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 
 from bench.live import SHARDKV, LiveCluster, attempt, free_port_base
-from shardkv.process import level_guard
+from shardkv.process.directory import level_guard
+from shardkv.process.directory.identity import Identity
+from shardkv.process.directory.level_guard import LevelGuard, check_recorded_level
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity
-from shardkv.process.level_guard import LevelGuard, check_recorded_level
-from shardkv.process.wiring import store_of
+from shardkv.process.serving.wiring import store_of
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import StorageError
 from shardkv.raft.machine import STAMP

@@ -12,8 +12,8 @@ from shardkv.admin.session import Session
 from shardkv.cli.commands import init
 from shardkv.cli.commands.check import _explain_disagreement
 from shardkv.node.founding import CannotFound, NodeUnreachable
-from shardkv.observe.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
-from shardkv.process.secret_renewal import UNREACHABLE_SECONDS, renew
+from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
+from shardkv.process.cluster_wide.secret_renewal import UNREACHABLE_SECONDS, renew
 from shardkv.state.digests import Digest
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.backup import archiver, entry_times, restore
-from shardkv.backup.admission import Admission
-from shardkv.backup.archiver import Archiver
-from shardkv.backup.entry_times import EntryTimes
-from shardkv.backup.roster import Member, Roster, Stage
-from shardkv.backup.watermarks import Watermarks
+from shardkv.backup.archiving import archiver
+from shardkv.backup.archiving.admission import Admission
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.archiving.roster import Member, Roster, Stage
+from shardkv.backup.archiving.watermarks import Watermarks
+from shardkv.backup.history import entry_times
+from shardkv.backup.history.entry_times import EntryTimes
+from shardkv.backup.restoring import restore
 
 
 def entries_are_dated_by_wall_clocks(patch: pytest.MonkeyPatch) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process import identity
-from shardkv.process.identity import Identity
+from shardkv.process.directory import identity
+from shardkv.process.directory.identity import Identity
 from shardkv.raft import disk, reconfigure, replica
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.interfaces import Directory

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.client.transport import replica_selector, router
 from shardkv.client.transport.router import Router
-from shardkv.observe import availability
+from shardkv.observe.diagnosing import availability
 from shardkv.raft.protocol.allowance import FullDiskAllowance
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.server.participant_client import ParticipantClient

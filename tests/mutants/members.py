@@ -5,14 +5,16 @@ from __future__ import annotations
 import pytest
 
 from shardkv.client.transport.replica_selector import ExcludedReplicas
-from shardkv.process import users
+from shardkv.process.serving import user_sources
 from shardkv.raft.stall import StallDetector
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.server import ControllerServer
 
 
 def the_copy_of_the_users_has_its_own_list_of_controllers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(users, "ControllerClient", lambda shared, *rest: ControllerClient(shared.configured, *rest))
+    patch.setattr(
+        user_sources, "ControllerClient", lambda shared, *rest: ControllerClient(shared.configured, *rest)
+    )
 
 
 def a_removed_controller_reports_no_change(patch: pytest.MonkeyPatch) -> None:

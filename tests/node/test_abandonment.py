@@ -12,7 +12,7 @@ import pytest
 from shardkv.node import agent as agents
 from shardkv.node.abandonment import INVITATION, NOTICE_CALLS, QUESTION, Channel, fingerprint
 from shardkv.node.agent import NodeAgent
-from shardkv.process import recovered_members
+from shardkv.process.directory import recovered_members
 from shardkv.process.file_names import ABANDONED, NODE_FILE, RECOVERED_MEMBERS, REINSTATED
 from shardkv.raft.checked_file import pack_file
 from shardkv.raft.protocol.membership import Membership

@@ -16,9 +16,9 @@ from shardkv.node import machine
 from shardkv.node.agent import MAGIC, NODE_FILE, VERSION
 from shardkv.node.checks import claim_ports
 from shardkv.node.options import SupervisorOptions, cgroup_limits, metrics_address, ports_of, slots_for
-from shardkv.observe.nodes import placement_problems
+from shardkv.observe.diagnosing.node_summary import placement_problems
+from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.local_cluster import free_port_base
-from shardkv.process.preflight import PreflightChecks
 from shardkv.raft.checked_file import pack_file
 from shardkv.shardctrler import nodes_pb2 as pb
 from tests.cli.commands import CLOSED_ADDRESS, forget

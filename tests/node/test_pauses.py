@@ -10,7 +10,7 @@ import pytest
 from shardkv.node import machine as machine_module
 from shardkv.node.machine import RealMachine
 from shardkv.node.options import SupervisorOptions
-from shardkv.process.pauses import DirectoryLock, has_pausing_node
+from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import directory_name
 from tests.sim import loop

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION
-from shardkv.observe.node_reports import fetch_node_report
+from shardkv.observe.collecting.node_reports import fetch_node_report
 from shardkv.process.local_cluster import free_port_base
 from shardkv.raft.checked_file import unpack_file
 from shardkv.shardctrler.access.accounts import Accounts

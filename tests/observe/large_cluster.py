@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from shardkv.observe.controller_view import ControllerView
-from shardkv.observe.overview import fetch_overview
+from shardkv.observe.collecting.controller_view import ControllerView
+from shardkv.observe.collecting.overview import fetch_overview
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient

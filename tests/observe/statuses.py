@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import ReplicaStatus, Statuses
 from shardkv.wire.util.document import Json

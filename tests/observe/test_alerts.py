@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from shardkv.observe.metrics import replica_metrics
+from shardkv.observe.exporting.metrics import replica_metrics
 from shardkv.raft.machine import STATE_FILE
 from tests.sim.world import World, in_world
 

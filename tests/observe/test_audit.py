@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from shardkv.access.audit import BURST, KEPT_FILES, KNOWN_USE_SECONDS, MAX_TEXT, AuditLog, describe
-from shardkv.observe import logs
-from shardkv.observe.logs import JsonFormatter, TextFormatter, _RateLimitedQueueHandler
+from shardkv.observe.exporting import log_output
+from shardkv.observe.exporting.log_output import JsonFormatter, TextFormatter, _RateLimitedQueueHandler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 
 
@@ -251,10 +251,10 @@ def test_a_line_of_the_log_is_one_line(place: tuple[logging.Logger, queue.Queue[
     logger, records = place
     logger.warning("refused a call of %s", "x\n2026-11-25 ERROR forged\r\x1b[31m" + "y" * 100_000)
     record = records.get_nowait()
-    for formatter in (TextFormatter(logs.TEXT_FORMAT), JsonFormatter()):
+    for formatter in (TextFormatter(log_output.TEXT_FORMAT), JsonFormatter()):
         text = formatter.format(record)
         assert "\n" not in text and "\x1b" not in text and r"x\n2026" in text.replace("\\\\", "\\")
-        assert len(text) < logs.MAX_MESSAGE_CHARS + 200
+        assert len(text) < log_output.MAX_MESSAGE_CHARS + 200
 
 
 @pytest.mark.costly
@@ -271,7 +271,7 @@ def test_a_flood_of_one_line_is_counted_and_hides_no_other(
     first = flood(10_000)
     logger.warning("something else")
     assert records.get_nowait().getMessage() == "something else"
-    assert logs.BURST_LINES <= len(first) <= logs.BURST_LINES + 100
+    assert log_output.BURST_LINES <= len(first) <= log_output.BURST_LINES + 100
     later: list[str] = []
     while not later:  # This takes a tenth of a second.
         later = flood(100)
@@ -281,7 +281,7 @@ def test_a_flood_of_one_line_is_counted_and_hides_no_other(
 MOVED = """
 import logging, os, sys, time
 from pathlib import Path
-from shardkv.observe.logs import configure
+from shardkv.observe.exporting.log_output import configure
 
 path, kept, last = map(Path, sys.argv[1:])
 configure("text", "INFO", path)

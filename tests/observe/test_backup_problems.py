@@ -6,8 +6,14 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from shardkv.observe.backup_problems import backup_age_seconds, backup_problems
-from shardkv.observe.backup_times import FILE, MAX_AHEAD_MS, BackupTimes, announcing_periods, forget_archiver
+from shardkv.observe.collecting.backup_times import (
+    FILE,
+    MAX_AHEAD_MS,
+    BackupTimes,
+    announcing_periods,
+    forget_archiver,
+)
+from shardkv.observe.symptoms.backup_problems import backup_age_seconds, backup_problems
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.status import ReplicaStatus

@@ -9,8 +9,8 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 
 from shardkv.cli.status_table import _shards_cell, _size_cell
-from shardkv.observe.diagnosis import headline, notes, problems
-from shardkv.observe.load import LoadTracker
+from shardkv.observe.collecting.group_load import LoadTracker
+from shardkv.observe.diagnosing.diagnosis import headline, notes, problems
 from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.document import encode_steps, filter_for_user, page_json
@@ -27,7 +27,7 @@ from tests.sim import loop
 
 @pytest.fixture(autouse=True)
 def few_listed_shards(monkeypatch):
-    monkeypatch.setattr("shardkv.observe.overview.MAX_LISTED_SHARDS", 20)
+    monkeypatch.setattr("shardkv.observe.collecting.overview.MAX_LISTED_SHARDS", 20)
 
 
 def change_shard(**fields):

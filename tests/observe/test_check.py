@@ -15,7 +15,7 @@ import pytest
 
 from bench.live import LiveCluster, attempt
 from shardkv import shardkv_pb2 as pb
-from shardkv.observe.consistency_check import (
+from shardkv.observe.collecting.consistency_check import (
     CheckNotStarted,
     GroupCheck,
     StartedCheck,

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.group_statuses import GRACE_SECONDS, gather_statuses
+from shardkv.observe.collecting.group_statuses import GRACE_SECONDS, gather_statuses
 from shardkv.wire.status import Members, ReplicaStatus
 from tests.sim import loop
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.http import http_response, serve_http
+from shardkv.observe.exporting.http import http_response, serve_http
 from shardkv.process.local_cluster import free_port_base
 
 

@@ -9,13 +9,13 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from shardkv.backup.confirmation import Confirmation, describe_unconfirmed
+from shardkv.backup.creation.confirmation import Confirmation, describe_unconfirmed
 from shardkv.cli.commands import admin
 from shardkv.cli.commands.top import Screen
-from shardkv.observe.diagnosis import problems, status_json
-from shardkv.observe.fan_out import BURST_CALLS, FanOut
-from shardkv.observe.folding import fold_lines, fold_problems
-from shardkv.observe.recovery_advice import recovery_problems
+from shardkv.observe.collecting.fan_out import BURST_CALLS, FanOut
+from shardkv.observe.diagnosing.diagnosis import problems, status_json
+from shardkv.observe.diagnosing.folding import fold_lines, fold_problems
+from shardkv.observe.diagnosing.recovery_advice import recovery_problems
 from shardkv.web.document import page_json
 from shardkv.wire.rpc.dialer import TcpDialer
 from tests.observe.large_cluster import LargeCluster
@@ -128,7 +128,7 @@ def test_top_keeps_the_totals_and_the_dead_and_busy_groups_on_the_screen(is_full
 
 @pytest.mark.parametrize(("limit", "max_open"), [(256, 102), (4096, 450)])
 def test_the_calls_to_450_replicas_are_staggered_and_fit_the_file_limit(monkeypatch, limit, max_open):
-    monkeypatch.setattr("shardkv.observe.fan_out.open_file_limit", lambda: limit)
+    monkeypatch.setattr("shardkv.observe.collecting.fan_out.open_file_limit", lambda: limit)
     counts, times = [], []
 
     async def call_group(dialer, fan_out, gid):

@@ -28,12 +28,18 @@ from shardkv import shardkv_pb2 as pb
 from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.cli.commands.top import Screen
 from shardkv.client import ShardClerk
-from shardkv.observe.diagnosis import balancer_notes, problems, restore_problems, status_json, unserved_reasons
-from shardkv.observe.load import Load, LoadTracker
-from shardkv.observe.metrics import node_metrics
-from shardkv.observe.migrations import describe_migrations
-from shardkv.observe.overview import Overview, wait_until_served
-from shardkv.observe.replica_problems import ProblemKind
+from shardkv.observe.collecting.group_load import Load, LoadTracker
+from shardkv.observe.collecting.overview import Overview, wait_until_served
+from shardkv.observe.diagnosing.diagnosis import (
+    balancer_notes,
+    problems,
+    restore_problems,
+    status_json,
+    unserved_reasons,
+)
+from shardkv.observe.diagnosing.migrations import describe_migrations
+from shardkv.observe.exporting.metrics import node_metrics
+from shardkv.observe.symptoms.replica_problems import ProblemKind
 from shardkv.shardctrler.nodes_pb2 import NodeList
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import BUCKETS, USERS_NOT_LOADED, Code, HandshakeFailed, ok_reply, reject

@@ -8,11 +8,11 @@ import pytest
 
 from shardkv.admin import startup
 from shardkv.admin.errors import Failed
-from shardkv.observe.diagnosis import notes, problems
-from shardkv.observe.metrics import replica_metrics
-from shardkv.observe.overview import format_role
-from shardkv.observe.replica_problems import Problem, ProblemKind
-from shardkv.observe.slow_parts import SLOW_KINDS, slow_notes, slow_problems
+from shardkv.observe.collecting.overview import format_role
+from shardkv.observe.diagnosing.diagnosis import notes, problems
+from shardkv.observe.exporting.metrics import replica_metrics
+from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
+from shardkv.observe.symptoms.slow_parts import SLOW_KINDS, slow_notes, slow_problems
 from shardkv.raft.protocol.waits import RoundTrips, Wait
 from shardkv.shardctrler.shard_map import Config
 from shardkv.web.server import page_json

@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.observe.availability import count_available, unavailable_shards
-from shardkv.observe.migrations import blocked_migrations, outdated_groups, stuck_migrations
+from shardkv.observe.diagnosing.availability import count_available, unavailable_shards
+from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.util.steps import run_at_once
 from tests.observe.statuses import overview_of, parsed

@@ -9,12 +9,12 @@ from rich.console import Console
 
 from shardkv.cli.commands.top import Screen
 from shardkv.node.supervisor import _NodeAccess
-from shardkv.observe import node_reports, outage
-from shardkv.observe.diagnosis import problems
-from shardkv.observe.nodes import node_problems
-from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import Problem, ProblemKind
-from shardkv.process.problem_metrics import MIN_INTERVAL_SECONDS, ProblemExporter
+from shardkv.observe.collecting import node_reports, outage
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.diagnosing.node_summary import node_problems
+from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
+from shardkv.process.cluster_wide.problem_metrics import MIN_INTERVAL_SECONDS, ProblemExporter
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -221,7 +221,7 @@ async def test_the_metrics_have_a_diagnosis_of_this_term_which_is_rare_in_a_larg
     groups = {gid: {f"a:{gid}": ReplicaStatus(role="leader")} for gid in range(1, 1001)}
     fetch, stats = mock.AsyncMock(return_value=Overview(Config(), groups=groups)), SimpleNamespace(term=1)
     exporter = ProblemExporter(replica_double(), fetch)
-    with mock.patch("shardkv.process.problem_metrics.raft_stats", return_value=stats):
+    with mock.patch("shardkv.process.cluster_wide.problem_metrics.raft_stats", return_value=stats):
         task = asyncio.create_task(exporter.diagnose_on_demand())
         assert not list(exporter.gather())
         for _ in range(2):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from shardkv.observe.node_advice import MAY_REPAIR, missing_voters, planner_text, voter_problems
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.node_advice import MAY_REPAIR, missing_voters, planner_text, voter_problems
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.options import CONTROLLERS

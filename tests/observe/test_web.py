@@ -27,9 +27,9 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import WebDriverWait
 
 from bench.live import SHARDKV, LiveCluster, free_port_base, in_background
-from shardkv.observe.diagnosis import problems
-from shardkv.observe.load import LoadTracker
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.group_load import LoadTracker
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.heat import HeatMap
 from shardkv.shardctrler.balance.loads import ShardLoad

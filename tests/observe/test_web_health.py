@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from shardkv.observe.load import LoadTracker
-from shardkv.observe.metrics import problem_metrics
-from shardkv.observe.nodes import node_rows
-from shardkv.observe.overview import Overview
-from shardkv.observe.replica_problems import Problem, ProblemKind
+from shardkv.observe.collecting.group_load import LoadTracker
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.node_summary import node_rows
+from shardkv.observe.exporting.metrics import problem_metrics
+from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import NodeList, NodeStatus
 from shardkv.shardctrler.shard_map import Config, Group, Shard

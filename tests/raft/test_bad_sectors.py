@@ -15,8 +15,8 @@ from random import Random
 
 import pytest
 
+from shardkv.process.directory.identity import read_identity
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import read_identity
 from shardkv.raft.corruption import CORRUPTION_FILE, CorruptionHistory
 from shardkv.raft.disk import UNREADABLE_ERRNOS, RealDirectory, Unreadable
 from shardkv.raft.errors import CorruptLog, CorruptState, WrongDirectory

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from shardkv.observe.diagnosis import problems
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
 from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv.shardctrler import shardctrler_pb2 as pb

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from shardkv.process.directory.identity import Identity, claim_directory
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity, claim_directory
 from shardkv.raft.errors import Busy, NotLeader, PeerFault, Stopped, WrongDirectory, WrongMembers
 from shardkv.raft.incarnations import RECORD_DELAY_TICKS, IncarnationTracker, tick
 from shardkv.raft.protocol.membership import Membership, next_membership

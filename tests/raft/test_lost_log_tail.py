@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
-from shardkv.observe.replica_problems import replica_notes
-from shardkv.process.identity import Identity, claim_directory
+from shardkv.observe.symptoms.replica_problems import replica_notes
+from shardkv.process.directory.identity import Identity, claim_directory
 from shardkv.raft import replica
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from shardkv.observe.diagnosis import notes, problems
+from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.raft.corruption import CORRUPTION_FILE, SUSPECT_DISK_EVENTS, CorruptionHistory
 from shardkv.raft.errors import CorruptState, NotLeader, StorageError
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from shardkv import BadRequest
-from shardkv.observe.migrations import _advice
+from shardkv.observe.diagnosing.migrations import _advice
 from shardkv.server.migration import tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler import oldest_member

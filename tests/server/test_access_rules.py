@@ -17,7 +17,7 @@ from shardkv.access.authorizer import AccessControl
 from shardkv.access.unary import login_in
 from shardkv.admin.tokens import new_token
 from shardkv.client import Login
-from shardkv.process.users import _confirm_membership
+from shardkv.process.serving.user_sources import _confirm_membership
 from shardkv.raft.checked_file import pack_file
 from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.observe.migrations import describe_migrations
+from shardkv.observe.diagnosing.migrations import describe_migrations
 from shardkv.server.migration.copy_progress import MIN_RATE_CHUNKS, CopyProgress
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from tests.observe.statuses import overview_of

@@ -11,7 +11,7 @@ import asyncio
 import pytest
 
 from shardkv.client.errors import DeadlineExceeded
-from shardkv.observe.diagnosis import problems
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler import planner
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.machine import Claims

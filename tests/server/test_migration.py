@@ -11,9 +11,9 @@ from contextlib import contextmanager
 import pytest
 
 from shardkv import shardkv_pb2
-from shardkv.observe.diagnosis import problems, unserved_reasons
-from shardkv.observe.overview import fetch_overview
-from shardkv.process.preflight import PreflightChecks
+from shardkv.observe.collecting.overview import fetch_overview
+from shardkv.observe.diagnosing.diagnosis import problems, unserved_reasons
+from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.service import MigrationService

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.client.requests import DEFAULT_TIMEOUT
-from shardkv.observe.diagnosis import notes, problems
+from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.raft.protocol.space import Space
 from shardkv.server.migration.service import MigrationService
 from shardkv.server.migration.source import start_of

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from shardkv.access.quotas import QuotaEnforcer
 from shardkv.access.throttling import MAX_ENTRIES, MEMORY_SECONDS, RecentThrottling
-from shardkv.observe.overview import Overview
-from shardkv.observe.throttling import describe_throttling, throttled_users
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.throttling import describe_throttling, throttled_users
 from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from shardkv.admin.session import Session
-from shardkv.observe.load import LoadTracker
+from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.server.reports import sizes
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state.values import value_in

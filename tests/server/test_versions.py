@@ -10,9 +10,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.create import Backup
+from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import FORMAT, FORMAT_WITH_VERSIONS, BackupError
-from shardkv.backup.restore import Restore
+from shardkv.backup.restoring.restore import Restore
 from shardkv.server.writes.admission import Admission
 from shardkv.state import commands
 from shardkv.state.values import HEADER, MARKER

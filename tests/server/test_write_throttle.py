@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from shardkv.observe.slow_parts import slow_notes
+from shardkv.observe.symptoms.slow_parts import slow_notes
 from shardkv.raft.errors import Busy
 from shardkv.server.throttle import (
     MAX_WAIT_SECONDS,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.process import cpu_usage
+from shardkv.process.serving import cpu_usage
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.balancer import operation_to_pb

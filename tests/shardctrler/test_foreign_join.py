@@ -9,7 +9,7 @@ import asyncio
 
 import pytest
 
-from shardkv.process.preflight import PreflightChecks
+from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.shardctrler.server import ControllerServer
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console

@@ -8,8 +8,8 @@ import asyncio
 
 import pytest
 
-from shardkv.observe.diagnosis import problems
-from shardkv.observe.replica_problems import ProblemKind
+from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.symptoms.replica_problems import ProblemKind
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.state.ownership import State

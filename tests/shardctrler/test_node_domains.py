@@ -8,7 +8,7 @@ import pytest
 
 from bench.node_planner import Model
 from shardkv.node.founding import _place_controllers
-from shardkv.observe.nodes import placement_problems
+from shardkv.observe.diagnosing.node_summary import placement_problems
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.placement import Targets, make_sites

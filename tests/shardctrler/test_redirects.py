@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.preflight import PreflightChecks
+from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.server.holdings import holdings
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler import shardctrler_pb2 as pb

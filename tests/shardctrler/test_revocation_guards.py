@@ -9,8 +9,8 @@ import pytest
 from shardkv.access.accounts import AccountsFollower
 from shardkv.admin.revocations import read_directory, read_given, select
 from shardkv.process.certificates import Authority
-from shardkv.process.preflight import PreflightChecks
-from shardkv.process.revocation_checks import check_revocation
+from shardkv.process.cluster_wide.preflight import PreflightChecks
+from shardkv.process.cluster_wide.revocation_checks import check_revocation
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection

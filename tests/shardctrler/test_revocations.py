@@ -8,7 +8,7 @@ import pytest
 from shardkv.admin.errors import Failed
 from shardkv.admin.revocations import read_directory, read_given, restore_revocations, select
 from shardkv.process.certificates import Authority
-from shardkv.process.revocation_checks import check_revocation
+from shardkv.process.cluster_wide.revocation_checks import check_revocation
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import MAX_REVOCATION_BYTES, MAX_REVOCATIONS, Accounts
 from shardkv.shardctrler.machine import POLICY_LEVEL

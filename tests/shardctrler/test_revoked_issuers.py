@@ -5,7 +5,7 @@ import pytest
 from shardkv.admin.errors import Failed
 from shardkv.admin.issuers import Issuers
 from shardkv.admin.revocations import choose, read_directory, read_given
-from shardkv.process.revocation_checks import check_admin_remains
+from shardkv.process.cluster_wide.revocation_checks import check_admin_remains
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection

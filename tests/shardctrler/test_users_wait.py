@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.merge_users import merge_users
-from shardkv.process.process_list import Processes
-from shardkv.process.users_wait import UsersWait
+from shardkv.backup.restoring.merge_users import merge_users
+from shardkv.process.cluster_wide.process_list import Processes
+from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused, ControllerClient
@@ -209,7 +209,7 @@ async def test_the_supervisor_of_an_older_version_cannot_be_checked_and_is_not_n
     dialer = dialer_double(call=call)
     processes = Processes(set(), {"node:1"}, needed={"node:1"}, others=set())
     server = (await world.leader(CONTROLLER)).controller
-    with mock.patch("shardkv.process.users_wait.list_processes", return_value=processes):
+    with mock.patch("shardkv.process.cluster_wide.users_wait.list_processes", return_value=processes):
         assert await UsersWait(server, dialer, MAX_SECONDS).unconfirmed() == []
 
 

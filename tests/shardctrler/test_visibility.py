@@ -9,7 +9,7 @@ import json
 import pytest
 
 from shardkv.access.authorizer import AccessControl
-from shardkv.observe.load import Load
+from shardkv.observe.collecting.group_load import Load
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.codec import retention_in

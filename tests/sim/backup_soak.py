@@ -22,13 +22,13 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from random import Random
 
-from shardkv.backup import catalog
-from shardkv.backup.create import Backup
-from shardkv.backup.entry_times import TOLERANCE_MS
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.entry_times import TOLERANCE_MS
+from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, Manifest
-from shardkv.backup.recovery_window import RecoveryWindows
-from shardkv.backup.restore import Restore
-from shardkv.backup.restore_point import LATEST, TargetTime, choose_restore_point
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import LATEST, TargetTime, choose_restore_point
+from shardkv.backup.retention import catalog
 from shardkv.raft.errors import RaftError
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.wire.util.tasks import cancel_and_wait

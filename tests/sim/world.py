@@ -1,8 +1,8 @@
 """Deterministic simulation of a whole cluster, in one thread and on virtual time.
 
-Controllers, groups and clerks are the production classes, wired as in `shardkv/process/run.py`. Only disk and
-network are simulated, and all randomness comes from one seed. `tests/sim/checks/invariants.py` checks the
-replicas at every step.
+Controllers, groups and clerks are the production classes, wired as in `shardkv/process/serving/run.py`. Only
+disk and network are simulated, and all randomness comes from one seed. `tests/sim/checks/invariants.py` checks
+the replicas at every step.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from typing import Any
 from unittest.mock import Mock
 
 from shardkv.client import AsyncShardClerk
-from shardkv.process import wiring
-from shardkv.process.identity import Identity, claim_directory
+from shardkv.process.directory.identity import Identity, claim_directory
 from shardkv.process.options import IDENTITY, ProcessOptions
-from shardkv.process.users import GroupUsers
-from shardkv.process.wiring import (
+from shardkv.process.serving import wiring
+from shardkv.process.serving.user_sources import GroupUsers
+from shardkv.process.serving.wiring import (
     Interfaces,
     build_controller_server,
     build_group_server,

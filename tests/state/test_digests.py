@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.observe.consistency_check import GroupCheck, ReplicaDigests, StartedCheck, find_outliers
+from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck, find_outliers
 from shardkv.raft.errors import Busy
 from shardkv.raft.protocol.messages import Entry
 from shardkv.server import state_views

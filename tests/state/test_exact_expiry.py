@@ -305,7 +305,7 @@ def test_a_restore_into_a_group_below_level_3_needs_ttls_of_one_second(rounds_up
             await restore(world, left={KEYS[0]: 1})
             assert await world.clerk().get(KEYS[0]) is not None
         else:
-            with mock.patch("shardkv.backup.restore.COARSE_MIN_MS", 1), pytest.raises(BackupError):
+            with mock.patch("shardkv.backup.restoring.restore.COARSE_MIN_MS", 1), pytest.raises(BackupError):
                 await restore(world, left={KEYS[0]: 1})
 
     with running_0_3({"g1-3:1"}):

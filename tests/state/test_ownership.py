@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.holders import GroupShards, held_ranges
+from shardkv.backup.history.last_holders import GroupShards, held_ranges
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.source import FreezePolicy
 from shardkv.shardctrler.shard_map import Change, Merge, Move, Split

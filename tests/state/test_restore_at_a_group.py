@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup import restore_run
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring import cluster_writer
 from shardkv.shardctrler.shard_map import Change, Merge, Move, Split
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
@@ -175,10 +175,10 @@ async def test_a_chunk_with_a_wrong_digest_is_not_logged(world: World) -> None:
 
 
 def test_chunks_are_bounded_by_pairs_and_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_bytes", 1000)
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_pairs", 10)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_bytes", 1000)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_pairs", 10)
     pairs = [(b"%04d" % n, bytes(n % 400)) for n in range(1000)] + [(b"large", bytes(5000))]
-    chunks = list(restore_run.chunks_of(pairs))
+    chunks = list(cluster_writer.chunks_of(pairs))
     assert [pair for found, _ in chunks for pair in found] == pairs
     assert all(len(found) <= 10 for found, _ in chunks)
     assert all(size - len(found[-1][0] + found[-1][1]) < 1000 for found, size in chunks)

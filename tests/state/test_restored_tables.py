@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup import restore_run
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring import cluster_writer
 from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.state import commands, layout
 from shardkv.state.codec import table_to_pb
@@ -29,7 +29,7 @@ Reply = pb.RestoreReply
 
 
 def table(number, *keys, run="a"):
-    with closing(restore_run.table_writer()) as writer:
+    with closing(cluster_writer.table_writer()) as writer:
         writer.add({layout.data_key(key): run.encode() for key in keys})
         built = writer.finish()
     message = pb.RestoreChunk(shard=1, run=run, number=number, table=table_to_pb(built))
@@ -117,8 +117,8 @@ def test_a_restart_keeps_the_pages_of_a_restore(tmp_path, level):
 
 @pytest.fixture
 def small_tables(monkeypatch):
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_pairs", 20)
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "table_pairs", 40)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_pairs", 20)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "table_pairs", 40)
 
 
 def accept_tables(world):
@@ -176,7 +176,7 @@ def test_a_corrupt_table_is_not_logged(monkeypatch, fault):
         with pytest.raises(BackupError, match="is corrupt"):
             await restore(world)
         assert not ingested
-        assert await restore_run.abort(world.controller, world._dialer) == 1
+        assert await cluster_writer.abort(world.controller, world._dialer) == 1
         assert await everything(world) == {}
 
     scenario()

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from shardkv.backup import restore_run
+from shardkv.backup.restoring import cluster_writer
 from shardkv.state.table_sizing import COMMIT_SECONDS, TableSizer
 from shardkv.storage import sst
 from tests.backup.restoring import KEYS, everything, restore
@@ -84,8 +84,8 @@ def test_a_move_sizes_its_tables_by_the_links_within_the_target(monkeypatch, pag
 @pytest.mark.costly
 @SPEEDS
 def test_a_restore_sizes_its_tables_by_the_links_within_the_group(monkeypatch, pages_per_commit, largest):
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "chunk_bytes", PAGE_BYTES)
-    monkeypatch.setitem(vars(restore_run.OPTIONS), "table_bytes", MAX_PAGES * PAGE_BYTES)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_bytes", PAGE_BYTES)
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "table_bytes", MAX_PAGES * PAGE_BYTES)
     pairs = [(key, Random(key).randbytes(PAGE_BYTES)) for key in KEYS[:40]]
 
     @in_world(groups=(1,), controllers=1, shards=1)

@@ -6,7 +6,7 @@ import asyncio
 from unittest import mock
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.restore import RebuiltGroup
+from shardkv.backup.restoring.restore import RebuiltGroup
 from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.reads.validation import validate_reads

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 from rocksdict import Checkpoint, Rdict
 
-from shardkv.process.wiring import ROCKS, ROCKS_QUARANTINE, RocksStore
+from shardkv.process.serving.wiring import ROCKS, ROCKS_QUARANTINE, RocksStore
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.membership import Membership

@@ -10,7 +10,7 @@ from random import Random
 import psutil
 import pytest
 
-from shardkv.backup.restore_run import table_writer
+from shardkv.backup.restoring.cluster_writer import table_writer
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage import scratch_database
 from shardkv.storage.scratch_database import Partition, ScratchDatabase

@@ -14,9 +14,9 @@ import pytest
 
 from shardkv.node.checks import check_join
 from shardkv.node.founding import NodeUnreachable, found_cluster
-from shardkv.observe.consistency_check import check_controllers
+from shardkv.observe.collecting.consistency_check import check_controllers
 from shardkv.process.certificates import Authority
-from shardkv.process.identity import CannotStart
+from shardkv.process.directory.identity import CannotStart
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, ControllerClient

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from shardkv.observe.tls_problems import tls_problems
+from shardkv.observe.symptoms.tls_problems import tls_problems
 from shardkv.wire.security import client_expiry
 from shardkv.wire.security.client_contexts import ClientContexts
 from shardkv.wire.security.validity import validities_in

@@ -11,8 +11,8 @@ import pytest
 from bench.live import LiveCluster, attempt
 from shardkv.client import Login, ShardClerk
 from shardkv.process.options import ProcessOptions
-from shardkv.process.run import _raft_message_sealing
 from shardkv.process.secret_file import read_secrets
+from shardkv.process.serving.run import _raft_message_sealing
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Envelope
 from shardkv.raft.transport import TcpTransport
 from shardkv.shardctrler import shardctrler_pb2 as pb

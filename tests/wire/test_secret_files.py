@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.encryption import make_key_file
+from shardkv.backup.stores.encryption import make_key_file
 from shardkv.process.secret_file import WATCH_SECONDS, fresh_secret, read_secrets, write_secrets
 from shardkv.wire.security.secret_rotation import Step, secrets_after
 from shardkv.wire.security.secrets import Secrets, parse_secret_file

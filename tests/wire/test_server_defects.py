@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from shardkv.observe.metrics import certificate_metrics
-from shardkv.observe.tls_problems import tls_problems
+from shardkv.observe.exporting.metrics import certificate_metrics
+from shardkv.observe.symptoms.tls_problems import tls_problems
 from shardkv.wire.security.auth import Member, certificate_id
 from shardkv.wire.security.certificate_checks import Holder
 from shardkv.wire.security.tls import MAX_DIALLED_HOSTS, TlsFiles, summarize

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.observe.diagnosis import notes, problems
+from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import (
     BalancerChange,

@@ -1,7 +1,7 @@
 """The call `node.users`, by which the controllers' leader learns whether a process enforces a change of users.
 
 Every kind of process serves it. The reply is a status with only two fields, so that a poll of a large cluster
-is cheap. `shardkv/process/users_wait.py` has the caller's side.
+is cheap. `shardkv/process/cluster_wide/users_wait.py` has the caller's side.
 """
 
 from __future__ import annotations

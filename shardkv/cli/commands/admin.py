@@ -42,8 +42,16 @@ from shardkv.cli.output import (
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
 from shardkv.cli.status_table import print_groups, print_replicas
-from shardkv.observe.departed import DepartedGroup, find_departed
-from shardkv.observe.diagnosis import (
+from shardkv.observe.collecting.node_reports import report_rows
+from shardkv.observe.collecting.overview import (
+    POLL_INTERVAL_SECONDS,
+    AwaitedShards,
+    Overview,
+    has_many_shards,
+    wait_until_served,
+)
+from shardkv.observe.diagnosing.departed import DepartedGroup, find_departed
+from shardkv.observe.diagnosing.diagnosis import (
     diagnose_controllers,
     headline,
     notes,
@@ -51,17 +59,9 @@ from shardkv.observe.diagnosis import (
     status_json,
     unserved_reasons,
 )
-from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
-from shardkv.observe.migrations import MoveProgress, describe_migrations
-from shardkv.observe.node_reports import report_rows
-from shardkv.observe.overview import (
-    POLL_INTERVAL_SECONDS,
-    AwaitedShards,
-    Overview,
-    has_many_shards,
-    wait_until_served,
-)
-from shardkv.observe.throttling import describe_throttling, throttled_users
+from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
+from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
+from shardkv.observe.diagnosing.throttling import describe_throttling, throttled_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER, MODES
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
@@ -826,7 +826,7 @@ def abort_restore(controllers: str | None, output: str) -> None:
     Example:
       shardkv admin abort-restore
     """
-    from shardkv.backup.restore_run import abort
+    from shardkv.backup.restoring.cluster_writer import abort
 
     shards = with_session(controllers, lambda session: abort(session.controller, session.dialer))
     line = f"{plural(shards, 'shard is', 'shards are')} empty and open to clients"

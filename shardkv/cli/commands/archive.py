@@ -12,12 +12,12 @@ import click
 from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, ArchiveRunner, retry
 from shardkv.admin.backups import create_store
 from shardkv.admin.session import Session
-from shardkv.backup import catalog
-from shardkv.backup.archiver import RoundResult
-from shardkv.backup.create import Backup
+from shardkv.backup.archiving.archiver import RoundResult
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.creation.schedule import Schedule
 from shardkv.backup.manifest import first_error
-from shardkv.backup.schedule import Schedule
-from shardkv.backup.store import Store
+from shardkv.backup.retention import catalog
+from shardkv.backup.stores.store import Store
 from shardkv.cli.archive_log import log_line, log_note, logging_with_times
 from shardkv.cli.archive_service import install_archiver
 from shardkv.cli.backup_options import (

@@ -19,23 +19,23 @@ from rich.progress import (
 
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, create_store
 from shardkv.admin.session import Session
-from shardkv.backup import catalog
-from shardkv.backup.clusters import cluster_labels, group_by_cluster
-from shardkv.backup.create import Backup
-from shardkv.backup.encryption import make_key_file
-from shardkv.backup.holds import Hold, active_holds
-from shardkv.backup.incident_advice import (
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.recovery_window import Gap, RecoveryWindows
+from shardkv.backup.manifest import Damaged, Manifest
+from shardkv.backup.restoring.incident_advice import (
     explaining_rejection,
     how_to_restore_consistently,
     past_incident_warnings,
 )
-from shardkv.backup.incident_times import Timeline, running_terms
-from shardkv.backup.manifest import Damaged, Manifest
-from shardkv.backup.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
-from shardkv.backup.recovery_window import Gap, RecoveryWindows
-from shardkv.backup.restore import Restore
-from shardkv.backup.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
-from shardkv.backup.store import Store
+from shardkv.backup.restoring.incident_times import Timeline, running_terms
+from shardkv.backup.restoring.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
+from shardkv.backup.retention import catalog
+from shardkv.backup.retention.incident_holds import Hold, active_holds
+from shardkv.backup.stores.clusters import cluster_labels, group_by_cluster
+from shardkv.backup.stores.encryption import make_key_file
+from shardkv.backup.stores.store import Store
 from shardkv.cli.backup_options import (
     MEGABYTE,
     open_given_store,
@@ -66,7 +66,7 @@ from shardkv.cli.restore_options import (
 )
 from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk
-from shardkv.observe.backup_times import forget_archiver, report_backup
+from shardkv.observe.collecting.backup_times import forget_archiver, report_backup
 from shardkv.shardctrler.shard_map import overlap
 from shardkv.wire.util.text import format_duration, format_size, format_time, plural
 

@@ -1,6 +1,6 @@
 """The command `admin check`: an online consistency check that compares the digests of each group's replicas.
 
-The comparison itself is in `shardkv/observe/consistency_check.py`.
+The comparison itself is in `shardkv/observe/collecting/consistency_check.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from shardkv.cli.common import FiniteRange, Number, handle_errors, output_option
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, json_bytes, print_json, print_line, print_table
 from shardkv.cli.session import with_session
-from shardkv.observe.consistency_check import (
+from shardkv.observe.collecting.consistency_check import (
     CONTROLLERS,
     STALL_TIMEOUT_SECONDS,
     CheckNotStarted,
@@ -26,7 +26,7 @@ from shardkv.observe.consistency_check import (
     check_controllers,
     check_group,
 )
-from shardkv.observe.diagnosis import unwritable_groups
+from shardkv.observe.diagnosing.diagnosis import unwritable_groups
 from shardkv.wire.util.text import plural
 
 

@@ -28,7 +28,7 @@ from shardkv.cli.session import with_session
 from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
 from shardkv.client.errors import ChangesLost
 from shardkv.client.history import PastChange, to_wall_ms
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Retention
 from shardkv.wire.util.text import format_time

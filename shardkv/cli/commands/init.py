@@ -22,7 +22,7 @@ from shardkv.cli.output import print_json, print_line, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.node.founding import CannotFound, NodeUnreachable, found_cluster, recover_cluster
-from shardkv.observe.overview import AwaitedShards
+from shardkv.observe.collecting.overview import AwaitedShards
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes

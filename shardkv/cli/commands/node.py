@@ -22,10 +22,10 @@ from shardkv.node import systemd
 from shardkv.node.data_directory import HERE
 from shardkv.node.options import SupervisorOptions, default_cache_mb, default_slots, ports_of
 from shardkv.node.supervisor import supervise
-from shardkv.observe.logs import configure
-from shardkv.observe.pods import NAMESPACE_VARIABLE, POD_VARIABLE
+from shardkv.observe.exporting.log_output import configure
+from shardkv.observe.symptoms.pods import NAMESPACE_VARIABLE, POD_VARIABLE
+from shardkv.process.directory.identity import CannotStart
 from shardkv.process.file_names import LOG_FILE
-from shardkv.process.identity import CannotStart
 from shardkv.raft.errors import StorageError
 from shardkv.wire.rpc.acceptor import TooFewDescriptors
 from shardkv.wire.security.tls import Tls

@@ -17,8 +17,8 @@ from shardkv.cli.options import controllers_option, find_tls
 from shardkv.cli.output import print_json, print_line, print_result, warn
 from shardkv.cli.progress import MAX_REASONS, ProgressLine
 from shardkv.cli.session import with_session
-from shardkv.observe.nodes import node_notes, node_problems, nodes_json
-from shardkv.observe.pods import pod_of
+from shardkv.observe.diagnosing.node_summary import node_notes, node_problems, nodes_json
+from shardkv.observe.symptoms.pods import pod_of
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes, node_admin

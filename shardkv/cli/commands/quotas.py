@@ -10,7 +10,7 @@ from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import print_fields, print_json, print_line, print_result, print_table
 from shardkv.cli.session import warn_of_unconfirmed, with_session
-from shardkv.observe.throttling import describe_throttling, throttled_users
+from shardkv.observe.diagnosing.throttling import describe_throttling, throttled_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.quotas import MAX_CONNECTIONS, MAX_RATE
 from shardkv.wire.status import Throttling

@@ -11,17 +11,17 @@ import click
 
 from shardkv.admin.restore_settings import import_user, restore_retention, restore_users, warn_of_skipped_users
 from shardkv.admin.session import Session
-from shardkv.backup import catalog
-from shardkv.backup.incident_advice import (
+from shardkv.backup.release_0_1 import accounts_of
+from shardkv.backup.restoring.incident_advice import (
     explaining_rejection,
     how_to_restore_later_writes,
     past_incident_warnings,
 )
-from shardkv.backup.incident_times import Timeline
-from shardkv.backup.release_0_1 import accounts_of
-from shardkv.backup.restore import Restore
-from shardkv.backup.restore_point import RestorePoint, TargetTime, choose_restore_point
-from shardkv.backup.restored_accounts import read_accounts
+from shardkv.backup.restoring.incident_times import Timeline
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point
+from shardkv.backup.restoring.restored_accounts import read_accounts
+from shardkv.backup.retention import catalog
 from shardkv.cli.backup_options import (
     MEGABYTE,
     open_given_store,

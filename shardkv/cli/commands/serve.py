@@ -39,8 +39,8 @@ from shardkv.cli.server_options import (
 )
 from shardkv.process.child import abandoned_from_node, founding_from_node, handoff_from_node
 from shardkv.process.options import ProcessOptions
-from shardkv.process.run import CannotServe, run
 from shardkv.process.secret_file import local_cluster_secret_file
+from shardkv.process.serving.run import CannotServe, run
 from shardkv.raft.replica import ReplicaOptions, keeping_slow_leaders, with_leases
 from shardkv.resp import PREFIX
 from shardkv.shardctrler.balance.state import DRY_RUN, MODES

@@ -25,11 +25,11 @@ from shardkv.cli.layout import lay_out_table, wrap_advice
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, escaped, print_json
 from shardkv.cli.session import with_session
-from shardkv.observe.diagnosis import headline, problems, status_json
-from shardkv.observe.folding import fold_lines, fold_problems, has_many_groups
-from shardkv.observe.load import Load, LoadTracker
-from shardkv.observe.nodes import node_rows, planner_lines
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.group_load import Load, LoadTracker
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import headline, problems, status_json
+from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
+from shardkv.observe.diagnosing.node_summary import node_rows, planner_lines
 from shardkv.wire.status import ReplicaStatus
 
 # These columns are left-aligned. All others hold numbers.

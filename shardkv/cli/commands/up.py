@@ -1,6 +1,6 @@
 """The commands `up` and `down`, which start and stop a whole cluster on this machine.
 
-The logic is in `shardkv.admin.startup`, `shardkv.process.supervision` and `shardkv.process.repair`. The
+The logic is in `shardkv.admin.startup`, `shardkv.process.supervision` and `shardkv.process.lost_disks`. The
 cluster's *plan* is its list of processes and their addresses, which the manifest cluster.json stores.
 """
 
@@ -47,8 +47,8 @@ from shardkv.cli.output import print_json, print_line, print_result, print_table
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
 from shardkv.client import ShardClerk, ShardKVError
-from shardkv.observe.diagnosis import problems
-from shardkv.observe.overview import Overview
+from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.local_cluster import (
     PROXIES,
@@ -61,7 +61,7 @@ from shardkv.process.local_cluster import (
     interrupted_by_signals,
     sync_members,
 )
-from shardkv.process.repair import lost_replicas, repair_advice
+from shardkv.process.lost_disks import lost_replicas, repair_advice
 from shardkv.process.secret_file import MANIFEST, BadSecretFile
 from shardkv.process.supervision import (
     ExitMonitor,

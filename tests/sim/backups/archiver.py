@@ -11,10 +11,10 @@ from random import Random
 from types import SimpleNamespace
 
 from shardkv.admin.archiving import ArchiveRunner
-from shardkv.backup.archiver import Archiver
+from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.source import CALL_TIMEOUT_SECONDS
-from shardkv.observe.backup_problems import GRACE_SECONDS, LATE_PERIODS, backup_problems
-from shardkv.observe.backup_times import BackupTimes
+from shardkv.observe.collecting.backup_times import BackupTimes
+from shardkv.observe.symptoms.backup_problems import GRACE_SECONDS, LATE_PERIODS, backup_problems
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.status import ReplicaStatus

@@ -4,9 +4,9 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from unittest import mock
 
-from shardkv.observe.controller_view import ControllerView
-from shardkv.process.preflight import PreflightChecks
-from shardkv.process.users_wait import UsersWait
+from shardkv.observe.collecting.controller_view import ControllerView
+from shardkv.process.cluster_wide.preflight import PreflightChecks
+from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.raft.replica import voters
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient

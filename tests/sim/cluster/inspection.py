@@ -7,8 +7,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 
-from shardkv.observe.consistency_check import GroupCheck, check_group
-from shardkv.observe.overview import Overview, fetch_overview
+from shardkv.observe.collecting.consistency_check import GroupCheck, check_group
+from shardkv.observe.collecting.overview import Overview, fetch_overview
 from shardkv.server.group import GroupServer
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.server import ControllerServer

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from functools import partial
 
 from shardkv.node.agent import NodeAgent
-from shardkv.process import wiring
+from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity
+from shardkv.process.serving import wiring
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.options import CONTROLLERS

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
 from shardkv.node.agent import NodeAgent
+from shardkv.process.directory.identity import CannotStart, Identity
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import CannotStart, Identity
 from shardkv.raft.protocol.space import Space
 from shardkv.wire.kv.features import LEVEL
 from tests.sim.checks.durability import DurabilityChecker

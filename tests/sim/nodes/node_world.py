@@ -16,8 +16,8 @@ from shardkv.node.abandonment import NOTICE_CALLS, QUESTION, Channel
 from shardkv.node.agent import NodeAgent
 from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
 from shardkv.node.readiness import NodeReadiness
-from shardkv.process import recovered_members
-from shardkv.process.identity import CannotStart
+from shardkv.process.directory import recovered_members
+from shardkv.process.directory.identity import CannotStart
 from shardkv.raft.errors import StorageError
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space

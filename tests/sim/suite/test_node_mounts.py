@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.process.secret_renewal import renew
+from shardkv.process.cluster_wide.secret_renewal import renew
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.wire.security.secret_rotation import RotationFailed
 from tests.sim import loop

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
+from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.identity import Identity
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import changed
 from tests.sim.environment.disk import SimDisk

@@ -14,7 +14,7 @@ from shardkv import shardkv_pb2 as kv
 from shardkv.backup.source import MAX_INDEX
 from shardkv.node import agent, founding
 from shardkv.node.founding import CannotFound, found_cluster, recover_cluster
-from shardkv.process.identity import CannotStart
+from shardkv.process.directory.identity import CannotStart
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv.node.abandonment import NoticeReceiver
-from shardkv.process import recovered_members
+from shardkv.process.directory import recovered_members
 from shardkv.process.file_names import RECOVERED_MEMBERS, REINSTATED
 from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer

@@ -11,9 +11,9 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.archiver import Archiver
-from shardkv.backup.create import Backup
-from shardkv.observe.migrations import describe_migrations
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.creation.create import Backup
+from shardkv.observe.diagnosing.migrations import describe_migrations
 from shardkv.state.layout import data_key
 from shardkv.state.ownership import DATA
 from shardkv.storage.rocks import RocksEngine

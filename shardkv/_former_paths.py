@@ -1,0 +1,227 @@
+"""The former paths of modules that have moved, for programs and pickles of earlier releases.
+
+Each former path is a second name for the present module, so patching either one patches both. An import hook
+(PEP 451) provides that name when a program asks for it. The client loads all its modules anyway, so it
+registers their former paths at once. Our own code uses only the present paths.
+
+To move a module, add a row to `MOVED`, and check that the `__init__.py` of the former path's package calls
+`forward_former_paths`. The module's logger keeps its name (`wire/util/loggers.py`). Type checkers read only
+files, so the former path of a public type also needs a stub, such as `client/coordination/locks.pyi`.
+"""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import CodeType, ModuleType
+
+# This maps each former path to the present one. Both are relative to `shardkv`.
+MOVED = {
+    "backup.account_records": "backup.history.account_records",
+    "backup.admission": "backup.archiving.admission",
+    "backup.archive": "backup.history.archive",
+    "backup.archive_history": "backup.history.log_reader",
+    "backup.archiver": "backup.archiving.archiver",
+    "backup.aws_config": "backup.stores.aws_config",
+    "backup.catalog": "backup.retention.catalog",
+    "backup.chunk_writer": "backup.creation.chunk_writer",
+    "backup.clock_readings": "backup.archiving.clock_readings",
+    "backup.clusters": "backup.stores.clusters",
+    "backup.confirmation": "backup.creation.confirmation",
+    "backup.consistent_cut": "backup.history.consistent_cut",
+    "backup.copy_set": "backup.creation.copy_set",
+    "backup.corrupt_backups": "backup.retention.corrupt_backups",
+    "backup.create": "backup.creation.create",
+    "backup.cut": "backup.creation.backup_point",
+    "backup.encryption": "backup.stores.encryption",
+    "backup.entry_times": "backup.history.entry_times",
+    "backup.gc_lock": "backup.retention.gc_lock",
+    "backup.group_copy": "backup.creation.group_copy",
+    "backup.holders": "backup.history.last_holders",
+    "backup.holds": "backup.retention.incident_holds",
+    "backup.incident_advice": "backup.restoring.incident_advice",
+    "backup.incident_times": "backup.restoring.incident_times",
+    "backup.incidents": "backup.history.incidents",
+    "backup.leases": "backup.archiving.leases",
+    "backup.log_samples": "backup.history.log_samples",
+    "backup.log_tail": "backup.creation.log_tail",
+    "backup.merge_users": "backup.restoring.merge_users",
+    "backup.object_store": "backup.stores.object_store",
+    "backup.open": "backup.stores.open",
+    "backup.ownership_replay": "backup.creation.ownership_replay",
+    "backup.put_back": "backup.restoring.put_back",
+    "backup.read_ahead": "backup.stores.read_ahead",
+    "backup.rebuilt_group": "backup.restoring.rebuilt_group",
+    "backup.recovery_window": "backup.history.recovery_window",
+    "backup.restore": "backup.restoring.restore",
+    "backup.restore_point": "backup.restoring.restore_point",
+    "backup.restore_run": "backup.restoring.cluster_writer",
+    "backup.restored_accounts": "backup.restoring.restored_accounts",
+    "backup.roster": "backup.archiving.roster",
+    "backup.schedule": "backup.creation.schedule",
+    "backup.store": "backup.stores.store",
+    "backup.watermarks": "backup.archiving.watermarks",
+    "client._async.clerk": "client.clerk",
+    "client._async.keys": "client.keys",
+    "client._async.namespaces": "client.namespace_api",
+    "client._async.queues": "client.queues.api",
+    "client._async.snapshots": "client.snapshots.api",
+    "client._async.transactions": "client.transactions",
+    "client._async.undo": "client.undo.api",
+    "client._sync.clerk": "client.blocking",
+    "client._sync.transactions": "client.blocking_transactions",
+    "client.coordination.locks": "client.locks",
+    "client.coordination.mirror": "client.mirror",
+    "client.coordination.watch_iterators": "client.watching",
+    "observe.availability": "observe.diagnosing.availability",
+    "observe.backup_problems": "observe.symptoms.backup_problems",
+    "observe.backup_times": "observe.collecting.backup_times",
+    "observe.capacity": "observe.diagnosing.capacity",
+    "observe.consistency_check": "observe.collecting.consistency_check",
+    "observe.controller_view": "observe.collecting.controller_view",
+    "observe.departed": "observe.diagnosing.departed",
+    "observe.diagnosis": "observe.diagnosing.diagnosis",
+    "observe.fan_out": "observe.collecting.fan_out",
+    "observe.folding": "observe.diagnosing.folding",
+    "observe.group_statuses": "observe.collecting.group_statuses",
+    "observe.http": "observe.exporting.http",
+    "observe.load": "observe.collecting.group_load",
+    "observe.logins": "observe.symptoms.login_problems",
+    "observe.logs": "observe.exporting.log_output",
+    "observe.lookup_problems": "observe.diagnosing.lookup_problems",
+    "observe.metrics": "observe.exporting.metrics",
+    "observe.migrations": "observe.diagnosing.migrations",
+    "observe.node_advice": "observe.diagnosing.node_advice",
+    "observe.node_reports": "observe.collecting.node_reports",
+    "observe.nodes": "observe.diagnosing.node_summary",
+    "observe.old_disks": "observe.diagnosing.old_disks",
+    "observe.outage": "observe.collecting.outage",
+    "observe.overview": "observe.collecting.overview",
+    "observe.pods": "observe.symptoms.pods",
+    "observe.recovery_advice": "observe.diagnosing.recovery_advice",
+    "observe.replica_problems": "observe.symptoms.replica_problems",
+    "observe.slow_parts": "observe.symptoms.slow_parts",
+    "observe.survivors": "observe.diagnosing.survivors",
+    "observe.throttling": "observe.diagnosing.throttling",
+    "observe.tls_problems": "observe.symptoms.tls_problems",
+    "process.address_space": "process.serving.address_space",
+    "process.controller_addresses": "process.directory.controller_addresses",
+    "process.controller_process": "process.serving.controller_process",
+    "process.cpu_usage": "process.serving.cpu_usage",
+    "process.frontend": "process.serving.frontend",
+    "process.group_process": "process.serving.group_process",
+    "process.identity": "process.directory.identity",
+    "process.level_guard": "process.directory.level_guard",
+    "process.listeners": "process.serving.listeners",
+    "process.pauses": "process.directory.pauses",
+    "process.preflight": "process.cluster_wide.preflight",
+    "process.problem_metrics": "process.cluster_wide.problem_metrics",
+    "process.process_list": "process.cluster_wide.process_list",
+    "process.recovered_members": "process.directory.recovered_members",
+    "process.repair": "process.lost_disks",
+    "process.resources": "process.serving.resources",
+    "process.revocation_checks": "process.cluster_wide.revocation_checks",
+    "process.run": "process.serving.run",
+    "process.secret_renewal": "process.cluster_wide.secret_renewal",
+    "process.server_process": "process.serving.server_process",
+    "process.users": "process.serving.user_sources",
+    "process.users_wait": "process.cluster_wide.users_wait",
+    "process.wiring": "process.serving.wiring",
+    "wire.auth": "wire.security.auth",
+    "wire.frames": "wire.kv.frames",
+    "wire.tls": "wire.security.tls",
+}
+
+# A pickle names the module of each class. These public classes can be pickled, but earlier releases lack their
+# present modules. So they keep the former path as their `__module__`, under which both sides can find them.
+PICKLED_UNDER_FORMER_PATH = {
+    "client._async.keys": ["AsyncBatch"],
+    "client._async.namespaces": ["AsyncNamespace", "AsyncNamespaceAtomic"],
+    "client._async.queues": ["AsyncQueue"],
+}
+
+# The hook serves only the packages that have called `forward_former_paths`.
+_forwarding_packages: set[str] = set()
+
+
+def forward_former_paths(package: str) -> None:
+    """Make the former paths directly below `package` importable, and make them attributes of the package."""
+    _forwarding_packages.add(package)
+    # Unlike a `__getattr__` in the package's source, this one does not make type checkers accept any name.
+    vars(sys.modules[package])["__getattr__"] = partial(_import_attribute, package)
+    if _FINDER not in sys.meta_path:
+        sys.meta_path.append(_FINDER)
+
+
+def register_former_paths(package: str) -> None:
+    """Provide all former paths below `package` at once, and give its pickled classes their former `__module__`.
+
+    The present modules must have been imported.
+    """
+    for former, present in MOVED.items():
+        name = f"shardkv.{former}"
+        if not name.startswith(f"{package}."):
+            continue
+        module = sys.modules[name] = sys.modules[f"shardkv.{present}"]
+        # An import makes a module an attribute of its package only if it loads the module.
+        parent, _, attribute = name.rpartition(".")
+        setattr(sys.modules[parent], attribute, module)
+        for class_name in PICKLED_UNDER_FORMER_PATH.get(former, ()):
+            getattr(module, class_name).__module__ = name
+
+
+def _present_name(name: str) -> str | None:
+    """Return the present name of a module, or None if `name` is not a former one."""
+    package = name.rpartition(".")[0]
+    # In a checkout, a package such as `wire` can also be imported without the prefix.
+    former = name.removeprefix("shardkv.")
+    if package in _forwarding_packages and former in MOVED:
+        return f"shardkv.{MOVED[former]}"
+    return None
+
+
+def _import_attribute(package: str, attribute: str) -> ModuleType:
+    name = f"{package}.{attribute}"
+    if _present_name(name) is None:
+        raise AttributeError(f"module {package!r} has no attribute {attribute!r}")
+    return import_module(name)
+
+
+class _Finder:
+    """The last finder of `sys.meta_path`, which Python asks only for modules that have no file."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        present = _present_name(name)
+        if present is None:
+            return None
+        # Typeshed requires a subclass of `importlib.abc.Loader`, whose import would slow down each start.
+        return ModuleSpec(name, _Loader(present))  # type: ignore[arg-type]
+
+
+class _Loader:
+    """Gives the present module to the import of a former path."""
+
+    def __init__(self, present: str) -> None:
+        self._present = present
+        self._present_spec: ModuleSpec | None = None
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        module = import_module(self._present)
+        self._present_spec = module.__spec__
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        # The module has run already. But Python has just given it the spec of the former path, with which
+        # `importlib.reload` would not find its source.
+        module.__spec__ = self._present_spec
+
+    def get_code(self, name: str) -> CodeType:
+        """Return the code that `python -m` runs."""
+        from importlib.util import find_spec
+
+        return find_spec(self._present).loader.get_code(self._present)  # type: ignore[union-attr]
+
+
+_FINDER = _Finder()

@@ -1,0 +1,15 @@
+"""Restores a cluster to an earlier time, or puts missing keys back into a running one.
+
+A restore chooses a backup and a time, rebuilds each group on this machine's disk, and only then writes to the
+cluster. Begin with `restore.py`:
+
+    restore.py              runs those steps
+    restore_point.py        chooses the cluster, the backup and the time
+    rebuilt_group.py        loads one group's state, and replays its log
+    cluster_writer.py       locks the cluster's shards, writes the data, and reopens them
+    restored_accounts.py    computes the users and quotas to restore
+    merge_users.py          adds them to those that the cluster has
+    put_back.py             copies only the keys that the cluster lacks
+    incident_times.py       dates the incidents in which writes may have been lost
+    incident_advice.py      words the warnings about them
+"""

@@ -1,0 +1,115 @@
+"""One group as a restore rebuilds it: a snapshot from the backup, and a log replayed by the state machine.
+
+Its data is on disk (`storage/scratch_database.py`). Between two calls, only its shard descriptors and its
+unresolved transactions stay in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from itertools import chain
+from pathlib import Path
+from typing import cast
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.backup import release_0_1
+from shardkv.backup.history.archive import ArchivedGroup
+from shardkv.backup.history.consistent_cut import Handover, ParticipantId
+from shardkv.backup.history.last_holders import HeldRange
+from shardkv.backup.history.log_reader import History
+from shardkv.backup.known_levels import check_command_level, check_state_level
+from shardkv.backup.manifest import Damaged, GroupBackup
+from shardkv.backup.restoring.cluster_writer import chunks_of
+from shardkv.backup.retention import catalog
+from shardkv.backup.stores.store import Store
+from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
+from shardkv.state import layout
+from shardkv.state.digests import ABOVE_ALL
+from shardkv.state.machine import ShardMachine
+from shardkv.state.values import HEADER, MARKER
+from shardkv.storage.database import RocksOptions
+from shardkv.storage.engine import Engine
+from shardkv.storage.rocks import RocksEngine
+from shardkv.storage.scratch_database import Partition
+from shardkv.wire.kv.transactions import ParticipantList
+
+
+class RebuiltGroup:
+    """A rebuilt group: its state machine, with its data in `partition`."""
+
+    def __init__(self, name: ArchivedGroup, partition: Partition) -> None:
+        self.name, self.gid = name, name.gid
+        self._partition = partition
+        self._engine = cast(Engine, partition)  # This machine never takes snapshots, and serves no clients.
+        self.machine = ShardMachine(self.gid, self._engine)
+        self.failure = ""  # This explains why the state may not be that of the target time.
+        self.later_handovers: set[Handover] = set()  # The group has logged these just after that time.
+        self.history: History | None = None  # The archived log, if it was read and is not corrupt.
+
+    async def load(
+        self, store: Store, backup: str, group_backup: GroupBackup, on_progress: Callable[[int], None]
+    ) -> None:
+        """Load the group's complete state from the chunks of the backup's view. Raises BackupError."""
+        async for pairs, size in catalog.read_state(store, backup, self.gid, group_backup):
+            self._partition.load(pairs)
+            on_progress(size)
+        self._partition.finish_loading(SnapshotMeta(group_backup.index, group_backup.term))
+        if group_backup.incarnation == release_0_1.INCARNATION:
+            release_0_1.convert_state(self._engine)
+        check_state_level(self._engine)
+        self.machine = ShardMachine(self.gid, self._engine)
+        if f"{self.machine.incarnation:016x}" != self.name.incarnation:
+            raise Damaged(
+                f"{store.url}: the chunks of group {self.gid} belong to another group with that number"
+            )
+
+    def load_database(self, directory: Path) -> None:
+        """Load the group's complete state from a copy of a replica's database."""
+        with closing(RocksEngine(directory, RocksOptions(scratch=True))) as source:
+            for pairs, _ in chunks_of(source.scan(b"", ABOVE_ALL)):
+                self._partition.load(pairs)
+            self._partition.finish_loading(source.applied)
+        self.machine = ShardMachine(self.gid, self._engine)
+
+    def replay(self, entries: Iterable[pb.LoggedEntry], until: Index) -> None:
+        """Apply the next entries, up to an index. Raises BackupError for a gap or a newer level."""
+        batch: list[Entry] = []
+        last = self.machine.applied.index
+        for item in entries:
+            if not last < item.index <= until:
+                continue
+            if item.index != last + 1:
+                raise Damaged(f"the log of group {self.gid} has no entry {last + 1}")
+            if item.kind == EntryKind.COMMAND:
+                check_command_level(item.data)
+            batch.append(Entry(item.index, item.term, EntryKind(item.kind), item.data))
+            last = item.index
+        if self.name.incarnation == release_0_1.INCARNATION:
+            release_0_1.apply(self.machine, batch)
+        elif batch:
+            self.machine.apply(batch)
+        self.machine.drop_caches()
+
+    def participants(self) -> dict[ParticipantId, ParticipantList]:
+        """The participant list of each of the group's participants in cross-group transactions."""
+        held = chain.from_iterable(self.machine.participants.by_shard.values())
+        return {(participant.session, participant.number): participant.participant_list for participant in held}
+
+    def pairs(self, held_range: HeldRange) -> Iterator[tuple[bytes, bytes]]:
+        """The pairs in a range, by engine keys."""
+        return self._engine.scan(*layout.data_range(held_range.start, held_range.end))
+
+    def ttls(self, held_range: HeldRange) -> Iterator[tuple[bytes, int, int]]:
+        """The expiring keys in a range, each with its remaining TTL in ms and its fencing token."""
+        return self.machine.expiry.within(held_range.start, held_range.end)
+
+    def write(self, changes: dict[bytes, bytes | None]) -> None:
+        """Apply writes that are not in the log, by engine keys."""
+        # The version in a header does not matter, because the restore gives each shard a higher floor.
+        header = HEADER.pack(MARKER, 0) if self.machine.has_versions else b""
+        stored = {
+            item: header + value if value is not None and item.startswith(b"d") else value
+            for item, value in changes.items()
+        }
+        self._engine.write([], stored, self.machine.applied)

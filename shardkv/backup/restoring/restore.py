@@ -1,0 +1,407 @@
+"""Point-in-time recovery: restores a cluster to a backup's time, or to a later one with the archived logs.
+
+First each group is rebuilt on this machine's disk: its state is loaded from the chunks, and its log is replayed
+up to the target time (`history/log_reader.py`), with the same state machine as in the cluster. Then each range
+is taken from its last holder, whose log must be complete up to that time. If all ranges of a group have a later
+holder, the group is not needed, so its log may be incomplete: it had left, or was no longer archived. Nothing
+is written to the cluster until all these checks have passed.
+
+Limitation: if the clocks of two groups differ, a shard that migrated between them at the target time is
+restored by the clock of one of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import shutil
+import threading
+import time
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import aclosing
+from functools import partial
+from itertools import chain
+from operator import attrgetter, itemgetter
+from pathlib import Path
+
+from shardkv.backup import release_0_1
+from shardkv.backup.history import archive
+from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog
+from shardkv.backup.history.consistent_cut import (
+    EntryEvents,
+    ParticipantId,
+    committed_transactions,
+    consistent_cut,
+)
+from shardkv.backup.history.entry_times import TOLERANCE_MS
+from shardkv.backup.history.incidents import has_drained
+from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ranges
+from shardkv.backup.history.log_reader import History, read_history
+from shardkv.backup.manifest import BackupError, Damaged, GroupBackup, Manifest
+from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
+from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
+from shardkv.backup.restoring.restore_point import choose_restore_point
+from shardkv.backup.retention import catalog
+from shardkv.backup.source import Throttle
+from shardkv.backup.stores.store import Store, log_entries
+from shardkv.raft.protocol.messages import Index
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.shard_map import overlap
+from shardkv.state import layout
+from shardkv.state.locks import MIN_SKIP, MIN_SKIP_WITH_VERSIONS, token_above
+from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.txn.group_participants import GroupParticipants
+from shardkv.state.txn.participant import ParticipantState, decide
+from shardkv.state.values import value_in
+from shardkv.storage.scratch_database import ScratchDatabase
+from shardkv.wire.calls import Dialer
+from shardkv.wire.kv.features import Feature
+from shardkv.wire.kv.transactions import ParticipantList, ParticipantStatus, ResolveAction
+from shardkv.wire.kv.ttl import COARSE_MIN_MS, MAX_TTL_MS, pack_ttl_and_token
+from shardkv.wire.util.text import format_time
+
+
+class Restore:
+    """One run of `shardkv restore`.
+
+    The groups are rebuilt in `directory`, which the caller deletes. `store` is None for `rebuild_stopped`,
+    which reads no backup.
+    """
+
+    def __init__(
+        self,
+        store: Store | None,
+        directory: Path,
+        rate: float = 0.0,
+        on_loaded: Callable[[int], None] = lambda size: None,
+        on_written: Callable[[int], None] = lambda size: None,
+    ) -> None:
+        self._optional_store, self._directory = store, directory
+        self._throttle = Throttle(rate)
+        self._on_loaded, self._on_written = on_loaded, on_written
+        self._database: ScratchDatabase | None = None  # It is created with the first group.
+        self._database_lock = threading.Lock()  # A thread holds it while it uses the database.
+        self._groups: dict[ArchivedGroup, RebuiltGroup] = {}
+        self._lost_range: tuple[bytes, bytes] | None = None
+        self._target_ms = 0  # The time that the rebuilt groups show.
+
+    @property
+    def _store(self) -> Store:
+        assert self._optional_store is not None, "this restore reads no backup"
+        return self._optional_store
+
+    async def choose(self, id: str, at_ms: int | None) -> Manifest:
+        """Choose the base backup: by its id, the newest, or the newest before `at_ms`. Raises BackupError."""
+        return (await choose_restore_point(self._store, id, at_ms)).manifest
+
+    async def rebuild(
+        self, manifest: Manifest, at_ms: int | None, lost_range: tuple[bytes, bytes] | None = None
+    ) -> list[HeldRange]:
+        """Rebuild all groups. Returns each range of keys with its holder. Raises BackupError.
+
+        With `lost_range`, only those keys are wanted, with their newest archived values up to `at_ms`. A log
+        that ends earlier is then used up to its end, so a transaction may be half applied.
+        """
+        self._lost_range = lost_range
+        if at_ms == manifest.time_ms:
+            at_ms = None  # The backup itself shows that time, so no archive is needed.
+        archived = {} if at_ms is None else await archive.list_series(self._store, manifest.cluster)
+        group_backups = {
+            ArchivedGroup(gid, group_backup.incarnation): group_backup
+            for gid, group_backup in manifest.all_groups()
+        }
+        for name in sorted({*group_backups, *archived}):
+            group_backup = group_backups.get(name)
+            log = None if at_ms is None else await self._list_log(manifest, name, archived.get(name, []), at_ms)
+            if group_backup is None and (log is None or _ends_before(log, manifest)):
+                continue  # The group had left before the backup, so `backup delete` may be pruning its log.
+            group = self._add_group(name)
+            if group_backup is not None:
+                await group.load(self._store, manifest.id, group_backup, self._on_loaded)
+                await self._replay_tail(group, group_backup)
+            if at_ms is not None:
+                await self._read_history(group, log or ArchivedLog(), manifest, at_ms)
+        committed: Committed = set()
+        if at_ms is not None:
+            committed = await self._replay_archive(at_ms)
+        until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
+        ranges = self._held_ranges(f"at {format_time(until)}")
+        self._resolve_transactions(ranges, committed, until)
+        return ranges
+
+    def is_drained(self, name: ArchivedGroup) -> bool:
+        """Whether the rebuild shows that this group had left the map, and given away all of its shards."""
+        return name in self._groups and has_drained(self._groups[name].machine.ownership)
+
+    async def rebuild_stopped(self, cluster: Path) -> list[HeldRange]:
+        """Like `rebuild`, but from the data directories of a stopped 0.1 cluster. Raises BackupError."""
+        for gid, replica in release_0_1.newest_replicas(cluster).items():
+            name = ArchivedGroup(gid, release_0_1.INCARNATION)
+            group = self._add_group(name)
+            copy = self._directory / f"group-{name}"
+            await asyncio.to_thread(replica.copy_state, copy)
+            await self._use_database_on_thread(partial(group.load_database, copy))
+            await asyncio.to_thread(shutil.rmtree, copy)
+            await self._use_database_on_thread(partial(group.replay, replica.entries(), replica.log.last_index))
+        return self._held_ranges("when the cluster was stopped")
+
+    def _add_group(self, name: ArchivedGroup) -> RebuiltGroup:
+        if self._database is None:
+            # The name is unique, so that nothing remains of an earlier restore in the same directory.
+            self._database = ScratchDatabase(self._directory / f"groups-{secrets.token_hex(4)}")
+        self._groups[name] = RebuiltGroup(name, self._database.new_partition())
+        return self._groups[name]
+
+    async def _use_database_on_thread(self, work: Callable[[], None]) -> None:
+        """Run `work` on a thread. Cancelling this call does not stop the thread, so `close` waits for it."""
+
+        def run() -> None:
+            with self._database_lock:
+                if self._database is not None:
+                    work()
+
+        await asyncio.to_thread(run)
+
+    async def _replay_tail(self, group: RebuiltGroup, group_backup: GroupBackup) -> None:
+        """Apply the log in the backup itself, which ends at the backup's time."""
+        async for content in catalog.fetch_chunks(self._store, group_backup.log):
+            entries = log_entries(f"the log of group {group.gid}", content)
+            is_v0_1 = group_backup.incarnation == release_0_1.INCARNATION
+            group.replay(release_0_1.convert_entries(entries) if is_v0_1 else entries, group_backup.last)
+        if group.machine.applied.index != group_backup.last:
+            raise Damaged(
+                f"the log of group {group.gid} ends at {group.machine.applied.index}, not at "
+                f"{group_backup.last}"
+            )
+
+    async def _list_log(
+        self, manifest: Manifest, name: ArchivedGroup, all_series: Sequence[ArchivedGroup], at_ms: int
+    ) -> ArchivedLog | None:
+        """List a group's log from the backup on. Returns None if nothing of it is archived."""
+        ends = await archive.read_ends(self._store, manifest.cluster, all_series)
+        group_backup = manifest.find_group(name.gid, name.incarnation)
+        since = group_backup.index if group_backup is not None else 0
+        listed = await archive.list_group(self._store, manifest.cluster, ends, since)
+        return await archive.log_at(self._store, listed, at_ms) if listed else None
+
+    async def _read_history(
+        self, group: RebuiltGroup, log: ArchivedLog, manifest: Manifest, at_ms: int
+    ) -> None:
+        is_final = self._lost_range is not None
+        applied = group.machine.applied
+        try:
+            group.history = await read_history(self._store, manifest, group.name, log, applied, at_ms, is_final)
+        except Damaged as error:
+            group.failure = str(error)  # This matters only if no other group holds its ranges.
+
+    async def _replay_archive(self, at_ms: int) -> Committed:
+        """Replay all archived logs up to a consistent cut at `at_ms`.
+
+        Returns the transactions that were committed shortly before it.
+        """
+        histories = {name: group.history for name, group in self._groups.items() if group.history is not None}
+        cutoffs: dict[ArchivedGroup, Index] = {}
+        events: dict[ArchivedGroup, list[EntryEvents]] = {}
+        waiting: dict[ParticipantId, ParticipantList] = {}  # The participants that exist before those events.
+        for name, history in histories.items():
+            group = self._groups[name]
+            cutoff = history.cutoff(at_ms)
+            cutoffs[name] = cutoff.last
+            group.failure = cutoff.failure
+            if len(histories) > 1:
+                # Correct clocks differ by up to the tolerance. So only within it can one group's cutoff include
+                # a step of a transaction that depends on a step after another group's cutoff.
+                first = history.cutoff(at_ms - TOLERANCE_MS).last
+                last = history.cutoff(at_ms + TOLERANCE_MS).last
+                await self._replay(group, history, first)  # This rejects a newer level before it is parsed.
+                events[name] = await history.transaction_events(self._store, first, last)
+                waiting |= group.participants()
+        cutoffs = consistent_cut(cutoffs, events)
+        for name, last in cutoffs.items():
+            group = self._groups[name]
+            await self._replay(group, histories[name], last)
+            later = [entry for entry in events.get(name, []) if entry.index > last]
+            group.later_handovers = {entry.handover for entry in later if entry.handover}
+        return committed_transactions(cutoffs, events, waiting)
+
+    async def _replay(self, group: RebuiltGroup, history: History, until: Index) -> None:
+        async with aclosing(history.entries(self._store, group.machine.applied.index, until)) as segments:
+            async for entries in segments:
+                await self._use_database_on_thread(partial(group.replay, entries, until))
+
+    def _resolve_transactions(self, ranges: list[HeldRange], committed: Committed, until: int) -> None:
+        """Resolve the transactions that were in flight at the target time. Raises BackupError."""
+        machines = [self._groups[held_range.group].machine for held_range in ranges]
+        holders = [
+            (held_range.start, machine.ownership.descriptors[held_range.shard], machine.participants)
+            for held_range, machine in zip(ranges, machines, strict=True)
+        ]
+        if self._lost_range is None and not are_complete(holders, committed):
+            raise BackupError(
+                f"at {format_time(until)} one group had done its part of a transaction, and the archive of "
+                "another group ends before that: choose a moment some seconds earlier, or let `shardkv "
+                "backup archive` catch up"
+            )
+        for item, value in writes_of_undecided(holders, committed).items():
+            held_range = ranges[_position_of(item[1:], ranges)]
+            self._groups[held_range.group].write({item: value})
+
+    def _held_ranges(self, when: str) -> list[HeldRange]:
+        """Partition the key space, and assign each range to its holder after the latest migration."""
+        groups = [
+            GroupShards(name, group.machine.ownership, group.failure, group.later_handovers)
+            for name, group in self._groups.items()
+        ]
+        return held_ranges(groups, when, self._lost_range)
+
+    async def write(
+        self,
+        controller: ControllerClient,
+        dialer: Dialer,
+        ranges: list[HeldRange],
+        name: str,
+        finish: Callable[[], Awaitable[None]] | None = None,
+    ) -> tuple[int, int]:
+        """Write everything to an empty cluster, or to one with an interrupted restore.
+
+        Returns the numbers of keys and bytes. `finish` restores whatever else must exist before clients are
+        admitted. A restore that is interrupted until then can be repeated; afterwards it cannot. Raises
+        BackupError, AccessDenied, ControllerUnavailable.
+        """
+        async with locked_cluster(controller, dialer, name, needs_versions=self._has_versions) as run:
+            run.max_fencing_token = self._max_fencing_token()
+            installer = Installer(run, self._throttle, self._on_written)
+            await installer.install(partial(self._pairs, ranges), partial(self._ttl_records, ranges))
+            if finish is not None:
+                await finish()
+        return installer.keys, installer.size
+
+    @property
+    def _has_versions(self) -> bool:
+        """Whether the restored values may have headers, which only a group with versions can read."""
+        return any(group.machine.has_versions for group in self._groups.values())
+
+    def _max_fencing_token(self) -> int:
+        """A bound above all fencing tokens and versions that the original cluster may have issued so far.
+
+        It is 0 if that cluster's feature level allowed no tokens.
+        """
+        machines = [
+            group.machine for group in self._groups.values() if group.machine.level >= Feature.TTLS.level
+        ]
+        if not machines:
+            return 0
+        now_ms = int(time.time() * 1000)
+        newest = max(machine.locks.token_bound for machine in machines)
+        min_skip = MIN_SKIP_WITH_VERSIONS if self._has_versions else MIN_SKIP
+        return token_above(newest, now_ms - self._target_ms, now_ms, min_skip)
+
+    def pairs(
+        self, ranges: list[HeldRange], start: bytes = b"", end: bytes = b""
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """All restored pairs in [start, end), as clients see them, in order."""
+        for part in _clip(ranges, start, end):
+            group = self._groups[part.group]
+            for item, stored in group.pairs(part):
+                yield item[1:], value_in(stored, group.machine.has_versions)
+
+    def _pairs(self, ranges: list[HeldRange], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """All pairs in [start, end), by engine keys, in order."""
+        return chain.from_iterable(self._groups[part.group].pairs(part) for part in _clip(ranges, start, end))
+
+    def _ttl_records(self, ranges: list[HeldRange], start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """The TTL records in [start, end), by engine keys.
+
+        Each has the remaining TTL, encoded as a client sends it, and the fencing token.
+        """
+        for key, left_ms, fencing_token in self.ttls(ranges, start, end):
+            yield (
+                layout.expiry_key(key),
+                pack_ttl_and_token(min(max(left_ms, COARSE_MIN_MS), MAX_TTL_MS), fencing_token),
+            )
+
+    def ttls(self, ranges: list[HeldRange], start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
+        """The expiring keys in [start, end), in order, each with its remaining TTL in ms and fencing token."""
+        for clipped in _clip(ranges, start, end):
+            yield from self._groups[clipped.group].ttls(clipped)
+
+    def close(self) -> None:
+        with self._database_lock:
+            database, self._database = self._database, None
+        if database is not None:
+            database.close()
+
+
+def _ends_before(log: ArchivedLog, manifest: Manifest) -> bool:
+    return (
+        log.watermark is not None and log.watermark.ends_before(manifest.time_ms) and log.recovered_ms is None
+    )
+
+
+def _position_of(key: bytes, ranges: list[HeldRange]) -> int:
+    """The position of the range that contains a key. The ranges cover all keys, in key order."""
+    return bisect_right(ranges, key, key=attrgetter("start")) - 1
+
+
+def _clip(ranges: list[HeldRange], start: bytes, end: bytes) -> Iterator[HeldRange]:
+    """Intersect the ranges with [start, end)."""
+    for position in range(_position_of(start, ranges), len(ranges)):
+        held_range = ranges[position]
+        if not overlap(held_range.start, held_range.end, start, end):
+            return
+        # An empty end is open, so it counts only if both are.
+        both_end = min(filter(None, (held_range.end, end)), default=b"")
+        yield HeldRange(max(held_range.start, start), both_end, held_range.group)
+
+
+# ---- Transactions in flight at the target time
+#
+# They are resolved as the servers would do it: a transaction commits if all participants had voted yes.
+
+
+# A holder is (first key of a range, descriptor of its shard, participants at its group).
+Holder = tuple[bytes, ShardDescriptor, GroupParticipants]
+# These transactions are committed in some group. Each is (session, participant list).
+Committed = Collection[tuple[bytes, ParticipantList]]
+
+
+def participant_statuses(
+    holders: Sequence[Holder], session: bytes, participant_list: ParticipantList
+) -> dict[int, ParticipantStatus | None]:
+    """The status of each participant of a transaction. `holders` covers all keys, in key order."""
+    statuses = {}
+    for number in participant_list.numbers:
+        first_key, _ = participant_list.span(number)
+        position = bisect_right(holders, first_key, key=itemgetter(0)) - 1
+        _, descriptor, participants = holders[position]
+        statuses[number] = participants.status(descriptor, session, number)
+    return statuses
+
+
+def are_complete(holders: Sequence[Holder], committed: Committed) -> bool:
+    """Whether every participant of these transactions is known. If one is not, its writes are missing."""
+    return all(
+        None not in participant_statuses(holders, session, participant_list).values()
+        for session, participant_list in committed
+    )
+
+
+def writes_of_undecided(holders: Sequence[Holder], committed: Committed) -> dict[bytes, bytes | None]:
+    """The writes of prepared participants whose transactions commit, by engine key."""
+    writes: dict[bytes, bytes | None] = {}
+    for _, descriptor, participants in holders:
+        for participant in participants.by_shard.get(descriptor.shard, ()):
+            if participant.state is ParticipantState.PREPARED:
+                known = participant_statuses(holders, participant.session, participant.participant_list)
+                # None means that the participant had not voted.
+                others = [
+                    status or ParticipantStatus.ABORTED
+                    for number, status in known.items()
+                    if number != participant.number
+                ]
+                is_committed = (participant.session, participant.participant_list) in committed
+                if is_committed or decide(others) is ResolveAction.COMMIT:
+                    writes |= {layout.data_key(key): value for key, value in participant.writes.items()}
+                    writes |= participants.expiry_entries_after(participant)
+    return writes

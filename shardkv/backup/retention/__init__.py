@@ -1,0 +1,9 @@
+"""Retention: which backups a store has, and which of them may be deleted.
+
+A deletion removes a manifest, and then sweeps the chunks that no other manifest names. Begin with `catalog.py`:
+
+    catalog.py          lists, verifies and deletes backups
+    gc_lock.py          keeps a sweep from running at the same time as a backup
+    incident_holds.py   exempts the last intact backup before an incident from pruning
+    corrupt_backups.py  remembers the backups that have failed their verification
+"""

@@ -1,0 +1,231 @@
+"""Implements `store.Store` for S3-compatible object stores, with the package obstore (Rust's object_store).
+
+obstore retries a request for a few seconds after a transient failure. An outage may last longer, so this module
+keeps retrying if the store has replied before. A store that has never replied probably has a wrong address, so
+its error is raised at once.
+
+A bucket with Object Lock rejects uploads without a checksum, whereas some other stores reject the header
+`x-amz-checksum-sha256`. So uploads have that header only once the store has asked for a checksum.
+
+Only `open.open_store` imports this file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+import obstore
+from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, NotFoundError, PreconditionError
+from obstore.store import S3Store
+
+from shardkv.backup.manifest import BackupError, Damaged, Missing
+from shardkv.backup.stores.aws_config import find_credentials, find_endpoint, find_region
+from shardkv.backup.stores.store import MAX_OBJECT_BYTES, ObjectInfo, Store, StoreFull, is_backup_object
+from shardkv.wire.util.address import without_credentials
+
+T = TypeVar("T")
+# The timeout of one request, in obstore's notation.
+REQUEST_TIMEOUT = "60s"
+# obstore's own retries take about three seconds.
+RETRIES = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
+# After obstore gives up, a request is retried for this long, at the interval below.
+OUTAGE_SECONDS = 300.0
+RETRY_SECONDS = 1.0
+MISSING = (NotFoundError, FileNotFoundError)  # obstore may raise either.
+EXISTS = (AlreadyExistsError, PreconditionError, FileExistsError)
+# A retry would not help with these errors.
+PERMANENT_ERROR = re.compile(r"status code: 4\d\d|InvalidCertificate")
+# S3 has no standard error for a full bucket. These cover HTTP's Insufficient Storage, and exceeded quotas.
+STORE_FULL = re.compile(r"status code: 507\b|<Code>\w*(QuotaExceeded|StorageFull)")
+# Replies by which a store asks for a retry, mostly with a 4xx status. obstore has no attribute for either code.
+RETRY_REQUESTED = re.compile(
+    r"status code: "
+    r"(408|429|503)\b|<Code>(RequestTimeout|IncompleteBody|SlowDown|Throttling|RequestLimitExceeded"
+    r"|PriorRequestNotComplete|OperationAborted|ConditionalRequestConflict)"
+)
+# Amazon S3 says "Content-MD5 OR x-amz-checksum- HTTP header is required", with a generic error code.
+CHECKSUM_REQUIRED = re.compile(r"status code: 400\b.*<Error\b.*(Content-?MD5|checksum)", re.I | re.S)
+
+
+class ChecksumRequired(BackupError):
+    """The store has rejected an upload for its missing or unsuitable checksum."""
+
+
+class ObjectStore(Store):
+    """A backup store in an S3 bucket."""
+
+    def __init__(self, url: str, inner: Any, with_checksums: Any = None) -> None:
+        """`inner` is obstore's client, and `with_checksums` one that sends a checksum with each upload."""
+        super().__init__(url)
+        self._inner = inner
+        self._with_checksums = with_checksums or inner
+        self._has_replied = False
+
+    async def put(self, name: str, data: bytes) -> None:
+        await self._upload(name, data)
+
+    async def put_new(self, name: str, data: bytes) -> bool:
+        try:
+            # Use a single request, because a multipart upload does not check whether the object exists.
+            await self._upload(name, data, mode="create", use_multipart=False)
+        except EXISTS:
+            return False
+        return True
+
+    async def _upload(self, name: str, data: bytes, **options: Any) -> None:
+        def put() -> Awaitable[Any]:
+            return obstore.put_async(self._inner, name, data, **options)
+
+        try:
+            await self._request(name, "not written", put)
+        except ChecksumRequired:
+            self._inner = self._with_checksums
+            await self._request(name, "not written", put)
+
+    async def get(self, name: str) -> bytes:
+        async def read() -> bytes:
+            result = await obstore.get_async(self._inner, name)
+            if result.meta["size"] > MAX_OBJECT_BYTES:
+                raise Damaged(
+                    f"{self.url}: {name} has {result.meta['size']:,} bytes, which is more than any object of "
+                    "a backup"
+                )
+            return bytes(await result.bytes_async())
+
+        try:
+            return await self._request(name, "not read", read)
+        except MISSING:
+            raise Missing(f"{self.url}: {name} is missing") from None
+
+    async def delete(self, name: str) -> None:
+        try:
+            await self._request(name, "not deleted", lambda: obstore.delete_async(self._inner, name))
+        except MISSING:
+            pass  # Another run has already deleted it.
+
+    async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
+        async def list_all() -> list[Any]:
+            return [item async for page in obstore.list(self._inner, prefix) for item in page]
+
+        for item in await self._request(prefix, "not listed", list_all):
+            if is_backup_object(item["path"]):
+                yield ObjectInfo(item["path"], item["size"], item["last_modified"])
+            else:
+                self.foreign.add(item["path"])
+
+    async def directories(self, prefix: str) -> set[str]:
+        listed = await self._request(
+            prefix, "not listed", lambda: obstore.list_with_delimiter_async(self._inner, prefix)
+        )
+        self.foreign.update(item["path"] for item in listed["objects"] if not is_backup_object(item["path"]))
+        return {path.rpartition("/")[2] for path in listed["common_prefixes"]}
+
+    async def visit_names(self, prefix: str, visit: Callable[[str], None], offset: str = "") -> None:
+        # A retry starts again at `offset`, because not every store lists in order.
+        async def visit_all() -> None:
+            async for page in obstore.list(self._inner, prefix, offset=offset or None):
+                for item in page:
+                    if is_backup_object(item["path"]):
+                        visit(item["path"])
+                    else:
+                        self.foreign.add(item["path"])
+
+        await self._request(prefix, "not listed", visit_all)
+
+    async def first_name_after(self, prefix: str, offset: str) -> str:
+        async def read_first() -> str:
+            async for page in obstore.list(self._inner, prefix, offset=offset, chunk_size=1):
+                return str(page[0]["path"])
+            return ""
+
+        return await self._request(prefix, "not listed", read_first)
+
+    async def _request(self, name: str, what: str, work: Callable[[], Awaitable[T]]) -> T:
+        """Run a request, with retries during an outage. Raises BackupError, or one of MISSING and EXISTS."""
+        loop = asyncio.get_running_loop()
+        started_at, has_notified = loop.time(), False
+        while True:
+            try:
+                result = await work()
+                self._has_replied = True
+                return result
+            except (BaseError, OSError) as error:
+                is_requested = bool(RETRY_REQUESTED.search(str(error)))
+                self._has_replied |= is_requested
+                # obstore reports every 409 as "already exists", also one that only asks for a retry.
+                if isinstance(error, (*MISSING, *EXISTS)) and not is_requested:
+                    self._has_replied = True
+                    raise
+                message = f"{self.url}: {name} was {what}: {cause_of(error)}"
+                if STORE_FULL.search(str(error)):
+                    raise StoreFull(message) from None
+                if CHECKSUM_REQUIRED.search(str(error)) and not is_requested:
+                    raise ChecksumRequired(message) from None
+                is_transient = is_requested or (
+                    isinstance(error, GenericError) and not PERMANENT_ERROR.search(str(error))
+                )
+                if not (is_transient and self._has_replied) or loop.time() - started_at > OUTAGE_SECONDS:
+                    raise BackupError(message) from None
+            if not has_notified:
+                self.on_wait(f"{message}. Trying again for {OUTAGE_SECONDS / 60:.0f} minutes")
+                has_notified = True
+            await asyncio.sleep(RETRY_SECONDS)
+
+
+def cause_of(error: Exception) -> str:
+    """Extract the deeply nested cause from obstore's error, whose first line only counts the retries."""
+    text = str(error).strip() or type(error).__name__
+    first = text.splitlines()[0]
+    where = re.search(r"https?://[^/\s]+", first)
+    at = f"{where[0]}: " if where else ""
+    bad_certificate = re.search(r"InvalidCertificate\(\s*(\w+)", text)
+    if bad_certificate:
+        return (
+            f"{at}the server's certificate is not trusted ({bad_certificate[1]}): "
+            "SSL_CERT_FILE can name a file with its authority's certificate"
+        )
+    messages = re.findall(r'(?:message|error): "([^"]+)"', text)
+    if messages:
+        return at + messages[-1]
+    s3_message = re.search(r"<Message>([^<]+)", text)  # S3's XML error document has this element.
+    if s3_message:
+        return at + s3_message[1]
+    if "TimedOut" in text:
+        return f"{at}no reply in time"
+    return at + re.split(r" in [\d.]+\w+,? .*?- ", first)[-1]
+
+
+def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
+    """Open an `s3://` URL for `open.open_store`. Raises BackupError."""
+    options: dict[str, Any] = find_credentials(os.environ, Path.home())
+    endpoint = find_endpoint(endpoint, os.environ, Path.home())
+    region = find_region(region, os.environ, Path.home())
+    if endpoint:
+        if not re.match(r"https?://[^/\s]+\S*$", endpoint):
+            raise BackupError(
+                f"the S3 endpoint {without_credentials(endpoint)!r} is not an http:// or https:// URL"
+            )
+        # Self-hosted servers may have no TLS, and need the bucket in the path.
+        options |= {"endpoint": endpoint, "virtual_hosted_style_request": False}
+    if region:
+        options["region"] = region
+    # Not every store supports bulk deletes, and we delete one object at a time. Older versions of obstore lack
+    # this option, but ignore unknown environment variables.
+    os.environ.setdefault("AWS_DISABLE_BULK_DELETE", "true")
+    client = {"allow_http": endpoint.startswith("http://"), "timeout": REQUEST_TIMEOUT}
+    hidden = os.environ.pop("AWS_ENDPOINT_URL_S3", None)  # obstore would prefer it to --endpoint.
+    try:
+        connect = partial(S3Store.from_url, url, **options, client_options=client, retry_config=RETRIES)
+        return ObjectStore(url, connect(), connect(checksum_algorithm="SHA256"))
+    except (BaseError, ValueError) as error:
+        raise BackupError(f"{url}: {error}") from None
+    finally:
+        if hidden is not None:
+            os.environ["AWS_ENDPOINT_URL_S3"] = hidden

@@ -1,0 +1,15 @@
+"""Collects the state of a cluster from its processes.
+
+An overview begins with the controllers' shard map, and adds the status of each replica that the map names.
+Begin with `overview.py`:
+
+    overview.py             the overview, and its collection
+    group_statuses.py       requests the statuses of one group's replicas
+    fan_out.py              limits how many requests run at once
+    node_reports.py         what a node reports about its machine
+    outage.py               builds an overview while the controllers serve no map
+    controller_view.py      collects overviews within a controller's process
+    group_load.py           computes rates and latencies from two overviews
+    backup_times.py         records when the cluster was last backed up and archived
+    consistency_check.py    compares the digests of a group's replicas
+"""

@@ -1,0 +1,96 @@
+"""Collects overviews within a controller's process, for its web page, its metrics and its preflight checks.
+
+This shares the event loop with Raft, so no step may take long. A large map is therefore copied from the
+controller's own state instead of being decoded from a reply, and the replicas send brief statuses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+from shardkv.observe.collecting.fan_out import FanOut
+from shardkv.observe.collecting.outage import overview_or_outage
+from shardkv.observe.collecting.overview import (
+    STATUS_TIMEOUT_SECONDS,
+    Overview,
+    fetch_overview,
+    has_many_shards,
+)
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.shard_map import Config, Gid, ShardId
+from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.util.document import Json
+
+MAP_TIMEOUT_SECONDS = 2.0
+
+# The `counters_json` of each shard, for each group whose leader has replied. Unlike a `ShardStatus`, a dict of
+# numbers does not prolong the pauses of the garbage collector.
+ShardCounters = dict[Gid, dict[ShardId, Json]]
+
+
+class ControllerView:
+    """`local_map` returns the map in this controller's state, and `addresses` those of all controllers."""
+
+    def __init__(
+        self,
+        client: ControllerClient,
+        dialer: Dialer,
+        local_map: Callable[[], Config],
+        addresses: Callable[[], Iterable[str]],
+    ) -> None:
+        self._client, self._dialer = client, dialer
+        self._local_map, self._addresses = local_map, addresses
+
+    async def overview(self, with_sizes: bool = True) -> Overview:
+        """Raises ControllerUnavailable."""
+        return await fetch_overview(
+            self._client,
+            self._dialer,
+            list(self._addresses()),
+            MAP_TIMEOUT_SECONDS,
+            with_sizes=with_sizes,
+            may_be_brief=True,
+            config=await self._latest_map(),
+        )
+
+    async def diagnosis(self) -> Overview:
+        """Like `overview`, but if the controllers fail, returns what the other processes report."""
+        is_brief = has_many_shards(self._local_map())
+        return await overview_or_outage(
+            self.overview(), self._client, self._dialer, MAP_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, is_brief
+        )
+
+    async def shard_counters(self, overview: Overview) -> ShardCounters:
+        """Request all shards from the leaders in a brief overview."""
+        fan_out = FanOut(self._dialer)
+        counters: ShardCounters = {}
+
+        async def fetch(gid: Gid, address: str) -> None:
+            async with fan_out.admit([address]):
+                status = await fetch_status(self._dialer, address, "kv.status", STATUS_TIMEOUT_SECONDS)
+            if status:
+                counters[gid] = {id: shard.counters_json() for id, shard in status.shards.items()}
+
+        leaders = {
+            gid: address
+            for gid, replicas in overview.groups.items()
+            for address, status in replicas.items()
+            if status and status is overview.leader(gid)
+        }
+        await asyncio.gather(*(fetch(gid, address) for gid, address in leaders.items()))
+        return counters
+
+    async def _latest_map(self) -> Config:
+        """A map that is at least as new as the latest one at the time of the call."""
+        if has_many_shards(self._local_map()):
+            latest = await self._client.query_groups(MAP_TIMEOUT_SECONDS)
+            config = self._local_map().copy()
+            if config.num < latest.num:  # A follower applies a change a moment after its leader.
+                for change in await self._client.changes(config.num, MAP_TIMEOUT_SECONDS, MAP_TIMEOUT_SECONDS):
+                    config.apply(change)
+            if config.num >= latest.num:
+                return config
+        # The map is small, or this controller is so far behind that no commit waits for it.
+        return await self._client.query(None, MAP_TIMEOUT_SECONDS)

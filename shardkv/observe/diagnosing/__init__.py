@@ -1,0 +1,24 @@
+"""Diagnoses a whole cluster from its overview, and says what the operator should do.
+
+`diagnosis.py` joins the findings of `symptoms/` with those that need the whole overview, so begin there:
+
+    diagnosis.py        lists the cluster's problems
+    availability.py     which shards clients can use
+    migrations.py       the progress of migrations, and what blocks them
+    lookup_problems.py  processes whose host names could not be resolved
+    folding.py          folds the messages that repeat for many groups
+
+These files concern a cluster of nodes:
+
+    node_summary.py     describes the nodes, and the groups that depend on one host or zone
+    node_advice.py      what to do about a machine or a group that is down
+    survivors.py        which replicas of a group have survived
+    old_disks.py        whether the disk of a node may start again
+    recovery_advice.py  the commands of last resort
+
+These files answer the questions of single commands:
+
+    capacity.py         whether a group's disks can hold more shards
+    departed.py         when the processes of a group that has left can be stopped
+    throttling.py       who is throttled by a quota
+"""

@@ -1,0 +1,199 @@
+"""Tracks groups that have left the map, and decides when their processes can be stopped.
+
+`shardctrler/nodes/retention.py` has the rule. This module applies it to statuses, and names the shards and the
+readers. A group is reported for as long as it is needed, and for a day after it left if it is running. After
+that day it is not contacted while every shard is served and no group waits for it: its hosts may be gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+from shardkv.observe.collecting.group_statuses import gather_statuses
+from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS, Overview
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.nodes.retention import NO_RECORD, UNARCHIVED, ArchiverRecord, retention_reason
+from shardkv.shardctrler.nodes_pb2 import GroupReport
+from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import LEASE_SECONDS, ReplicaStatus, Statuses, documents, leader_among, reachable
+from shardkv.wire.util.text import plural
+
+MAX_CHANGES = 8  # One call fetches at most this many map changes to find the sources of unfinished migrations.
+LOST_ARCHIVER_ADVICE = (
+    "the archiver no longer calls, so run `shardkv backup archive URL` again. If you no longer need the "
+    "archive, run `shardkv backup forget-archiver`"
+)
+
+
+@dataclass(frozen=True)
+class DepartedGroup:
+    """A group that has left the map. `shards` are those for which the cluster may still need it."""
+
+    gid: Gid
+    replicas: Statuses
+    shards: Sequence[ShardId]
+    reason: str = ""  # The result of `retention_reason`. It is empty if no replica of the group replies.
+    archiver_silent_seconds: float = inf  # The time since an archiver last reported to the controllers.
+
+    @property
+    def readers(self) -> list[str]:
+        """Describe the snapshots, backups and archiver that still read the group's copy of the data."""
+        statuses = reachable(self.replicas).values()
+        found = []
+        snapshots = max((status.read_snapshots.open for status in statuses), default=0)
+        if snapshots:
+            holders = sorted({name for status in statuses for name in status.read_snapshots.holders})
+            held_by = f" held by {', '.join(holders)}" if holders else ""
+            found.append(plural(snapshots, "open snapshot") + held_by)
+        backups = sum(status.backup_views for status in statuses)
+        if backups:
+            found.append(plural(backups, "running backup"))
+        if self.reason == UNARCHIVED:
+            found.append("an archiver that has not read all of its log")
+        return found
+
+    @property
+    def has_lost_archiver(self) -> bool:
+        """Whether the group is needed only for an archiver that has stopped calling, so waiting is useless."""
+        archives = [status.archive for status in reachable(self.replicas).values() if status.archive]
+        silent_seconds = min((each.silent_seconds for each in archives), default=self.archiver_silent_seconds)
+        return self.reason == UNARCHIVED and silent_seconds > LEASE_SECONDS
+
+    @property
+    def can_stop(self) -> bool:
+        return not self.shards and not self.reason
+
+    def __str__(self) -> str:
+        if self.can_stop:
+            return f"group {self.gid} has left and is no longer needed: its processes can be stopped"
+        shards = f"shard {self.shards[0]}" if len(self.shards) == 1 else f"{len(self.shards)} shards"
+        needs = ([f"the migration of {shards}"] if self.shards else []) + self.readers
+        if not needs:
+            return f"group {self.gid} has left, but may still be needed, because {self.reason}: keep it running"
+        advice = LOST_ARCHIVER_ADVICE if self.has_lost_archiver else "keep it running"
+        return f"group {self.gid} has left, but is still needed for {' and '.join(needs)}: {advice}"
+
+    def as_json(self) -> dict[str, object]:
+        return {
+            "can_stop": self.can_stop,
+            "shards": list(self.shards),
+            "readers": self.readers,
+            "replicas": documents(self.replicas),
+        }
+
+
+async def find_departed(
+    overview: Overview,
+    controller: ControllerClient,
+    dialer: Dialer,
+    timeout: float,
+    wanted: Collection[Gid] = (),
+) -> list[DepartedGroup]:
+    """Find the departed groups that are running or needed. Adds their statuses to the overview.
+
+    The groups in `wanted` count as recently departed. Raises ControllerUnavailable.
+    """
+    addresses: dict[Gid, Sequence[str]] = {
+        gid: where
+        for status in reachable(overview.controllers).values()
+        for gid, where in status.departed.items()
+    }
+    unserved = overview.unserved()
+    # The unserved shards, by the group that they come from. The change of a shard's epoch names that group.
+    sources: dict[Gid, set[ShardId]] = {}
+    for epoch in sorted({shard.epoch for shard in unserved} - {0})[-MAX_CHANGES:]:
+        for change in await controller.changes(epoch - 1, 0.0, timeout, limit=1):
+            waiting = {shard.id for shard in unserved if shard.epoch == epoch}
+            for move in change.moves:
+                if move.source is not None and move.shard in waiting:
+                    addresses.setdefault(move.source.gid, move.source.addresses)
+                    sources.setdefault(move.source.gid, set()).add(move.shard)
+    for shard in unserved:
+        if not shard.gid and shard.holder:  # The last group has left, and still holds the data.
+            sources.setdefault(shard.holder, set()).add(shard.id)
+
+    async def fetch_replica(gid: Gid, address: str) -> ReplicaStatus | None:
+        seconds = min(timeout, STATUS_TIMEOUT_SECONDS)  # The machine may be gone permanently.
+        status = await fetch_status(dialer, address, "kv.status", seconds, WITHOUT_SIZES, overview.rejections)
+        return status if status and status.gid == gid else None  # Another group may reuse the address.
+
+    async def fetch_group(gid: Gid) -> Statuses:
+        return await gather_statuses(addresses[gid], partial(fetch_replica, gid))
+
+    gids = sorted(addresses.keys() - overview.config.groups.keys())
+    recent = set(wanted).union(
+        *(status.recently_departed for status in overview.controllers.values() if status)
+    )
+    if not unserved:  # Otherwise any departed group may hold the data.
+        peers = {status.peer for _, _, status in overview.all_shards()}
+        gids = [gid for gid in gids if gid in recent or gid in peers]
+    groups = dict(zip(gids, await asyncio.gather(*map(fetch_group, gids)), strict=True))
+    overview.departed = groups
+    everyone = Overview(overview.config, groups=overview.groups | groups)
+    # A departed group that does not reply may have been stopped, so the others do not wait for it.
+    running = [*overview.groups, *(gid for gid in gids if reachable(groups[gid]))]
+    config_num = overview.config.num
+    reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
+    archiver, silent_seconds = _archiver_record(overview.controllers)
+    found = []
+    for gid, replicas in groups.items():
+        ends = [status.archive.last_index for status in reachable(replicas).values() if status.archive]
+        last_index = max(ends, default=0)
+        reason = retention_reason(gid, reports, config_num, last_index, archiver) if gid in reports else ""
+        shards = _needed_for(gid, everyone, sources.get(gid, set()))
+        found.append(DepartedGroup(gid, replicas, shards, reason, silent_seconds))
+    return [
+        group for group in found if not group.can_stop or (group.gid in recent and any(group.replicas.values()))
+    ]
+
+
+def _archiver_record(controllers: Statuses) -> tuple[ArchiverRecord, float]:
+    """The newest record of the archiver, and its age in seconds. Controllers miss reports while down."""
+    informed = [status for status in reachable(controllers).values() if "archive" in status.backups]
+    if not informed:
+        return NO_RECORD, inf
+    newest = min(informed, key=lambda status: status.backups["archive"].silent_ms)
+    archive = newest.backups["archive"]
+    # A controller that lags may not have applied a departure yet. So a group counts if any controller names it
+    # that has not missed the last round.
+    current = [status for status in informed if status.backups["archive"].until_ms == archive.until_ms]
+    departed_since = {gid for status in current for gid in status.departed_since_archive}
+    return ArchiverRecord(departed_since, archive.is_forgotten), archive.silent_ms / 1000
+
+
+def _report(replicas: Statuses, config_num: int) -> GroupReport | None:
+    """The facts that `retention_reason` needs. Without a leader, a replica that has the latest map will do."""
+    statuses = reachable(replicas).values()
+    status = leader_among(statuses) or next((each for each in statuses if each.config_num >= config_num), None)
+    if status is None or (status.brief and not status.is_leader):  # That does not list the moving shards.
+        return None
+    return GroupReport(
+        config_num=status.config_num,
+        partners={shard.peer for shard in status.shards.values()},
+        is_in_use=bool(status.shards)
+        or any(each.read_snapshots.open or each.backup_views for each in statuses),
+        archived_index=max((each.archive.archived_index for each in statuses if each.archive), default=0),
+    )
+
+
+def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[ShardId]:
+    """The shards for which the cluster may still need a departed group.
+
+    `unfinished` has the shards that the map moved away from the group, and that their owners do not serve yet.
+    """
+    needed = {shard for _, shard, status in overview.all_shards() if status.peer == gid}
+    leader = overview.leader(gid)
+    unserved = {shard.id for shard in overview.unserved()}
+    if unserved:
+        needed |= overview.shards(gid).keys()
+    if leader is None or leader.config_num < overview.config.num:
+        needed |= unfinished  # The group cannot confirm that it has released them.
+        if not needed and any(overview.groups[gid].values()):
+            needed = unserved  # A shard may have been reassigned before it arrived, which hides its source.
+    return sorted(needed)

@@ -1,0 +1,600 @@
+"""The Prometheus exporter of one process, on a separate port (`--metrics`).
+
+A scrape reads the values from the replica's state, which takes about a millisecond. The hot path only updates
+two histograms: the durations of calls (each with a frame of many operations) and of log appends.
+
+Two ratios show how well small calls are batched, and higher ones mean less CPU per operation. Dividing
+`group_commit_frames` by `group_commit_entries` gives the writes per log entry. Dividing `batched_get_frames` by
+`batched_get_barriers` gives the gets per read round.
+
+The HTTP server runs on the event loop, with the same admission control as other listeners. The loop owns the
+state, so it gathers the values, and a thread renders them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter as Tally
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache
+from itertools import accumulate, pairwise
+from typing import Any
+
+from prometheus_client import CollectorRegistry, Histogram
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.gc_collector import GCCollector
+from prometheus_client.process_collector import ProcessCollector
+from prometheus_client.registry import Collector
+
+from shardkv.observe.collecting.backup_times import BackupTimes
+from shardkv.observe.diagnosing.node_summary import STATES, node_problems, node_rows, placement_problems
+from shardkv.observe.exporting.http import http_response
+from shardkv.observe.symptoms.replica_problems import ProblemKind
+from shardkv.raft.replica import Replica, raft_stats, voters
+from shardkv.server.reads.batched_gets import BatchedGets
+from shardkv.server.snapshots.service import SnapshotService
+from shardkv.server.throttle import WriteThrottle
+from shardkv.server.watching import WatchService
+from shardkv.server.writes.group_commit import GroupCommit
+from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.nodes.state import RUNNING
+from shardkv.shardctrler.nodes_pb2 import NodeList
+from shardkv.shardctrler.shard_map import NO_GROUP
+from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import State
+from shardkv.state.txn.participant import ParticipantState
+from shardkv.storage.rocks import RocksEngine
+from shardkv.wire.calls import BUCKETS
+from shardkv.wire.kv.frames import Status
+from shardkv.wire.kv.transactions import ParticipantStatus
+from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.status import Connections, PaceStatus
+from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.shield import shielded
+
+# A scrape fails if the event loop does not gather the values within this time.
+GATHER_TIMEOUT_SECONDS = 5.0
+# The status reports the latency of these methods, as reads or writes.
+LATENCY_KINDS = {"kv.write": "writes", "kv.read": "reads", "kv.any": "reads"}
+# These RocksDB properties are exported, with their help texts.
+ROCKSDB_PROPERTIES = {
+    "estimate-num-keys": "keys, as RocksDB estimates them",
+    "total-sst-files-size": "bytes of table files, obsolete ones included",
+    "live-sst-files-size": "bytes of table files in use",
+    "cur-size-all-mem-tables": "bytes in memtables",
+    "block-cache-usage": "bytes in the block cache",
+    "estimate-pending-compaction-bytes": "bytes that compactions have yet to rewrite",
+    "num-running-compactions": "running compactions",
+    "num-running-flushes": "running flushes",
+}
+
+
+class Metrics:
+    """The metrics registry of one process, and its histograms.
+
+    Call the `export_*` methods on the event loop that owns the state which they export.
+    """
+
+    def __init__(self) -> None:
+        self.registry = CollectorRegistry()
+        ProcessCollector(registry=self.registry)
+        GCCollector(registry=self.registry)
+        self._calls = Histogram(
+            "shardkv_call_seconds",
+            "Duration of calls, by method",
+            ["method"],
+            registry=self.registry,
+            buckets=BUCKETS,
+        )
+        # Looking up a label costs more than an observation, so each method's observer is cached.
+        self.call_observer = cache(lambda method: self._calls.labels(method).observe)
+        self.appends = Histogram(
+            "shardkv_wal_append_seconds",
+            "Duration of Raft log appends, including the sync",
+            registry=self.registry,
+            buckets=BUCKETS,
+        )
+
+    def latency(self) -> dict[str, list[int]]:
+        """Read and write latencies since startup: a count for each of `BUCKETS`, and one for the overflow."""
+        cumulative: defaultdict[str, Tally[str]] = defaultdict(Tally)
+        for sample in next(iter(self._calls.collect())).samples:
+            if "le" in sample.labels and sample.labels["method"] in LATENCY_KINDS:
+                kind = LATENCY_KINDS[sample.labels["method"]]
+                cumulative[kind][sample.labels["le"]] += int(sample.value)
+        # A bucket of Prometheus also counts all calls of the lower ones, so take the differences.
+        return {
+            kind: [high - low for low, high in pairwise([0, *counts.values()])]
+            for kind, counts in cumulative.items()
+        }
+
+    def export(self, gather: Callable[[], Iterable[Metric]]) -> None:
+        self.registry.register(_LoopCollector(asyncio.get_running_loop(), gather))
+
+    def export_quotas(self, rejected: Mapping[str, int]) -> None:
+        """Export the number of operations that quotas rejected, by the kind of quota."""
+        self.export(
+            lambda: [
+                _labeled_counter(
+                    "quota_refusals",
+                    "Operations and gRPC calls rejected by a quota, by the quota's owner",
+                    "whose",
+                    {owner: float(rejected.get(owner, 0)) for owner in ("user", "prefix")},
+                )
+            ]
+        )
+
+    def export_resolved(self, resolved: Mapping[str, int]) -> None:
+        """Export the number of abandoned transactions that this replica resolved as the leader."""
+        outcomes = {"done": "COMMIT", "undone": "ABORT"}
+        self.export(
+            lambda: [
+                _labeled_counter(
+                    "transactions_resolved",
+                    "Transaction participants that this replica resolved because their clerks did not",
+                    "outcome",
+                    {outcome: float(resolved.get(action, 0)) for outcome, action in outcomes.items()},
+                )
+            ]
+        )
+
+    def export_watches(self, watches: WatchService) -> None:
+        """Export the state of watches."""
+        self.export(
+            lambda: [
+                _gauge("watchers", "Clerks waiting here for watch events", watches.waiting),
+                _gauge(
+                    "watch_window_seconds",
+                    "Age of the oldest change in this replica's change buffer",
+                    watches.window_seconds,
+                ),
+                _counter(
+                    "watch_resets",
+                    "Pages of current pairs that watchers read because the earlier changes were "
+                    "unavailable to them",
+                    watches.resets,
+                ),
+            ]
+        )
+
+    def export_batching(self, commits: GroupCommit, gets: BatchedGets) -> None:
+        """Export how many frames share a log entry or a read barrier."""
+        self.export(
+            lambda: [
+                _counter("group_commit_frames", "Small write frames committed in batches", commits.frames),
+                _counter("group_commit_entries", "Log entries of those batches", commits.entries),
+                _counter("batched_get_frames", "Frames with a single get served in batches", gets.frames),
+                _counter("batched_get_barriers", "Read barriers of those batches", gets.barriers),
+            ]
+        )
+
+    def export_throttle(self, throttle: WriteThrottle) -> None:
+        """Export how much writers were slowed, and why."""
+        self.export(
+            lambda: [
+                _labeled_counter(
+                    "write_throttle_seconds",
+                    "Time for which replies to write frames were held, by the work that could not keep up",
+                    "reason",
+                    {reason.value: seconds for reason, seconds in throttle.held_seconds.items()},
+                ),
+                _labeled_counter(
+                    "write_throttle_rejections",
+                    "Write frames rejected as busy, by the work that could not keep up",
+                    "reason",
+                    {reason.value: float(count) for reason, count in throttle.rejections.items()},
+                ),
+            ]
+        )
+
+    def export_read_snapshots(self, snapshots: SnapshotService) -> None:
+        """Export the open read snapshots, and the write barriers that took them."""
+
+        def gather() -> list[Metric]:
+            store, bounds = snapshots.store, [*map(str, BUCKETS), "+Inf"]
+            return [
+                _gauge("read_snapshots", "Read snapshots that are open at this replica", len(store.open)),
+                _gauge(
+                    "read_snapshot_held_bytes",
+                    "Overwritten data that open read snapshots keep alive",
+                    store.held_bytes,
+                ),
+                _counter(
+                    "read_snapshots_evicted",
+                    "Read snapshots that this replica closed because of their idle time, size or number",
+                    store.evicted,
+                ),
+                HistogramMetricFamily(
+                    "shardkv_write_barrier_seconds",
+                    "Time for which a write barrier of this leader rejected writes",
+                    buckets=list(zip(bounds, accumulate(snapshots.barrier_counts), strict=True)),
+                    sum_value=snapshots.barrier_seconds,
+                ),
+            ]
+
+        self.export(gather)
+
+    def export_backups(self, backup_times: BackupTimes) -> None:
+        """Export the times of the latest backup and of the archive."""
+        gauges = {
+            "backup_time_seconds": (
+                "backup",
+                "Timestamp of the latest complete backup, or 0 if none is known",
+            ),
+            "archive_time_seconds": (
+                "archive",
+                "Time up to which the archive is complete, or 0 if none is known",
+            ),
+        }
+        self.export(
+            lambda: [
+                _gauge(name, help_text, backup_times.until_ms[kind] / 1000)
+                for name, (kind, help_text) in gauges.items()
+            ]
+        )
+        ages = {
+            "backup": ("backup_age_seconds", "Age of the latest complete backup, if one is known"),
+            "archive": ("archive_age_seconds", "Time since the archive was last complete, if it ever was"),
+        }
+        self.export(
+            lambda: [
+                _gauge(*ages[kind], status.age_ms / 1000)
+                for kind, status in backup_times.status().items()
+                if status.has_succeeded
+            ]
+        )
+
+
+class _LoopCollector(Collector):
+    """A collector that is called on the rendering thread, and gathers its metrics on the event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, gather: Callable[[], Iterable[Metric]]) -> None:
+        self._loop, self._gather = loop, gather
+
+    def describe(self) -> Iterable[Metric]:
+        return []  # Registration calls this on the event loop, where `collect` would deadlock.
+
+    def collect(self) -> Iterable[Metric]:
+        async def gather() -> list[Metric]:
+            return list(self._gather())
+
+        # If the event loop is blocked, the scrape fails, which makes the problem visible to monitoring.
+        return asyncio.run_coroutine_threadsafe(gather(), self._loop).result(GATHER_TIMEOUT_SECONDS)
+
+
+def _gauge(name: str, help_text: str, value: float) -> Metric:
+    return GaugeMetricFamily(f"shardkv_{name}", help_text, value=value)
+
+
+def _counter(name: str, help_text: str, value: float) -> Metric:
+    return CounterMetricFamily(f"shardkv_{name}", help_text, value=value)
+
+
+def _labeled_counter(name: str, help_text: str, label: str, values: dict[str, float]) -> Metric:
+    family = CounterMetricFamily(f"shardkv_{name}", help_text, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family
+
+
+def _labeled_gauge(name: str, help_text: str, label: str, values: dict[str, float]) -> Metric:
+    family = GaugeMetricFamily(f"shardkv_{name}", help_text, labels=[label])
+    for key, value in values.items():
+        family.add_metric([key], value)
+    return family
+
+
+def replica_metrics(replica: Replica) -> Iterator[Metric]:
+    yield from _raft_metrics(replica)
+    yield from _pace_metrics(replica.pace_status())
+    if isinstance(replica.machine, ShardMachine):
+        yield from _group_metrics(replica.machine, replica.now_ms())
+    elif isinstance(replica.machine, ControllerMachine):
+        yield from _controller_metrics(replica.machine)
+
+
+def acceptor_metrics(status: Connections) -> Iterator[Metric]:
+    held: dict[str, float] = {"strangers": status.strangers, "known": status.known, "peers": status.peers}
+    yield _labeled_gauge("connections", "Connections by authentication state", "standing", held)
+    slots = dict(zip(held, map(float, status.places), strict=True))
+    yield _labeled_gauge("connection_places", "Connection limits by authentication state", "standing", slots)
+    yield _counter("connections_accepted", "Connections accepted", status.accepted)
+    yield _labeled_gauge(
+        "connections_turned_away",
+        "Connections that this process closed, by reason",
+        "why",
+        {reason: float(count) for reason, count in status.turned_away.items()},
+    )
+    yield _counter(
+        "tls_handshakes",
+        "TLS handshakes started; without TLS, connections from sources with a failed login",
+        status.handshakes_begun,
+    )
+    yield _gauge("tls_handshakes_waiting", "Connections waiting for a handshake", status.handshakes_waiting)
+    yield _gauge("connection_held_bytes", "Bytes buffered for connections", status.held_bytes)
+    yield _counter(
+        "accept_failures", "Accepts that failed for lack of a file descriptor", status.accept_failures
+    )
+
+
+def certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
+    status = certificates.status()
+    yield _gauge(
+        "certificate_expiry_time_seconds",
+        "Earliest expiry time in the TLS certificate's chain",
+        status.expires_at,
+    )
+    if status.revocations_until is not None:
+        yield _gauge(
+            "revocation_list_expiry_time_seconds",
+            "Expiry time of the revocation list, after which no certificate is accepted",
+            status.revocations_until,
+        )
+    yield _gauge(
+        "certificate_warning_time_seconds",
+        "Time from which the TLS certificate, one of its CAs or a revocation list is overdue for renewal",
+        min(expiry.warn_at for expiry in status.expiries),
+    )
+    yield _counter("certificate_reloads", "Reloads of changed TLS files", certificates.reloads)
+    yield _gauge(
+        "certificate_files_broken",
+        "1 while the TLS files cannot be used",
+        float(bool(status.problem or status.defect)),
+    )
+
+
+def _raft_metrics(replica: Replica) -> Iterator[Metric]:
+    raft, node = raft_stats(replica), replica.node
+    applied = replica.machine.applied.index
+    yield _gauge("raft_up", "1 unless a fault has stopped the replica", not node.stopped)
+    yield _gauge("raft_term", "Term", raft.term)
+    yield _gauge("raft_is_leader", "1 at the leader", raft.is_leader)
+    yield _gauge("raft_has_leader", "1 where a leader is known", raft.has_leader)
+    yield _counter("raft_leader_changes", "Leader changes seen by this replica", node.leader_changes)
+    yield _gauge("raft_commit_index", "Last entry known to be committed", raft.commit_index)
+    yield _gauge("raft_applied_index", "Last entry applied", applied)
+    yield _gauge("raft_apply_lag_entries", "Committed and not yet applied", raft.commit_index - applied)
+    yield _gauge("raft_log_entries", "Entries in the log", raft.log_entries)
+    yield _gauge("raft_log_bytes", "Bytes of the entries in the log", raft.log_bytes)
+    yield _gauge(
+        "raft_unsynced_entries",
+        "Entries that are not on this disk yet",
+        raft.unsynced_entries,
+    )
+    yield _gauge(
+        "wall_clock_ahead_seconds",
+        "Offset of this machine's wall clock from its group's time; a replica that differs has a wrong clock",
+        replica.wall_ahead_ms / 1000,
+    )
+    yield _gauge("disk_free_bytes", "Free bytes on the data directory's file system", node.free_bytes)
+    yield _gauge("disk_space_state", "Disk space: 0 enough, 1 low, 2 full", node.space)
+    yield _gauge("disk_room", "The same as disk_space_state, which is the newer name", node.space)
+    yield _gauge(
+        "raft_disk_silent_seconds",
+        "How long the pending log write has waited for the disk",
+        node.disk_stalled_seconds,
+    )
+    corruption = replica.corruption_history
+    yield _counter("damage_found", "State files found corrupt", corruption.found if corruption else 0)
+    yield _counter(
+        "damage_repairs", "Times that the state was repaired", corruption.repaired if corruption else 0
+    )
+    yield _gauge(
+        "damage_found_time_seconds",
+        "When corruption was last found in the state, repaired or not; 0 if never",
+        corruption.history[-1].found_ms / 1000 if corruption and corruption.history else 0,
+    )
+    yield _gauge("raft_state_lost", "1 while the state is corrupt and being repaired", raft.state_lost)
+    yield _gauge("raft_queued_writes", "Writes queued for the disk", node.queued_writes)
+    yield _gauge("raft_waiting_proposals", "Commands that wait to be applied", replica.waiting_proposals)
+    yield _gauge(
+        "raft_waiting_reads", "Read rounds that wait for an index, or to be applied", replica.waiting_reads
+    )
+    yield _gauge("raft_snapshots_sending", "Snapshots being streamed to others", node.snapshots_sending)
+    rejected = {str(sender): float(count) for sender, count in sorted(node.rejections.by_sender.items())}
+    yield _labeled_gauge(
+        "raft_mail_refused",
+        "Raft messages rejected since startup, by sender (0 if unknown)",
+        "replica",
+        rejected,
+    )
+    members = {kind: float(len(nodes)) for kind, nodes in vars(replica.members).items()}
+    yield _labeled_gauge("raft_members", "Replicas of the group", "kind", members)
+    if raft.uncommitted_bytes is not None:
+        yield _gauge("raft_uncommitted_bytes", "Proposed and not yet committed", raft.uncommitted_bytes)
+        lag = {str(peer): float(entries) for peer, (entries, _) in raft.followers.items()}
+        yield _labeled_gauge(
+            "raft_follower_lag_entries", "Entries that a follower has yet to store", "replica", lag
+        )
+        unreachable = {str(peer): float(not is_active) for peer, (_, is_active) in raft.followers.items()}
+        yield _labeled_gauge(
+            "raft_follower_silent",
+            "1 if no reply arrived since the leader's last check",
+            "replica",
+            unreachable,
+        )
+
+
+def _pace_metrics(pace: PaceStatus) -> Iterator[Metric]:
+    yield _labeled_counter(
+        "raft_handovers",
+        "Times that this replica gave up the leadership because it was slow, by what it waited for",
+        "reason",
+        {reason: float(count) for reason, count in pace.handovers.items()},
+    )
+    yield _gauge(
+        "raft_standing_sync_seconds",
+        "Shortest sync of the log in the last few seconds; 0 if there were too few",
+        pace.standing_sync_seconds,
+    )
+    yield _gauge("raft_apply_wait_seconds", "How long committed entries wait to be applied", pace.apply_seconds)
+    yield _labeled_gauge(
+        "raft_follower_rtt_seconds",
+        "Shortest RTT of this leader's heartbeats in the last few seconds",
+        "replica",
+        {number: link.rtt_seconds for number, link in pace.links.items()},
+    )
+
+
+def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:
+    descriptors = machine.ownership.descriptors.values()
+    states = Tally(descriptor.state.name for descriptor in descriptors)
+    yield _gauge("config_num", "Configuration that the group has applied", machine.ownership.config_num)
+    yield _labeled_gauge(
+        "shards", "Shards by state", "state", {state.name: float(states[state.name]) for state in State}
+    )
+    yield _gauge(
+        "shard_changes_waiting",
+        "Configuration changes of shards that wait for an earlier one",
+        sum(len(descriptor.queue) for descriptor in descriptors),
+    )
+    yield _counter("operations", "Writes applied since the start", machine.operations)
+    yield _counter("expired_keys", "Keys that have expired since the start", machine.expiry.expired)
+    yield _counter(
+        "lock_renewals", "Renewals of locks and registrations since the start", machine.locks.renewals
+    )
+    yield _gauge(
+        "locks", "Locks, registrations and slots of semaphores that are held", machine.locks.count_held()
+    )
+    yield _counter(
+        "lock_losses",
+        "Lock renewals since startup that failed because the key had expired or was taken away",
+        machine.locks.failed_renewals,
+    )
+    yield _gauge(
+        "expiry_late_seconds", "How late keys expire, because many are due", machine.expiry.late_ms / 1000
+    )
+    done, conflicts = machine.transactions[Status.OK], machine.transactions[Status.CAS_FAILED]
+    rejected = machine.transactions.total() - done - conflicts
+    yield _labeled_counter(
+        "transactions",
+        "Transactions applied since the start, by their outcome",
+        "outcome",
+        {"done": done, "conflict": conflicts, "refused": rejected},
+    )
+    by_shard = machine.participants.by_shard.values()
+    participants = Tally(state.name for of_shard in by_shard for _, _, state in of_shard.states())
+    yield _labeled_gauge(
+        "transaction_parts",
+        "Participants of cross-group transactions; PREPARED ones lock keys",
+        "state",
+        {state.name: float(participants[state.name]) for state in ParticipantState},
+    )
+    yield _labeled_counter(
+        "transaction_votes",
+        "Votes of shards on cross-group transactions since startup",
+        "vote",
+        {
+            vote.name: float(machine.participants.votes[vote])
+            for vote in (ParticipantStatus.YES, ParticipantStatus.NO)
+        },
+    )
+    begun_ms = [issued_ms for of_shard in by_shard for issued_ms in of_shard.prepared_issue_times_ms()]
+    yield _gauge(
+        "transaction_oldest_seconds",
+        "Age of the oldest undecided cross-group transaction that locks keys here",
+        max(0, now_ms - min(begun_ms, default=now_ms)) / 1000,
+    )
+    scrub = machine.engine.scrub_progress()
+    if scrub:
+        yield _gauge("scrub_bytes_checked", "Bytes that the scrub has read in this round", scrub.bytes_checked)
+        yield _gauge("scrub_bytes_total", "Bytes that a scrub round reads", scrub.bytes_total)
+        yield _counter("scrub_rounds", "Scrub rounds since startup without corruption", scrub.rounds)
+        yield _gauge("scrub_last_round_time_seconds", "End of the last such round", scrub.last_round_at)
+        yield _gauge("scrub_damaged_files", "Corrupt files found by the scrub", len(scrub.damaged))
+    if isinstance(machine.engine, RocksEngine):
+        for name, help_text in ROCKSDB_PROPERTIES.items():
+            yield _gauge(
+                f"rocksdb_{name.replace('-', '_')}", f"RocksDB: {help_text}", machine.engine.property(name)
+            )
+
+
+def _controller_metrics(machine: ControllerMachine) -> Iterator[Metric]:
+    config = machine.config
+    yield _gauge("config_num", "Latest configuration", config.num)
+    yield _gauge("groups", "Groups in the latest configuration", len(config.groups))
+    counts = {str(gid): float(count) for gid, count in config.counts().items()}
+    counts["none"] = float(sum(shard.gid == NO_GROUP for shard in config.by_id.values()))
+    yield _labeled_gauge("group_shards", "Shards by owning group", "gid", counts)
+
+
+def placement_metrics(replica: Replica, nodes: NodeList) -> Iterator[Metric]:
+    assert isinstance(replica.machine, ControllerMachine)
+    placement = {gid: group.addresses for gid, group in replica.machine.config.groups.items()}
+    unsafe = placement_problems(placement | {0: voters(replica)}, nodes)
+    yield _gauge("unsafe_placements", "Hosts and zones without which some group has no majority", len(unsafe))
+    if nodes.nodes:
+        yield from node_metrics(nodes)
+
+
+def node_metrics(nodes: NodeList) -> Iterator[Metric]:
+    rows = node_rows(nodes)
+    assigned = (each for status in nodes.nodes for each in status.replicas if each.state in RUNNING)
+    yield _labeled_gauge(
+        "replica_assigned",
+        "1 for each replica and controller that a node should run",
+        "address",
+        {each.address: 1 for each in assigned},
+    )
+    states = Tally(row["state"] for row in rows)
+    yield _labeled_gauge("nodes", "Nodes by state", "state", {state: states[state] for state in STATES})
+    rows.sort(key=lambda row: row["is_reachable"])  # Of several disks at one address, the running one counts.
+    for name, key, help_text in (
+        ("node_up", "is_reachable", "1 while the node sends heartbeats"),
+        ("node_slots", "slots", "Slots of the node"),
+        ("node_used_slots", "used_slots", "Replicas of groups on the node"),
+        ("node_leaders", "leaders", "Leaders of groups on the node"),
+    ):
+        yield _labeled_gauge(name, help_text, "node", {row["address"]: float(row[key]) for row in rows})
+    yield _gauge("node_problems", "Problems of nodes that `shardkv status` lists", len(node_problems(nodes)))
+    yield _labeled_gauge(
+        "planner_doing", "1 for each change in progress", "what", dict.fromkeys(nodes.doing, 1)
+    )
+    # A countdown in a label would begin a new time series at each scrape.
+    reasons = {re.sub(r"\b\d+ s\b", "N s", reason): 1.0 for reason in nodes.waits}
+    yield _labeled_gauge("planner_waiting", "1 for each reason to wait", "reason", reasons)
+
+
+def problem_metrics(health: Mapping[str, Any]) -> Iterator[Metric]:
+    """The problems and the verdict in the web page's `health` document."""
+    kinds = Tally(problem["kind"] for problem in health["problems"])
+    counts = {str(kind): float(kinds[kind]) for kind in ProblemKind}
+    yield _labeled_gauge("problems", "Problems that `shardkv status` lists, by kind", "kind", counts)
+    is_critical = health["verdict"] == "critical"
+    yield _gauge("unavailable", "1 while some keys cannot be read or written", is_critical)
+
+
+# ---- The HTTP server
+
+
+log = logger_with_aliases("shardkv.observe.metrics", "shardkv.observe.scrapes")
+
+
+class MetricsServer:
+    """Renders a registry with request coalescing: one rendering runs, and waiting requests share the next."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._registry = registry
+        # The renderings that have not started yet, by content type.
+        self._pending: dict[str, asyncio.Task[bytes]] = {}
+        self._render_lock = asyncio.Lock()
+
+    async def respond(self, accept: str = "") -> bytes:
+        """Return the HTTP response to a scrape. `accept` is the request's Accept header."""
+        encode, kind = choose_encoder(accept)
+        if kind not in self._pending:
+            self._pending[kind] = asyncio.get_running_loop().create_task(self._render(encode, kind))
+        return await shielded(self._pending[kind])
+
+    async def _render(self, encode: Callable[[Any], bytes], kind: str) -> bytes:
+        async with self._render_lock:
+            del self._pending[kind]  # Later requests need newer values.
+            try:
+                body = await asyncio.to_thread(encode, self._registry)
+            except TimeoutError as error:  # The event loop was blocked, which monitoring should see.
+                log.warning("cannot gather the metrics: %s", error)
+                return http_response("503 Service Unavailable", b"", "text/plain")
+        return http_response("200 OK", body, kind)

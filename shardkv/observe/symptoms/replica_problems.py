@@ -1,0 +1,549 @@
+"""Diagnoses one replica or one Raft group from status replies, in messages for operators.
+
+A *problem* needs action, and is shown until it is solved. It lists the remedies in order, starting with the one
+that loses the least data. A *note* needs no action. Most notes report a past event, and are shown for a day.
+
+A text claims only what the replies prove. A process that does not reply may have stopped, be frozen, or be cut
+off, so the advice to start it always has a condition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import StrEnum, auto
+from statistics import median
+from typing import Self
+
+from shardkv.observe.symptoms.pods import any_pod
+from shardkv.observe.symptoms.tls_problems import tls_problems
+from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
+from shardkv.wire.util.text import format_time, plural
+
+NOTE_LIFETIME_MS = 24 * 60 * 60 * 1000  # A note about a past event is shown for a day.
+LATE_EXPIRY_SECONDS = 10  # Keys that expire at least this late get a note.
+SHORT_WINDOW_SECONDS = 60  # A change buffer that covers less time than this gets a note.
+USERS_DELAY_SECONDS = 2.0  # A change of the users normally reaches every replica within milliseconds.
+MAX_LAG_ENTRIES = 10_000  # A replica that is further behind the commit index is a problem.
+MAX_CLOCK_SKEW_MS = 2000  # A wall clock that is further from its group's median is a problem.
+STALL_SECONDS = 0.7  # A replica reports a stall once its disk has been silent for this long.
+HANG_FACTOR = 3  # A stall is a hang once it exceeds this multiple of the disk's recent syncs.
+
+NO_USERS = (
+    "does not know the users yet, so it rejects every client: it needs a reply from the controllers. "
+    "Start them if they have stopped, and make sure that it can reach them"
+)
+FREE_SPACE = "Free some space there"
+START_IF_STOPPED = "start it if it has stopped. If it runs, it is frozen or cut off: read its log"
+
+
+class ProblemKind(StrEnum):
+    """The kinds of problems. `tests/cli/test_advice.py` causes each one, and follows its advice."""
+
+    ARCHIVE_STOPPED = auto()
+    BACKUP_OVERDUE = auto()
+    BEHIND = auto()
+    CANNOT_MOVE = auto()
+    CERTIFICATE = auto()
+    CLOCK = auto()
+    CONNECTIONS = auto()
+    DAMAGED = auto()
+    DISK_HANGS = auto()
+    DISK_LOST = auto()
+    GIVEN_UP = auto()
+    GUESSABLE_SECRET = auto()
+    LOGIN = auto()
+    LOOKUP = auto()
+    LOST_GROUP = auto()
+    LOST_MAP = auto()
+    MAP_IN_DOUBT = auto()
+    NODE = auto()
+    NO_ACCESS_CONTROL = auto()
+    NO_GROUP = auto()
+    NO_LEADER = auto()
+    NO_MAJORITY = auto()
+    NO_TLS = auto()
+    NO_USERS = auto()
+    NO_WRITES = auto()
+    OLD_USERS = auto()
+    ONE_REPLICA = auto()  # A group has too few voters. Metrics and `status --json` publish this name.
+    OTHER_DISK = auto()
+    OTHER_MAP = auto()
+    PLACEMENT = auto()
+    READ_ONLY = auto()
+    RESTORING = auto()
+    SILENT = auto()
+    SILENT_GROUP = auto()
+    SLOW_DISK = auto()
+    SLOW_LINK = auto()
+    SPACE = auto()
+    STUCK = auto()
+    SUSPECT_DISK = auto()
+    UNDECIDED = auto()
+
+
+class Problem(str):
+    """A message that says what is wrong and what to do, tagged with its kind."""
+
+    kind: ProblemKind
+    gid: int | None = None  # The affected group, if there is exactly one.
+    address: str = ""  # The affected replica or node, if there is exactly one.
+
+    def __new__(cls, kind: ProblemKind, text: str, address: str = "") -> Self:
+        problem = super().__new__(cls, text)
+        problem.kind = kind
+        problem.address = address
+        return problem
+
+    def with_prefix(self, prefix: str) -> Problem:
+        """The same problem with a prefix, which usually names the affected process."""
+        return Problem(self.kind, f"{prefix}{self}")
+
+
+# ---- Problems of one replica
+
+
+def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool = False) -> list[Problem]:
+    """The problems of a reachable one of a group's `replicas`, each worded to follow its address."""
+    commit_index = max(each.commit_index for each in reachable(replicas).values())
+    has_leader = leader_among(replicas.values()) is not None
+    found = []
+    if status.space != "ENOUGH":
+        found.append(Problem(ProblemKind.SPACE, f" {_describe_space(status)}. {FREE_SPACE}"))
+    if not status.knows_users:
+        found.append(Problem(ProblemKind.NO_USERS, f" {NO_USERS}"))
+    if disk_hangs(status):
+        text = f": {status.disk}, {_effect_of_hang(status, replicas)}. Replace the disk if this lasts"
+        found.append(Problem(ProblemKind.DISK_HANGS, text))
+    found += [
+        Problem(ProblemKind.CONNECTIONS, f" {text}: raise its limit of open files")
+        for text in _connection_limits(status)
+    ]
+    found += [
+        Problem(ProblemKind.CERTIFICATE, f" {text}")
+        for text in tls_problems(status.certificates, status.wall_ms / 1000)
+    ]
+    disk_problems = _disk_identity_problems(status, has_leader, has_nodes, bool(any_pod(replicas)))
+    found += [problem.with_prefix(" ") for problem in disk_problems]
+    found += [problem.with_prefix(": ") for problem in corruption_problems(status)]
+    lag = commit_index - status.applied_index
+    # Without a working disk or a leader, the replica does not catch up, and another problem names the cause.
+    can_catch_up = has_leader and not disk_hangs(status) and status.space != "FULL"
+    if lag > MAX_LAG_ENTRIES and can_catch_up:
+        text = (
+            f" is {lag:,} entries behind. It catches up by itself; "
+            f"if the number grows, its disk or network is too slow: {relocation_advice(has_nodes)}"
+        )
+        found.append(Problem(ProblemKind.BEHIND, text))
+    return found
+
+
+def relocation_advice(has_nodes: bool) -> str:
+    """How to take a replica off its machine."""
+    if has_nodes:
+        return "decommission its node once another one can take its replicas"
+    return "move it to another machine"
+
+
+def disk_hangs(status: ReplicaStatus) -> bool:
+    """Whether the disk has stopped replying. A slow disk also stalls for each sync, but completes them."""
+    if status.disk == "ok":
+        return False
+    pace = status.pace or PaceStatus()
+    return max(pace.sync_seconds, STALL_SECONDS) > HANG_FACTOR * pace.standing_sync_seconds
+
+
+def _effect_of_hang(status: ReplicaStatus, replicas: Statuses) -> str:
+    """What the hung disk of this replica means for its group."""
+    leader = leader_among(replicas.values())
+    if leader is None:
+        return "and its group has no leader"
+    if leader is status:
+        return "and this replica is the leader, so its group's writes wait"
+    if disk_hangs(leader) or _blocking_voters(leader, replicas):
+        return "and too few other replicas work, so its group's writes wait"
+    return "but another replica leads"
+
+
+def _blocking_voters(member: ReplicaStatus, replicas: Statuses) -> list[str]:
+    """Describe each voter that is unreachable or has a hung disk. Empty if the other voters are a majority."""
+    by_number = {str(status.replica): status for status in reachable(replicas).values()}
+    for voters in (member.members.voters, member.members.outgoing):
+        reasons = []
+        for number, address in voters.items():
+            name = address or f"replica {number}"
+            if number not in by_number:
+                reasons.append(f"{name} does not answer")
+            elif disk_hangs(by_number[number]):
+                reasons.append(f"the disk of {name} hangs")
+        if reasons and 2 * len(reasons) >= len(voters):
+            return reasons
+    return []
+
+
+def _describe_space(status: ReplicaStatus) -> str:
+    if status.volume and status.volume.scarce_inodes is not None:
+        return f"has {plural(status.volume.scarce_inodes, 'inode')} left on its disk ({status.space})"
+    return f"has {status.free_bytes / 1e6:,.0f} MB left on its disk ({status.space})"
+
+
+def _connection_limits(status: ReplicaStatus) -> Iterator[str]:
+    """Describe each limit that keeps a replica from accepting more connections."""
+    connections = status.connections
+    if connections.accepting_pauses:
+        yield "accepts no connections now, because it has no free file descriptor"
+    counts = {"strangers": connections.strangers, "known": connections.known}
+    for (kind, count), limit in zip(counts.items(), connections.places, strict=False):
+        if count >= limit:
+            yield f"has reached its limit of connections ({kind}: {limit}), and closes idle ones"
+
+
+def _disk_identity_problems(
+    status: ReplicaStatus, has_leader: bool, has_nodes: bool, is_in_pods: bool
+) -> Iterator[Problem]:
+    """Report that this replica's disk, or a peer's, is not the one that is registered with the group."""
+    disks, gid, replica = status.disks, status.gid, status.replica
+
+    def given_up(node: int | str) -> str:
+        stop = "delete its pod together with its claim" if is_in_pods else "stop that node"
+        return "`shardkv recover` has given it up. " + (
+            f"Its node stops it once that reaches the controllers. If this lasts, {stop}, because its "
+            "old replicas may serve outdated data"
+            if has_nodes
+            else "Stop it, move its directory away, start it with --join, and add it: "
+            f"`shardkv admin member add {gid} {node}=HOST:PORT`"
+        )
+
+    def other_disk(node: int | str, text: str) -> str:
+        if has_nodes:  # Only the planner changes the members.
+            return "its directory is not the one that the group knows. Mount the original disk of its node"
+        return f"{text}: `shardkv admin member replace {gid} {node} {node}=HOST:PORT`"
+
+    if disks.is_given_up:
+        yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {given_up(replica)}")
+    elif status.has_wrong_disk and not has_leader and not has_nodes:
+        yield Problem(
+            ProblemKind.DISK_LOST,
+            f"has lost its disk, and its group has no leader that could accept disk {disks.incarnation}: "
+            "start the group's other replicas first",
+        )
+    elif status.has_wrong_disk:
+        text = (
+            f"its disk is {disks.incarnation}, but the group knows replica {replica} with disk "
+            f"{disks.known_as}. Start it on that disk's directory, or let the group accept the new one"
+        )
+        yield Problem(ProblemKind.OTHER_DISK, f"takes no part: {other_disk(replica, text)}")
+    for node, incarnation in disks.refuses.items():
+        text = (
+            f"they come from disk {incarnation}, but the group knows another disk. Start that replica on its "
+            "old directory, or accept the new disk"
+        )
+        if int(node) in disks.given_up:
+            yield Problem(ProblemKind.GIVEN_UP, f"drops messages from replica {node}: {given_up(node)}")
+        else:
+            yield Problem(
+                ProblemKind.OTHER_DISK, f"drops messages from replica {node}: {other_disk(node, text)}"
+            )
+
+
+def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None) -> list[Problem]:
+    """Report a replica whose users are older than those of `controller`, the controller's leader.
+
+    Releases before 0.4 report no version of the users, and cannot be checked.
+    """
+    if controller and controller.revoked_certificates and status.revoked_certificates is None:
+        return [Problem(ProblemKind.OLD_USERS, " runs a version that accepts revoked certificates: upgrade it")]
+    if not controller:
+        return []
+    own, latest = status.users_version, controller.users_version
+    if own is None or latest is None:
+        return []
+    if own >= latest or controller.users_age_seconds < USERS_DELAY_SECONDS:
+        return []
+    text = (
+        f" has an out-of-date copy of the users (version {own}, not {latest}), so it may accept removed users "
+        "and reject new ones. Make sure that it can reach the controllers at "
+        f"{', '.join(controller.members.voters.values())}, and read its log"
+    )
+    return [Problem(ProblemKind.OLD_USERS, text)]
+
+
+def corruption_problems(status: ReplicaStatus) -> list[Problem]:
+    """Report corruption of a replica's state that is not repaired yet, and a disk that keeps causing it."""
+    found = []
+    corruption = status.damage or Damage()
+    if corruption.state_lost:
+        found.append(
+            Problem(ProblemKind.DAMAGED, f"{_last_corruption(corruption)}; {describe_repair(corruption)}")
+        )
+    if corruption.suspect_disk:
+        text = "corruption keeps recurring, probably because of the disk: replace the disk"
+        found.append(Problem(ProblemKind.SUSPECT_DISK, text))
+    return found
+
+
+def _last_corruption(corruption: Damage) -> str:
+    last = corruption.last
+    return f"{last.file} was found corrupt at {format_time(last.found_ms)} ({last.why})"
+
+
+def describe_repair(corruption: Damage) -> str:
+    """Describe the progress of the repair of a corrupt state, or what the repair is waiting for."""
+    if corruption.refused:
+        source = f"of replica {corruption.repairing_from} " if corruption.percent is not None else ""
+        return (
+            f"the snapshot {source}cannot be installed: {corruption.refused}. Free some space. The "
+            "quarantined files use space too: if another replica is intact, delete `*.damaged` in the data "
+            "directory"
+        )
+    if corruption.percent is not None:
+        return f"being repaired from replica {corruption.repairing_from}, {corruption.percent} %"
+    if corruption.leader:
+        return "waiting for the leader's snapshot"
+    if corruption.alone:
+        return (
+            "no other replica has a copy, so nothing can repair it: the replica serves nothing, and its "
+            "corrupt files are kept; restore a backup into a new group"
+        )
+    return "waiting for a leader: only a replica without corruption can repair it"
+
+
+def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
+    """Advice for an unreachable replica, given the status of its group's leader."""
+    if not leader:
+        return START_IF_STOPPED
+    number = next((node for node, at in leader.members.voters.items() if at == address), "")
+    if not number:
+        return START_IF_STOPPED
+    return (
+        f"{START_IF_STOPPED}. If its disk is lost, start it on an empty directory, then run "
+        f"`shardkv admin member replace {leader.gid} {number} {number}={address}`"
+    )
+
+
+# ---- Problems of one group
+
+
+def lost_group_advice(gid: int) -> str:
+    """The last resort for a group whose disks are all lost."""
+    return (
+        f"`shardkv admin leave {gid} --data-is-lost` shows which keys are lost, and how the cluster goes on "
+        "without them"
+    )
+
+
+def election_advice(replicas: Statuses) -> str:
+    """Advice for a group without a leader, most of whose voters run."""
+    newest = max(reachable(replicas).values(), key=lambda status: status.log_position, default=None)
+    reasons = _blocking_voters(newest, replicas) if newest else []
+    if reasons:
+        return f"an election needs a majority, but {', and '.join(reasons)}"
+    return "wait some seconds for an election. If it fails, check the network and the replicas' logs"
+
+
+def follower_of_unseen_leader(replicas: Statuses) -> ReplicaStatus | None:
+    """A replica that is in touch with a leader which has not replied to us, if there is one."""
+    followers = [each for each in reachable(replicas).values() if replicas.get(each.leader, each) is None]
+    return max(followers, key=lambda status: status.applied_index, default=None)
+
+
+def unseen_leader_problem(name: str, follower: ReplicaStatus) -> Problem:
+    return Problem(
+        ProblemKind.NO_LEADER,
+        f"{name} has no leader that replies to this machine, but a replica still follows {follower.leader}. If "
+        "that has just failed, wait some seconds for an election. Otherwise only the link from here is broken, "
+        "so clients on this machine can read, but not write: repair the link",
+    )
+
+
+def no_leader_problem(name: str, gid: int, replicas: Statuses) -> Problem:
+    """Report a group without a reachable leader, with recovery steps if its quorum may be lost."""
+    intact = {address: status for address, status in reachable(replicas).items() if not status.has_wrong_disk}
+    if not intact:
+        addresses = ", ".join(replicas) or "none is known"
+        text = f"{name} has no leader that replies: start its replicas ({addresses}) if they have stopped"
+        if gid:
+            text += f". If all of their disks are lost, {lost_group_advice(gid)}"
+        return Problem(ProblemKind.SILENT_GROUP, text)
+    survivor = max(intact, key=lambda address: intact[address].log_position)
+    voters = intact[survivor].members.voters
+    present = {str(status.replica) for status in intact.values()}
+    lost = [address or f"replica {node}" for node, address in voters.items() if node not in present]
+    if not lost or 2 * len(lost) < len(voters):
+        return Problem(ProblemKind.NO_LEADER, f"{name} has no leader that replies: {election_advice(replicas)}")
+    verb, pronoun = ("is", "it") if len(lost) == 1 else ("are", "them")
+    return Problem(
+        ProblemKind.NO_MAJORITY,
+        f"{name} has no leader that replies, because it has no majority: {', '.join(lost)} {verb} down or "
+        f"without the old disk. Start or restart {pronoun} on the old data. Only if that is lost for good, "
+        f"stop the replica at {survivor}, which has the newest log, run `shardkv recover DATA "
+        f"--writes-may-be-lost --address {survivor}` on its directory, and start it again",
+    )
+
+
+def commit_blocker(name: str, replicas: Statuses) -> str:
+    """Explain why a leader can commit no entry, not even a delete. Empty if it can, or if there is no leader.
+
+    A follower with a FULL disk accepts no entries, but still replies to its leader. So the group keeps its
+    leader and serves reads.
+    """
+    leader = leader_among(replicas.values())
+    if leader is None:
+        return ""
+    statuses = reachable(replicas).values()
+    by_number = {str(status.replica): status for status in statuses}
+    full = {str(status.replica) for status in statuses if status is not leader and status.space == "FULL"}
+    for voters in (leader.members.voters, leader.members.outgoing):
+        unable = {node: address for node, address in voters.items() if node in full or node not in by_number}
+        # Without a full disk among them, this is a lost majority, which other problems report.
+        has_full_disk = not full.isdisjoint(unable)
+        if has_full_disk and 2 * len(unable) >= len(voters):
+            reasons = []
+            for node, address in unable.items():
+                who = address or f"replica {node}"
+                what = _describe_space(by_number[node]) if node in by_number else "does not answer"
+                reasons.append(f"{who} {what}")
+            return f"{name} accepts no writes, not even deletes: {'; '.join(reasons)}"
+    return ""
+
+
+def single_voter_problems(name: str, gid: int, leader: ReplicaStatus | None) -> list[Problem]:
+    """Report a group that `shardkv recover` has left with a single voter."""
+    if leader is None or not leader.lost_replicas or len(leader.members.voters) > 1:
+        return []
+    text = (
+        f"{name} has only one replica left since `shardkv recover`, so the loss of one more disk loses its "
+        "data. Start new replicas on empty directories with --join, and add each: `shardkv admin member add "
+        f"{gid} {leader.lost_replicas[0]}=HOST:PORT`"
+    )
+    return [Problem(ProblemKind.ONE_REPLICA, text)]
+
+
+def catch_up_problems(name: str, leader: ReplicaStatus | None, replicas: Statuses) -> list[Problem]:
+    """Report each follower that cannot catch up with the leader, and why."""
+    if not leader:
+        return []
+    found = []
+    for node, address in leader.members.everyone():
+        reason = catch_up_obstacle(leader.catching_up.get(node), replicas.get(address))
+        if reason:
+            text = f"{name}: replica {node} at {address} cannot catch up: {reason}"
+            found.append(Problem(ProblemKind.BEHIND, text))
+    return found
+
+
+def catch_up_obstacle(progress: CatchUp | None, status: ReplicaStatus | None) -> str:
+    """Why a follower cannot catch up, or "". `progress` is the leader's report, and `status` its own."""
+    if progress is None:
+        return ""
+    failures = progress.failed_snapshots
+    if failures and status and status.snapshot_rejection:
+        return f"it rejects the snapshot: {status.snapshot_rejection}"
+    if failures and status and status.space == "FULL":
+        return f"it {_describe_space(status)}. {FREE_SPACE}"
+    if failures > 1:
+        return f"{failures} transfers of a snapshot have failed. Check that it runs, and read its log"
+    return progress.reason
+
+
+def _describe_catch_up(node: str, progress: CatchUp) -> str:
+    if not progress.is_sending:
+        return f"replica {node} is catching up, and lacks {progress.lag_entries:,} entries"
+    if progress.snapshot_bytes is None:
+        return f"replica {node} gets a snapshot once the leader has verified it"
+    sent, total = progress.sent_bytes or 0, progress.snapshot_bytes
+    return f"replica {node} has received {100 * sent // max(1, total)} % of a snapshot of {total / 1e6:,.1f} MB"
+
+
+def clock_problems(name: str, statuses: Mapping[str, ReplicaStatus]) -> list[Problem]:
+    """Report each replica whose wall clock is far from the median of its group."""
+    median_ms = median(status.wall_ahead_ms for status in statuses.values()) if statuses else 0
+    found = []
+    for address, status in statuses.items():
+        skew_ms = status.wall_ahead_ms - median_ms
+        if abs(skew_ms) > MAX_CLOCK_SKEW_MS:
+            direction = "ahead of" if skew_ms > 0 else "behind"
+            text = (
+                f"{name}: the wall clock of {address} is {abs(skew_ms) / 1000:,.0f} s {direction} those of the "
+                "others: set it right"
+            )
+            found.append(Problem(ProblemKind.CLOCK, text))
+    return found
+
+
+def map_problems(controllers: Statuses) -> list[Problem]:
+    """Report that the controllers have lost the shard map, or its latest changes, which groups still have."""
+    statuses = reachable(controllers).values()
+    if any(status.in_doubt for status in statuses):
+        text = (
+            "since `shardkv recover`, the controllers may lack the last changes of the map. The groups have "
+            "them, and serve meanwhile: run `shardkv admin rebuild-map`"
+        )
+        return [Problem(ProblemKind.MAP_IN_DOUBT, text)]
+    foreign = {group.gid: ", ".join(group.addresses) for status in statuses for group in status.strangers}
+    if not foreign or any(status.has_map for status in statuses):
+        has_nodes = any(status.has_nodes for status in statuses)
+        return [_foreign_group_problem(gid, addresses, has_nodes) for gid, addresses in sorted(foreign.items())]
+    groups = "; ".join(f"group {gid} at {addresses}" for gid, addresses in sorted(foreign.items()))
+    text = (
+        f"the controllers do not have the map that these groups follow: {groups}. If the controllers' disks "
+        "are lost, run `shardkv admin rebuild-map`, which rebuilds the map from the groups. Do not join a "
+        "group before that"
+    )
+    return [Problem(ProblemKind.LOST_MAP, text)]
+
+
+def _foreign_group_problem(gid: int, addresses: str, has_nodes: bool) -> Problem:
+    if has_nodes:
+        advice = "Unless it is paused, the planner stops the group, and keeps its directories"
+    else:
+        advice = (
+            "If it has no keys that are missing here, stop it, move its directories away, start it on empty "
+            f"ones, and run `shardkv admin join {gid} ADDRESSES`"
+        )
+    text = f"group {gid} at {addresses} follows another map than the controllers, so it takes no part"
+    return Problem(ProblemKind.OTHER_MAP, f"{text}. {advice}")
+
+
+# ---- Notes
+
+
+def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
+    """Format the notes about one replica."""
+    lines = []
+    corruption, truncation = status.damage, status.log_cut
+    if corruption and not corruption.state_lost:
+        last = corruption.last
+        if _is_recent(corruption.now_ms, last.repaired_ms):
+            source = f" from replica {last.repaired_from}" if last.repaired_from else " from its log"
+            lines.append(f"{_last_corruption(corruption)}; repaired{source} at {format_time(last.repaired_ms)}")
+    if truncation and _is_recent(status.wall_ms, truncation.at_ms):
+        lines.append(
+            f"its start at {format_time(truncation.at_ms)} cut {truncation.bytes:,} bytes of an "
+            "unfinished write from the end of its log, as after a crash (corruption there looks the same, "
+            "and the leader resends what is missing)"
+        )
+    lines += [
+        f"replica {node} had lost the end of its log, entry {index:,} and perhaps more, after it had "
+        "acknowledged it. The leader has sent it again; replace that replica's disk, then run "
+        + ("`shardkv status`" if has_nodes else "`shardkv admin member replace`")
+        for node, index in status.forgot.items()
+    ]
+    lines += [_describe_catch_up(node, progress) for node, progress in status.catching_up.items()]
+    preferred = status.preferred_leader
+    if status.is_leader and preferred not in (0, status.replica):
+        lines.append(f"replica {preferred} is preferred as the leader, and takes over once it is up to date")
+    late = status.expiry_late_ms // 1000
+    if late >= LATE_EXPIRY_SECONDS:
+        lines.append(f"keys expire {late} s late, because many are due at once")
+    window = status.watch_window_seconds
+    if window is not None and window < SHORT_WINDOW_SECONDS and status.watchers:
+        lines.append(
+            f"it buffers the changes of the last {window} s only, because there are so many: a watcher that is "
+            "disconnected for longer must read all of its keys again"
+        )
+    return lines
+
+
+def _is_recent(now_ms: int, at_ms: int) -> bool:
+    """Whether `at_ms` is within a day of now. A time further in the future comes from a wrong clock."""
+    return abs(now_ms - at_ms) < NOTE_LIFETIME_MS

@@ -1,0 +1,12 @@
+"""The work for which a controller's process calls the other processes of the cluster.
+
+A risky admin request is checked with the affected processes before it is proposed. After a change of the users,
+the reply waits until the processes enforce it. Begin with `preflight.py`:
+
+    preflight.py            the checks before a request is proposed
+    revocation_checks.py    the check of a revocation
+    users_wait.py           the wait after a change of the users
+    process_list.py         lists the processes for that check and that wait
+    secret_renewal.py       rotates the cluster's secret at all processes
+    problem_metrics.py      exports the problems that `shardkv status` lists
+"""

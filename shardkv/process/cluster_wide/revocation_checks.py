@@ -1,0 +1,113 @@
+"""The preflight check of a revocation (`preflight.py`): every process must be able to enforce it, and it must
+neither cut off a replica nor lock out the admins.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from functools import partial
+
+from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
+from shardkv.process.cluster_wide.process_list import Processes, list_processes
+from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
+from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
+from shardkv.shardctrler.server import ControllerServer
+from shardkv.shardctrler.shardctrler_pb2 import Revoke
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Rejection
+from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS, fetch_status
+from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.upgrades import UPGRADE_FIRST
+
+
+def check_admin_remains(accounts: Accounts, request: Revoke, caller: str) -> None:
+    """Raise AdminRejection if the request takes an admin's certificate, and no admin is known to keep one.
+
+    The state machine assumes that every admin has a certificate until one of theirs is revoked. But an admin
+    may have only a token, which is no way in, because every connection needs a certificate. The stricter rule
+    is here, because controllers of all versions must apply a log entry alike.
+    """
+    if request.force or not accounts.enabled:
+        return
+    admins = {user.name for user in accounts.users.values() if user.role is Role.ADMIN}
+    new = [each for each in request.certificates if each.id not in accounts.revoked]
+    revokes_caller = any(each.id == request.caller for each in new)
+    affected = {each.user for each in new}
+    certified = set(request.certified)
+    if revokes_caller:
+        affected.add(caller)  # An admin with a token may have connected with somebody else's certificate.
+    else:
+        certified.add(caller)
+    if admins & affected and not admins & certified:
+        reason = (
+            f"no admin would have a certificate left, as far as is known ({', '.join(sorted(admins))}), and a "
+            "token alone does not connect: run this command as an admin whose certificate stays valid, or "
+            "create one with `shardkv certs` or your own CA first"
+        )
+        raise AdminRejection(RejectionCode.NO_ADMIN, f"{reason}{FORCE_ADVICE}")
+
+
+async def check_revocation(
+    server: ControllerServer,
+    dialer: Dialer,
+    revoked: Collection[bytes],
+    force: bool,
+    allows_silent: bool = False,
+) -> None:
+    """Raise AdminRejection if a process is too old to check certificates. Unless `force` is set, also raise it
+    if a replica uses one of the `revoked` certificates, or if a process does not reply. `allows_silent` waives
+    only the last of these.
+    """
+    processes = list_processes(server)
+    needs_replies = not (force or allows_silent)
+    # A process that is merely late must not cause a rejection.
+    timeout = INTERACTIVE_TIMEOUT_SECONDS if needs_replies else STATUS_TIMEOUT_SECONDS
+    replies = await _poll(processes, dialer, timeout)
+    for address, status in replies.items():
+        if status.revoked_certificates is None:
+            reason = f"{address} runs a version that does not check revocations: {UPGRADE_FIRST}"
+            raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
+    if force:
+        return
+    remedy = (
+        "decommission its node with --wait, which needs three other nodes"
+        if processes.supervisors
+        else "replace it"
+    )
+    for address, status in replies.items():
+        if address not in processes.supervisors and bytes.fromhex(status.certificates.id) in revoked:
+            reason = f"the replica at {address} would be locked out: give it a new certificate, or {remedy}"
+            raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
+    silent = processes.needed - replies.keys()
+    if silent and needs_replies:
+        reason = (
+            f"{min(silent)} does not reply, so it may be too old or use the certificate: "
+            "start it, unless you want to lock it out"
+        )
+        raise AdminRejection(RejectionCode.UNSAFE, f"{reason}{FORCE_ADVICE}")
+
+
+async def _poll(processes: Processes, dialer: Dialer, timeout: float) -> dict[str, ReplicaStatus]:
+    """The statuses of the processes that reply, in the order of their addresses."""
+    statuses: dict[str, ReplicaStatus | None] = {}
+    rejections: dict[str, Rejection] = {}
+    fetch = partial(fetch_status, dialer, timeout=timeout)
+
+    async def poll_one(address: str) -> None:
+        if address in processes.controllers:
+            statuses[address] = await fetch(address, "ctl.status", rejections=rejections)
+        elif address in processes.supervisors:
+            statuses[address] = await fetch(address, "node.status", rejections=rejections)
+            if address in rejections:
+                # A supervisor of release 0.7 can only redirect. An empty status marks it as too old.
+                redirects: dict[str, str] = {}
+                await fetch(address, "ctl.status", redirects=redirects)
+                statuses[address] = ReplicaStatus() if redirects else None
+        else:
+            statuses[address] = await fetch(address, "kv.status", payload=WITHOUT_SIZES, rejections=rejections)
+
+    await asyncio.gather(*map(poll_one, processes.needed | processes.others))
+    # The map lacks the learners, so a second round polls the members that the replies have named.
+    members = {address for each in statuses.values() if each for _, address in each.members.everyone()}
+    await asyncio.gather(*map(poll_one, members - {"", *statuses}))
+    return {address: status for address, status in sorted(statuses.items()) if status}

@@ -1,0 +1,119 @@
+"""Detects the replicas of a local cluster that have lost their disks, and explains how to repair them.
+
+A replica on an empty directory has forgotten its votes and the entries that it acknowledged. Starting it as if
+nothing had happened could violate Raft's safety, so `shardkv up` leaves it stopped and prints the steps
+instead.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from shardkv.observe.symptoms.replica_problems import lost_group_advice
+from shardkv.process.local_cluster import (
+    Cluster,
+    Process,
+)
+from shardkv.wire.status import Statuses
+
+
+def lost_replicas(cluster: Cluster) -> list[Process]:
+    """Return the stopped replicas whose directory had data and is now empty."""
+    return [process for process in cluster.members if process.is_lost and not process.running]
+
+
+def lost_groups(cluster: Cluster) -> list[int]:
+    """Return the groups that have lost all their disks."""
+    lost = lost_replicas(cluster)
+    kept = {process.gid for process in cluster.members if process.role == "group" and process not in lost}
+    return sorted({process.gid for process in lost if process.role == "group"} - kept)
+
+
+def has_lost_quorum(cluster: Cluster, replicas: Statuses) -> bool:
+    """Return whether a group has lost so many disks that none of its replicas can win an election.
+
+    That is so if, in the membership that each surviving replica reports, at least half of the voters are lost.
+    """
+    lost = {process.address for process in lost_replicas(cluster)}
+    if any(status is None and address not in lost for address, status in replicas.items()):
+        return False  # A replica that is still starting may have a different membership.
+    statuses = [status for status in replicas.values() if status]
+    if not statuses or any(status.is_leader for status in statuses):
+        return False
+    memberships = [status.members.voters.values() for status in statuses]
+    return all(2 * len(lost.intersection(voters)) >= len(voters) for voters in memberships)
+
+
+def repair_advice(cluster: Cluster, lost: Sequence[Process]) -> Iterator[str]:
+    """Yield repair instructions for each group that is lost entirely, and for each other replica in `lost`."""
+    lost_gids = set(lost_groups(cluster)) & {process.gid for process in lost if process.role == "group"}
+    for gid in sorted(lost_gids):
+        directories = ", ".join(process.data for process in lost if process.gid == gid)
+        yield (
+            f"group {gid} was not started: its directories have lost their data or are not mounted "
+            f"({directories}). Mount them and run `up` again. If the data is lost, {lost_group_advice(gid)}. "
+            "After that, `up` starts the group anew"
+        )
+    for process in lost:
+        if process.role == "group" and process.gid in lost_gids:
+            continue
+        if process.retired:
+            yield (
+                f"{process.role} at {process.address} has lost its data, and the others go on without it. "
+                f"To have it back, {_rejoin_steps(cluster, process)}"
+            )
+            continue
+        yield (
+            f"{process.role} at {process.address} was not started: its directory {process.data} has lost its "
+            "data or is not mounted. Mount the directory and run `up` again. If the data is lost, "
+            f"{_recovery_steps(cluster, process)}"
+        )
+
+
+def _recovery_steps(cluster: Cluster, process: Process) -> str:
+    """Return the steps that bring a lost replica back, depending on how many of its group survive."""
+    members = [member for member in cluster.members if (member.role, member.gid) == (process.role, process.gid)]
+    survivors = [member for member in members if not member.is_lost]
+    start = (
+        "start the replica on the empty directory with its usual command: "
+        f"{shlex.join(cluster.command(process))}"
+    )
+    if 2 * len(survivors) > len(members):
+        number = process.index + 1
+        return (
+            f"{start}; then add it to the group: shardkv admin member replace {process.gid} {number} "
+            f"{number}={process.address}"
+        )
+    if not survivors:
+        return (
+            f"{start}; do so for each controller, then make the map again from the groups: shardkv admin "
+            "rebuild-map"
+        )
+    have_data = "has its data" if len(survivors) == 1 else "have their data"
+    few = f"only {len(survivors)} of {len(members)} replicas {have_data}, so"
+    if len(survivors) > 1:
+        alone = (
+            "the one with the newest log has to continue alone first: `shardkv status` names it, and the "
+            "commands"
+        )
+    else:
+        (survivor,) = survivors
+        alone = (
+            f"{survivor.address} has to continue alone first: unless it does already, stop it, run `shardkv "
+            f"recover {shlex.quote(survivor.data)} --writes-may-be-lost --address {survivor.address}`, and run "
+            "`up` again"
+        )
+    return f"{few} {alone}. After that, {_rejoin_steps(cluster, process)}"
+
+
+def _rejoin_steps(cluster: Cluster, process: Process) -> str:
+    """Return the steps that add a replica again after its group has removed it."""
+    command = cluster.command(process)
+    if "--peers" in command:
+        position = command.index("--peers")
+        command[position : position + 2] = ["--join", process.address]
+    return (
+        f"start this replica as a new one, {shlex.join(command)}, and add it: "
+        f"`shardkv admin member add {process.gid} {process.index + 1}={process.address}`"
+    )
