@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/error_kinds.py docs/excerpts.py docs/site
+SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/excerpts.py docs/reference docs/site
 PROTOS := $(wildcard proto/*/*.proto)
 
 SEEDS ?= 200
@@ -87,8 +87,7 @@ lint: $(VENV)/.quick
 unit: $(VENV)/.compiled
 	$(BIN)/python -m pytest -n 2 --dist worksteal --tier quick --hypothesis-profile quick
 
-# Regenerates the reference pages from the docstrings, the help texts and the .proto files, and the tour's
-# excerpts from the source.
+# Regenerates the reference pages and the tour's excerpts from the source.
 reference: venv
 	$(BIN)/python docs/generate.py
 

@@ -1,28 +1,56 @@
 """The audit log: records logins, denials and changes as JSON Lines.
 
-    time      ISO 8601, UTC
-    kind      connection, tls, login, login refused, denied, busy, admin, read-all, certificate, left-out
-              or torn
-    who       the name of the user or the certificate, if it is known
-    address   where the connection comes from
-    listener  main (streams and gRPC), stream, grpc, page or metrics
-    what      the method; for admin requests, also their arguments; for logins, see below
-    allowed   true or false
-    why       the reason for a rejection, or for a step of the nodes' planner
-    serial    the serial number of the connection's certificate, as `admin revoke` prints it
-    verified  false if TLS has rejected that certificate, so that `serial` and `who` may be forged
-    origin_address, origin_serial
-              the gRPC caller for whose call another process has opened the connection, as it reports
-    left_out  how many lines of this kind and user were dropped before this one
+docs/audit-reference.md is generated from the next two tables. A line has these fields:
 
-The kind `busy` means that a quota was exceeded, and `read-all` stands for a backup. A line of the kind `torn`
-replaces the incomplete end that a power cut has left in the file, and its `what` has the text of that end.
+    time            The time of the event, in ISO 8601 and UTC, with milliseconds.
+    kind            The kind of the event, which the next table explains.
+    who             The name of the user or the certificate. It is `operator` for the cluster's secret, and like
+                    `replica 4 of group 1` for a process of the cluster. In a line of the kind `login refused`,
+                    it is only what the caller claims.
+    address         The host and port from which the connection comes.
+    listener        Where the event happened: `main` for the main port, `stream` or `grpc` for one of that
+                    port's two protocols, `page` for the web page, or `metrics`.
+    what            What was attempted. Its form depends on the kind.
+    allowed         Whether the attempt was permitted, as `true` or `false`.
+    why             The reason for a rejection, or for a step of the nodes' planner. It is present if there is
+                    one.
+    serial          The serial number of the connection's certificate, as `admin revoke` prints it. It is
+                    present if the certificate is known.
+    verified        It is present, and `false`, if that certificate could not be verified. Then `serial` and
+                    `who` may be forged.
+    origin_address  The address of the gRPC caller for whose call another process has opened the connection, as
+                    that process reports it. It is present only for such a connection.
+    origin_serial   The serial number of that caller's certificate. It is present with `origin_address`.
+    left_out        The number of earlier lines of this kind and user that were dropped, or of the repetitions
+                    of this login that the line summarizes. It is present if there were any.
 
-A login has one line for each connection and user. Its `what` is `login` for a token or the secret,
-`certificate login` for a certificate alone, and `asserted login` if a process forwards for a gRPC caller that
-has only a certificate. Callers with the same login share a forwarding connection, so only the process that a
-caller has connected to records all of them. A connection that ends without a login, like that of a health
-check, leaves its certificate in a line of the kind `tls`. Logins that keep repeating are summarized
+These are the kinds:
+
+    connection      The process closed a connection, for example at a limit or after a revocation. `what` is
+                    `stranger` if the caller had not logged in, `known` for a client, or `node` for a process of
+                    the cluster.
+    tls             A TLS handshake failed, or a connection with a valid certificate ended without a login, as
+                    a health check does. `what` is `handshake`.
+    login           A caller logged in. `what` is `login` for a token or the secret, `certificate login` for a
+                    certificate alone, or `asserted login` if a process forwards for a gRPC caller that has only
+                    a certificate.
+    login refused   A login failed. `what` is as for `login`.
+    denied          A caller lacked the permission for a call. `what` is the method, with the arguments of an
+                    admin request.
+    busy            A quota rejected a call. `what` is the method.
+    admin           A request to change the cluster was permitted, although it may then have failed. `what` has
+                    its arguments. The controllers also record each event of the nodes, such as a step of the
+                    planner, without an `address` or a `listener`.
+    read-all        A caller began to read all data of a replica (`what` is `kv.view`) or exported the users
+                    (`ctl.export`), as a backup does.
+    certificate     The process read its changed TLS files. `allowed` says whether it could use them.
+    left-out        Lines were dropped, and no later line has counted them. `what` is their kind, `who` their
+                    user, and `left_out` their number.
+    torn            At its start, the process removed the incomplete end that a power cut had left in the file.
+                    `what` has the text of that end.
+
+A login has one line for each connection and user. Callers with the same login share a forwarding connection, so
+only the process that a caller has connected to records all of them. Logins that keep repeating are summarized
 (`repetitions.py`).
 
 To prevent log injection, untrusted text is escaped to ASCII without control characters, and truncated to

@@ -44,12 +44,14 @@ class ProxyMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         requests = CounterMetricFamily(
-            "shardkv_http_requests", "Finished requests.", labels=["route", "status"]
+            "shardkv_http_requests", "Finished requests, by route and HTTP status.", labels=["route", "status"]
         )
         for (route, status), count in self._requests.items():
             requests.add_metric([route, str(status)], count)
         yield requests
-        seconds = HistogramMetricFamily("shardkv_http_request_seconds", "Request latency.", labels=["route"])
+        seconds = HistogramMetricFamily(
+            "shardkv_http_request_seconds", "Duration of requests other than streams.", labels=["route"]
+        )
         bounds = [*map(str, BUCKETS), "+Inf"]
         for route, counts in self._buckets.items():
             seconds.add_metric(
@@ -58,7 +60,7 @@ class ProxyMetrics(Collector):
         yield seconds
         closed = CounterMetricFamily(
             "shardkv_http_connections_turned_away",
-            "Connections that were closed at a limit.",
+            "Connections that the proxy closed, for example at a limit.",
             labels=["reason"],
         )
         for reason, count in self._turned_away.items():

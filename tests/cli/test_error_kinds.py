@@ -7,7 +7,7 @@ import re
 import pytest
 from click.testing import CliRunner
 
-from docs import error_kinds
+from docs.reference import error_kinds
 from shardkv.backup.manifest import BackupError, Damaged
 from shardkv.cli.main import main
 from shardkv.client.errors import Overloaded, SessionExpired

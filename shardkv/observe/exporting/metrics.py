@@ -9,6 +9,8 @@ Two ratios show how well small calls are batched, and higher ones mean less CPU 
 
 The HTTP server runs on the event loop, with the same admission control as other listeners. The loop owns the
 state, so it gathers the values, and a thread renders them.
+
+docs/metrics-reference.md is generated from this file, so each name, help text and label must be a literal.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ from shardkv.shardctrler.shard_map import NO_GROUP
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
 from shardkv.state.txn.participant import ParticipantState
+from shardkv.storage.engine import Engine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import BUCKETS
 from shardkv.wire.kv.frames import Status
@@ -59,17 +62,6 @@ from shardkv.wire.util.shield import shielded
 GATHER_TIMEOUT_SECONDS = 5.0
 # The status reports the latency of these methods, as reads or writes.
 LATENCY_KINDS = {"kv.write": "writes", "kv.read": "reads", "kv.any": "reads"}
-# These RocksDB properties are exported, with their help texts.
-ROCKSDB_PROPERTIES = {
-    "estimate-num-keys": "keys, as RocksDB estimates them",
-    "total-sst-files-size": "bytes of table files, obsolete ones included",
-    "live-sst-files-size": "bytes of table files in use",
-    "cur-size-all-mem-tables": "bytes in memtables",
-    "block-cache-usage": "bytes in the block cache",
-    "estimate-pending-compaction-bytes": "bytes that compactions have yet to rewrite",
-    "num-running-compactions": "running compactions",
-    "num-running-flushes": "running flushes",
-}
 
 
 class Metrics:
@@ -84,8 +76,8 @@ class Metrics:
         GCCollector(registry=self.registry)
         self._calls = Histogram(
             "shardkv_call_seconds",
-            "Duration of calls, by method",
-            ["method"],
+            "Duration of the calls that this process handled; one call may hold many operations",
+            labelnames=["method"],
             registry=self.registry,
             buckets=BUCKETS,
         )
@@ -120,7 +112,7 @@ class Metrics:
             lambda: [
                 _labeled_counter(
                     "quota_refusals",
-                    "Operations and gRPC calls rejected by a quota, by the quota's owner",
+                    "Operations and gRPC calls rejected by the quota of a `user` or a `prefix`",
                     "whose",
                     {owner: float(rejected.get(owner, 0)) for owner in ("user", "prefix")},
                 )
@@ -134,7 +126,8 @@ class Metrics:
             lambda: [
                 _labeled_counter(
                     "transactions_resolved",
-                    "Transaction participants that this replica resolved because their clerks did not",
+                    "Transaction participants that this replica committed (`done`) or aborted (`undone`) "
+                    "because their clerks did not",
                     "outcome",
                     {outcome: float(resolved.get(action, 0)) for outcome, action in outcomes.items()},
                 )
@@ -164,10 +157,20 @@ class Metrics:
         """Export how many frames share a log entry or a read barrier."""
         self.export(
             lambda: [
-                _counter("group_commit_frames", "Small write frames committed in batches", commits.frames),
-                _counter("group_commit_entries", "Log entries of those batches", commits.entries),
-                _counter("batched_get_frames", "Frames with a single get served in batches", gets.frames),
-                _counter("batched_get_barriers", "Read barriers of those batches", gets.barriers),
+                _counter(
+                    "group_commit_frames", "Small write frames that were committed in batches", commits.frames
+                ),
+                _counter(
+                    "group_commit_entries",
+                    "Log entries that hold batches of small write frames",
+                    commits.entries,
+                ),
+                _counter(
+                    "batched_get_frames", "Frames with a single get that were served in batches", gets.frames
+                ),
+                _counter(
+                    "batched_get_barriers", "Read rounds that served batches of single gets", gets.barriers
+                ),
             ]
         )
 
@@ -177,13 +180,15 @@ class Metrics:
             lambda: [
                 _labeled_counter(
                     "write_throttle_seconds",
-                    "Time for which replies to write frames were held, by the work that could not keep up",
+                    "Time for which replies to write frames were held, because `migration`, `expiry` or "
+                    "`compaction` could not keep up",
                     "reason",
                     {reason.value: seconds for reason, seconds in throttle.held_seconds.items()},
                 ),
                 _labeled_counter(
                     "write_throttle_rejections",
-                    "Write frames rejected as busy, by the work that could not keep up",
+                    "Write frames rejected as busy, because `migration`, `expiry` or `compaction` could not "
+                    "keep up",
                     "reason",
                     {reason.value: float(count) for reason, count in throttle.rejections.items()},
                 ),
@@ -209,7 +214,7 @@ class Metrics:
                 ),
                 HistogramMetricFamily(
                     "shardkv_write_barrier_seconds",
-                    "Time for which a write barrier of this leader rejected writes",
+                    "Time for which this leader rejected writes to take a read snapshot",
                     buckets=list(zip(bounds, accumulate(snapshots.barrier_counts), strict=True)),
                     sum_value=snapshots.barrier_seconds,
                 ),
@@ -219,33 +224,34 @@ class Metrics:
 
     def export_backups(self, backup_times: BackupTimes) -> None:
         """Export the times of the latest backup and of the archive."""
-        gauges = {
-            "backup_time_seconds": (
-                "backup",
-                "Timestamp of the latest complete backup, or 0 if none is known",
-            ),
-            "archive_time_seconds": (
-                "archive",
+
+        def gather() -> Iterator[Metric]:
+            yield _gauge(
+                "backup_time_seconds",
+                "Time of the latest complete backup, or 0 if none is known",
+                backup_times.until_ms["backup"] / 1000,
+            )
+            yield _gauge(
+                "archive_time_seconds",
                 "Time up to which the archive is complete, or 0 if none is known",
-            ),
-        }
-        self.export(
-            lambda: [
-                _gauge(name, help_text, backup_times.until_ms[kind] / 1000)
-                for name, (kind, help_text) in gauges.items()
-            ]
-        )
-        ages = {
-            "backup": ("backup_age_seconds", "Age of the latest complete backup, if one is known"),
-            "archive": ("archive_age_seconds", "Time since the archive was last complete, if it ever was"),
-        }
-        self.export(
-            lambda: [
-                _gauge(*ages[kind], status.age_ms / 1000)
-                for kind, status in backup_times.status().items()
-                if status.has_succeeded
-            ]
-        )
+                backup_times.until_ms["archive"] / 1000,
+            )
+            statuses = backup_times.status()
+            ages = {kind: status.age_ms / 1000 for kind, status in statuses.items() if status.has_succeeded}
+            if "backup" in ages:
+                yield _gauge(
+                    "backup_age_seconds",
+                    "Age of the latest complete backup; absent if none is known",
+                    ages["backup"],
+                )
+            if "archive" in ages:
+                yield _gauge(
+                    "archive_age_seconds",
+                    "Time since the archive was last complete; absent if it never was",
+                    ages["archive"],
+                )
+
+        self.export(gather)
 
 
 class _LoopCollector(Collector):
@@ -292,19 +298,26 @@ def replica_metrics(replica: Replica) -> Iterator[Metric]:
     yield from _pace_metrics(replica.pace_status())
     if isinstance(replica.machine, ShardMachine):
         yield from _group_metrics(replica.machine, replica.now_ms())
+        yield from _storage_metrics(replica.machine.engine)
     elif isinstance(replica.machine, ControllerMachine):
         yield from _controller_metrics(replica.machine)
 
 
 def acceptor_metrics(status: Connections) -> Iterator[Metric]:
     held: dict[str, float] = {"strangers": status.strangers, "known": status.known, "peers": status.peers}
-    yield _labeled_gauge("connections", "Connections by authentication state", "standing", held)
+    yield _labeled_gauge(
+        "connections",
+        "Open connections of callers that have not logged in (`strangers`), of clients (`known`) "
+        "and of the cluster's processes (`peers`)",
+        "standing",
+        held,
+    )
     slots = dict(zip(held, map(float, status.places), strict=True))
-    yield _labeled_gauge("connection_places", "Connection limits by authentication state", "standing", slots)
+    yield _labeled_gauge("connection_places", "Limit of each count in `shardkv_connections`", "standing", slots)
     yield _counter("connections_accepted", "Connections accepted", status.accepted)
     yield _labeled_gauge(
         "connections_turned_away",
-        "Connections that this process closed, by reason",
+        "Connections that this process has closed since it started, by reason",
         "why",
         {reason: float(count) for reason, count in status.turned_away.items()},
     )
@@ -350,15 +363,17 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
     raft, node = raft_stats(replica), replica.node
     applied = replica.machine.applied.index
     yield _gauge("raft_up", "1 unless a fault has stopped the replica", not node.stopped)
-    yield _gauge("raft_term", "Term", raft.term)
-    yield _gauge("raft_is_leader", "1 at the leader", raft.is_leader)
-    yield _gauge("raft_has_leader", "1 where a leader is known", raft.has_leader)
+    yield _gauge("raft_term", "Current Raft term", raft.term)
+    yield _gauge("raft_is_leader", "1 if this replica is the leader", raft.is_leader)
+    yield _gauge("raft_has_leader", "1 if this replica knows a leader", raft.has_leader)
     yield _counter("raft_leader_changes", "Leader changes seen by this replica", node.leader_changes)
-    yield _gauge("raft_commit_index", "Last entry known to be committed", raft.commit_index)
-    yield _gauge("raft_applied_index", "Last entry applied", applied)
-    yield _gauge("raft_apply_lag_entries", "Committed and not yet applied", raft.commit_index - applied)
-    yield _gauge("raft_log_entries", "Entries in the log", raft.log_entries)
-    yield _gauge("raft_log_bytes", "Bytes of the entries in the log", raft.log_bytes)
+    yield _gauge("raft_commit_index", "Index of the last entry known to be committed", raft.commit_index)
+    yield _gauge("raft_applied_index", "Index of the last applied entry", applied)
+    yield _gauge(
+        "raft_apply_lag_entries", "Entries that are committed and not yet applied", raft.commit_index - applied
+    )
+    yield _gauge("raft_log_entries", "Entries in the Raft log", raft.log_entries)
+    yield _gauge("raft_log_bytes", "Bytes of the entries in the Raft log", raft.log_bytes)
     yield _gauge(
         "raft_unsynced_entries",
         "Entries that are not on this disk yet",
@@ -371,16 +386,22 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
     )
     yield _gauge("disk_free_bytes", "Free bytes on the data directory's file system", node.free_bytes)
     yield _gauge("disk_space_state", "Disk space: 0 enough, 1 low, 2 full", node.space)
-    yield _gauge("disk_room", "The same as disk_space_state, which is the newer name", node.space)
+    yield _gauge("disk_room", "Older name of `shardkv_disk_space_state`", node.space)
     yield _gauge(
         "raft_disk_silent_seconds",
         "How long the pending log write has waited for the disk",
         node.disk_stalled_seconds,
     )
     corruption = replica.corruption_history
-    yield _counter("damage_found", "State files found corrupt", corruption.found if corruption else 0)
     yield _counter(
-        "damage_repairs", "Times that the state was repaired", corruption.repaired if corruption else 0
+        "damage_found",
+        "Times that the state was found corrupt; the count survives restarts",
+        corruption.found if corruption else 0,
+    )
+    yield _counter(
+        "damage_repairs",
+        "Times that the state was repaired; the count survives restarts",
+        corruption.repaired if corruption else 0,
     )
     yield _gauge(
         "damage_found_time_seconds",
@@ -388,12 +409,16 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         corruption.history[-1].found_ms / 1000 if corruption and corruption.history else 0,
     )
     yield _gauge("raft_state_lost", "1 while the state is corrupt and being repaired", raft.state_lost)
-    yield _gauge("raft_queued_writes", "Writes queued for the disk", node.queued_writes)
-    yield _gauge("raft_waiting_proposals", "Commands that wait to be applied", replica.waiting_proposals)
+    yield _gauge("raft_queued_writes", "Writes of the Raft log that wait for the disk", node.queued_writes)
+    yield _gauge(
+        "raft_waiting_proposals", "Proposals of this replica that wait to be applied", replica.waiting_proposals
+    )
     yield _gauge(
         "raft_waiting_reads", "Read rounds that wait for an index, or to be applied", replica.waiting_reads
     )
-    yield _gauge("raft_snapshots_sending", "Snapshots being streamed to others", node.snapshots_sending)
+    yield _gauge(
+        "raft_snapshots_sending", "Raft snapshots that this replica is sending", node.snapshots_sending
+    )
     rejected = {str(sender): float(count) for sender, count in sorted(node.rejections.by_sender.items())}
     yield _labeled_gauge(
         "raft_mail_refused",
@@ -402,17 +427,29 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         rejected,
     )
     members = {kind: float(len(nodes)) for kind, nodes in vars(replica.members).items()}
-    yield _labeled_gauge("raft_members", "Replicas of the group", "kind", members)
+    yield _labeled_gauge(
+        "raft_members",
+        "Members of the group: `voters`, `learners`, and the `outgoing` voters of a joint configuration",
+        "kind",
+        members,
+    )
     if raft.uncommitted_bytes is not None:
-        yield _gauge("raft_uncommitted_bytes", "Proposed and not yet committed", raft.uncommitted_bytes)
+        yield _gauge(
+            "raft_uncommitted_bytes",
+            "Bytes proposed and not yet committed; only at the leader",
+            raft.uncommitted_bytes,
+        )
         lag = {str(peer): float(entries) for peer, (entries, _) in raft.followers.items()}
         yield _labeled_gauge(
-            "raft_follower_lag_entries", "Entries that a follower has yet to store", "replica", lag
+            "raft_follower_lag_entries",
+            "Entries that a follower has yet to store; only at the leader",
+            "replica",
+            lag,
         )
         unreachable = {str(peer): float(not is_active) for peer, (_, is_active) in raft.followers.items()}
         yield _labeled_gauge(
             "raft_follower_silent",
-            "1 if no reply arrived since the leader's last check",
+            "1 if a follower has not replied since the last quorum check; only at the leader",
             "replica",
             unreachable,
         )
@@ -421,7 +458,7 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
 def _pace_metrics(pace: PaceStatus) -> Iterator[Metric]:
     yield _labeled_counter(
         "raft_handovers",
-        "Times that this replica gave up the leadership because it was slow, by what it waited for",
+        "Times that this replica gave up the leadership because of a slow `sync`, `apply`, `cpu` or `link`",
         "reason",
         {reason: float(count) for reason, count in pace.handovers.items()},
     )
@@ -442,26 +479,32 @@ def _pace_metrics(pace: PaceStatus) -> Iterator[Metric]:
 def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:
     descriptors = machine.ownership.descriptors.values()
     states = Tally(descriptor.state.name for descriptor in descriptors)
-    yield _gauge("config_num", "Configuration that the group has applied", machine.ownership.config_num)
+    yield _gauge(
+        "config_num",
+        "Number of the shard configuration that the group has applied",
+        machine.ownership.config_num,
+    )
     yield _labeled_gauge(
-        "shards", "Shards by state", "state", {state.name: float(states[state.name]) for state in State}
+        "shards",
+        "Shards by state: `SERVING`, `PULLING` (migrating in), `LENDING` (migrating out), "
+        "`FROZEN` (no longer served) or `ABSENT`",
+        "state",
+        {state.name: float(states[state.name]) for state in State},
     )
     yield _gauge(
         "shard_changes_waiting",
         "Configuration changes of shards that wait for an earlier one",
         sum(len(descriptor.queue) for descriptor in descriptors),
     )
-    yield _counter("operations", "Writes applied since the start", machine.operations)
-    yield _counter("expired_keys", "Keys that have expired since the start", machine.expiry.expired)
-    yield _counter(
-        "lock_renewals", "Renewals of locks and registrations since the start", machine.locks.renewals
-    )
+    yield _counter("operations", "Write operations applied", machine.operations)
+    yield _counter("expired_keys", "Keys that have expired", machine.expiry.expired)
+    yield _counter("lock_renewals", "Renewals of locks and registrations", machine.locks.renewals)
     yield _gauge(
         "locks", "Locks, registrations and slots of semaphores that are held", machine.locks.count_held()
     )
     yield _counter(
         "lock_losses",
-        "Lock renewals since startup that failed because the key had expired or was taken away",
+        "Lock renewals that failed because the key had expired or was taken away",
         machine.locks.failed_renewals,
     )
     yield _gauge(
@@ -471,7 +514,8 @@ def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:
     rejected = machine.transactions.total() - done - conflicts
     yield _labeled_counter(
         "transactions",
-        "Transactions applied since the start, by their outcome",
+        "Transactions within this group that committed (`done`), failed a condition (`conflict`) "
+        "or were rejected (`refused`)",
         "outcome",
         {"done": done, "conflict": conflicts, "refused": rejected},
     )
@@ -479,13 +523,13 @@ def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:
     participants = Tally(state.name for of_shard in by_shard for _, _, state in of_shard.states())
     yield _labeled_gauge(
         "transaction_parts",
-        "Participants of cross-group transactions; PREPARED ones lock keys",
+        "Participants of cross-group transactions that are `PREPARED`, and so lock keys, or `COMMITTED`",
         "state",
         {state.name: float(participants[state.name]) for state in ParticipantState},
     )
     yield _labeled_counter(
         "transaction_votes",
-        "Votes of shards on cross-group transactions since startup",
+        "Votes of shards on cross-group transactions: `YES` or `NO`",
         "vote",
         {
             vote.name: float(machine.participants.votes[vote])
@@ -498,27 +542,70 @@ def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:
         "Age of the oldest undecided cross-group transaction that locks keys here",
         max(0, now_ms - min(begun_ms, default=now_ms)) / 1000,
     )
-    scrub = machine.engine.scrub_progress()
+
+
+def _storage_metrics(engine: Engine) -> Iterator[Metric]:
+    scrub = engine.scrub_progress()
     if scrub:
         yield _gauge("scrub_bytes_checked", "Bytes that the scrub has read in this round", scrub.bytes_checked)
         yield _gauge("scrub_bytes_total", "Bytes that a scrub round reads", scrub.bytes_total)
-        yield _counter("scrub_rounds", "Scrub rounds since startup without corruption", scrub.rounds)
-        yield _gauge("scrub_last_round_time_seconds", "End of the last such round", scrub.last_round_at)
+        yield _counter("scrub_rounds", "Scrub rounds that found no corruption", scrub.rounds)
+        yield _gauge(
+            "scrub_last_round_time_seconds",
+            "End of the last scrub round that found no corruption, or 0",
+            scrub.last_round_at,
+        )
         yield _gauge("scrub_damaged_files", "Corrupt files found by the scrub", len(scrub.damaged))
-    if isinstance(machine.engine, RocksEngine):
-        for name, help_text in ROCKSDB_PROPERTIES.items():
-            yield _gauge(
-                f"rocksdb_{name.replace('-', '_')}", f"RocksDB: {help_text}", machine.engine.property(name)
-            )
+    if isinstance(engine, RocksEngine):
+        yield _gauge(
+            "rocksdb_estimate_num_keys",
+            "RocksDB's estimate of its keys, including internal ones",
+            engine.property("estimate-num-keys"),
+        )
+        yield _gauge(
+            "rocksdb_total_sst_files_size",
+            "Bytes of RocksDB's table files, including obsolete ones",
+            engine.property("total-sst-files-size"),
+        )
+        yield _gauge(
+            "rocksdb_live_sst_files_size",
+            "Bytes of RocksDB's table files in use",
+            engine.property("live-sst-files-size"),
+        )
+        yield _gauge(
+            "rocksdb_cur_size_all_mem_tables",
+            "Bytes in RocksDB's memtables",
+            engine.property("cur-size-all-mem-tables"),
+        )
+        yield _gauge(
+            "rocksdb_block_cache_usage", "Bytes in RocksDB's block cache", engine.property("block-cache-usage")
+        )
+        yield _gauge(
+            "rocksdb_estimate_pending_compaction_bytes",
+            "Bytes that RocksDB's compactions have yet to rewrite",
+            engine.property("estimate-pending-compaction-bytes"),
+        )
+        yield _gauge(
+            "rocksdb_num_running_compactions",
+            "Running compactions of RocksDB",
+            engine.property("num-running-compactions"),
+        )
+        yield _gauge(
+            "rocksdb_num_running_flushes",
+            "Running flushes of RocksDB's memtables",
+            engine.property("num-running-flushes"),
+        )
 
 
 def _controller_metrics(machine: ControllerMachine) -> Iterator[Metric]:
     config = machine.config
-    yield _gauge("config_num", "Latest configuration", config.num)
+    yield _gauge("config_num", "Number of the latest shard configuration", config.num)
     yield _gauge("groups", "Groups in the latest configuration", len(config.groups))
     counts = {str(gid): float(count) for gid, count in config.counts().items()}
     counts["none"] = float(sum(shard.gid == NO_GROUP for shard in config.by_id.values()))
-    yield _labeled_gauge("group_shards", "Shards by owning group", "gid", counts)
+    yield _labeled_gauge(
+        "group_shards", "Shards by owning group, which is `none` for unassigned ones", "gid", counts
+    )
 
 
 def placement_metrics(replica: Replica, nodes: NodeList) -> Iterator[Metric]:
@@ -540,22 +627,33 @@ def node_metrics(nodes: NodeList) -> Iterator[Metric]:
         {each.address: 1 for each in assigned},
     )
     states = Tally(row["state"] for row in rows)
-    yield _labeled_gauge("nodes", "Nodes by state", "state", {state: states[state] for state in STATES})
+    yield _labeled_gauge(
+        "nodes",
+        "Nodes that are `active`, `unreachable`, `dead` or `decommissioning`",
+        "state",
+        {state: states[state] for state in STATES},
+    )
     rows.sort(key=lambda row: row["is_reachable"])  # Of several disks at one address, the running one counts.
-    for name, key, help_text in (
-        ("node_up", "is_reachable", "1 while the node sends heartbeats"),
-        ("node_slots", "slots", "Slots of the node"),
-        ("node_used_slots", "used_slots", "Replicas of groups on the node"),
-        ("node_leaders", "leaders", "Leaders of groups on the node"),
-    ):
-        yield _labeled_gauge(name, help_text, "node", {row["address"]: float(row[key]) for row in rows})
+
+    def by_node(key: str) -> dict[str, float]:
+        return {row["address"]: float(row[key]) for row in rows}
+
+    yield _labeled_gauge("node_up", "1 while the node sends heartbeats", "node", by_node("is_reachable"))
+    yield _labeled_gauge("node_slots", "Replicas of groups that the node may run", "node", by_node("slots"))
+    yield _labeled_gauge("node_used_slots", "Replicas of groups on the node", "node", by_node("used_slots"))
+    yield _labeled_gauge("node_leaders", "Leaders of groups on the node", "node", by_node("leaders"))
     yield _gauge("node_problems", "Problems of nodes that `shardkv status` lists", len(node_problems(nodes)))
     yield _labeled_gauge(
-        "planner_doing", "1 for each change in progress", "what", dict.fromkeys(nodes.doing, 1)
+        "planner_doing",
+        "1 for each change that the nodes' planner is making",
+        "what",
+        dict.fromkeys(nodes.doing, 1),
     )
     # A countdown in a label would begin a new time series at each scrape.
     reasons = {re.sub(r"\b\d+ s\b", "N s", reason): 1.0 for reason in nodes.waits}
-    yield _labeled_gauge("planner_waiting", "1 for each reason to wait", "reason", reasons)
+    yield _labeled_gauge(
+        "planner_waiting", "1 for each reason for which the nodes' planner waits", "reason", reasons
+    )
 
 
 def problem_metrics(health: Mapping[str, Any]) -> Iterator[Metric]:

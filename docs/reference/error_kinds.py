@@ -142,7 +142,7 @@ def error_kinds() -> list[tuple[str, list[int], str]]:
         summaries[kind] = summaries.get(kind) or re.split(r"(?<=\.) ", " ".join(docstring.split()))[0]
     meanings = summaries | MEANINGS
     if wrong := sorted(kind for kind, meaning in meanings.items() if not meaning or kind not in statuses):
-        raise ValueError(f"add these kinds to MEANINGS in docs/error_kinds.py, or remove them: {wrong}")
+        raise ValueError(f"add these to MEANINGS in docs/reference/error_kinds.py, or remove them: {wrong}")
     return [(kind, sorted(statuses[kind]), meanings[kind]) for kind in sorted(statuses, key=str.lower)]
 
 
@@ -195,7 +195,8 @@ def literal_kinds(file: str, source: str) -> Iterator[tuple[str, int]]:
             if isinstance(choice, ast.Constant):
                 yield choice.value, getattr(errors, ast.unparse(status), REJECTED) if status else REJECTED
             elif ast.unparse(choice) not in COMPUTED_KINDS.get(file, ()):
-                raise ValueError(f"{file}: list the values of {ast.unparse(choice)} in docs/error_kinds.py")
+                computed = ast.unparse(choice)
+                raise ValueError(f"{file}: list the values of {computed} in docs/reference/error_kinds.py")
 
 
 def kind_and_status(node: ast.AST) -> tuple[ast.expr | None, ast.expr | None]:

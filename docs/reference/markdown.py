@@ -1,0 +1,49 @@
+"""Writes Markdown. A page is a sequence of blocks, which blank lines separate."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
+
+WIDTH = 112
+
+
+def link(heading: str) -> str:
+    anchor = re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+    return f"[`{heading}`](#{anchor})"
+
+
+def fenced(code: str, language: str) -> str:
+    return f"```{language}\n{code}\n```"
+
+
+def paragraph(text: str) -> str:
+    return textwrap.fill(text, WIDTH, break_on_hyphens=False)
+
+
+def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """A table without its empty columns, or no block if there are no rows."""
+    cells = [[" ".join(cell.split()).replace("|", r"\|") for cell in row] for row in rows]
+    columns = [(title, "---", *column) for title, *column in zip(header, *cells, strict=True) if any(column)]
+    return "\n".join("| " + " | ".join(row) + " |" for row in zip(*columns, strict=True))
+
+
+def inline(text: str) -> str:
+    """Convert plain text to Markdown: keep `code`, mark options as code, and escape all other markup."""
+    parts = re.split(r"(`[^`]+`|(?<![\w-])--[a-z][\w-]*)", text)
+    parts[::2] = [re.sub(r"([*\\~]|<(?=[\w/])|(?<!\w)_)", r"\\\1", part) for part in parts[::2]]
+    parts[1::2] = [f"`{part.strip('`')}`" for part in parts[1::2]]
+    return "".join(parts)
+
+
+def prose(text: str, language: str) -> Iterator[str]:
+    """Convert a docstring or help text. A paragraph is code if it is indented or has click's \\b."""
+    for paragraph in re.split(r"\n\n+(?! )|(?<=[:.])\n\n(?= )", text):
+        if literal := re.fullmatch(r"\x08\n(?:([^\n]+:)\n)?(.*)", paragraph, re.DOTALL):
+            yield inline(literal[1] or "")
+            yield fenced(textwrap.dedent(literal[2]), "text")
+        elif paragraph.startswith("    "):
+            yield fenced(textwrap.dedent(paragraph), language)
+        else:
+            yield inline(paragraph)
