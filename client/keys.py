@@ -313,7 +313,9 @@ class AsyncKeys(AsyncUndo):
         return AsyncLock(
             lambda: self._core.keep_alive,
             self._check_caller,
-            make_lock_request(name, None, ttl, wait, text, self.timeout, self._limits),
+            make_lock_request(
+                name=name, slots=None, ttl=ttl, wait=wait, text=text, timeout=self.timeout, limits=self._limits
+            ),
         )
 
     def semaphore(
@@ -332,7 +334,9 @@ class AsyncKeys(AsyncUndo):
         return AsyncLock(
             lambda: self._core.keep_alive,
             self._check_caller,
-            make_lock_request(name, slots, ttl, wait, text, self.timeout, self._limits),
+            make_lock_request(
+                name=name, slots=slots, ttl=ttl, wait=wait, text=text, timeout=self.timeout, limits=self._limits
+            ),
         )
 
     def register(self, name: Key, text: Key, *, ttl: Ttl = DEFAULT_TTL) -> AsyncLock:
@@ -346,7 +350,16 @@ class AsyncKeys(AsyncUndo):
         renewal sets the event `lost`. Unlike that of a lock, the block continues and ends without an error. The
         clerk registers the key again as soon as it is absent: `held` is then true again, and `lost` stays set.
         """
-        request = make_lock_request(name, None, ttl, None, text, self.timeout, self._limits, TAKES_OVER)
+        request = make_lock_request(
+            name=name,
+            slots=None,
+            ttl=ttl,
+            wait=None,
+            text=text,
+            timeout=self.timeout,
+            limits=self._limits,
+            flags=TAKES_OVER,
+        )
         return AsyncLock(lambda: self._core.keep_alive, self._check_caller, request)
 
     async def holder(self, name: Key, *, timeout: float | None = None) -> Holder | None:
@@ -744,13 +757,13 @@ class AsyncKeys(AsyncUndo):
 
     def _watch_request(self, span: tuple[bytes, bytes], timeout: float, max_age: float | None) -> WatchRequest:
         return WatchRequest(
-            lambda: self._core,
-            self._check_caller,
-            self._on_loop,
-            self._write_if,
-            span,
-            timeout,
-            max_age,
+            find_core=lambda: self._core,
+            check_caller=self._check_caller,
+            run_blocking=self._on_loop,
+            write_if=self._write_if,
+            span=span,
+            timeout=timeout,
+            max_age=max_age,
             is_async=True,
         )
 

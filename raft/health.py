@@ -91,7 +91,13 @@ async def check_health(replica: Replica) -> GroupHealth:
             if core.closed_to_clients:
                 closed |= {core.id}
             return GroupHealth(
-                membership, is_changing, frozenset(reached), frozenset(caught_up), followers, slow, closed
+                membership=membership,
+                is_changing=is_changing,
+                reached=frozenset(reached),
+                caught_up=frozenset(caught_up),
+                followers=followers,
+                slow=slow,
+                closed=closed,
             )
         await asyncio.sleep(POLL_SECONDS)
     raise NotLeader(core.leader)

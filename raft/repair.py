@@ -87,7 +87,16 @@ async def open_or_repair(
             await history.record_quarantined()
         try:
             replica = await _open(
-                id, bootstrap, directory, transport, store, rng, clock_ms, options, history, disks
+                id=id,
+                bootstrap=bootstrap,
+                directory=directory,
+                transport=transport,
+                store=store,
+                rng=rng,
+                clock_ms=clock_ms,
+                options=options,
+                history=history,
+                disks=disks,
             )
         except CorruptState as error:
             corruption = error
@@ -127,7 +136,16 @@ async def _open(
 
     try:
         replica = await open_replica(
-            id, bootstrap, directory, transport, machine, rng, clock_ms, options, disks, lost
+            id=id,
+            bootstrap=bootstrap,
+            directory=directory,
+            transport=transport,
+            machine=machine,
+            rng=rng,
+            clock_ms=clock_ms,
+            options=options,
+            disks=disks,
+            state_lost=lost,
         )
     except BaseException:
         machine.close()

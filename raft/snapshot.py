@@ -158,7 +158,15 @@ class SnapshotSender:
                 size = min(size, self._options.chunk_bytes)
                 data = await self._source.read(offset, size)
                 crc = int(google_crc32c.value(data))
-                chunk = InstallSnapshot(meta.index, meta.term, total, offset, data, crc, self._stream)
+                chunk = InstallSnapshot(
+                    last_index=meta.index,
+                    last_term=meta.term,
+                    total=total,
+                    offset=offset,
+                    data=data,
+                    crc=crc,
+                    stream=self._stream,
+                )
                 self._send(self._peer, chunk)
                 sent_at = sent_at if attempts else clock()
                 attempts += 1

@@ -973,15 +973,15 @@ def _encode_operations(operations: Sequence[OperationRecord]) -> bytes:
 
 def _operation_from_pb(done: pb.Done) -> OperationRecord:
     return OperationRecord(
-        done.at_ms,
-        done.num,
-        done.kind,
-        done.shard,
-        done.other,
-        done.source,
-        done.reason,
-        done.size,
-        done.wall_ms,
+        at_ms=done.at_ms,
+        num=done.num,
+        kind=done.kind,
+        shard=done.shard,
+        other=done.other,
+        source=done.source,
+        reason=done.reason,
+        size=done.size,
+        wall_ms=done.wall_ms,
     )
 
 

@@ -179,7 +179,17 @@ def make_lock_request(
     keys = lock_keys(key, slots or 0)
     check_key(keys[-1], limits)
     value = check_value(text, limits)
-    return LockRequest(key, slots or 0, keys, int(ttl * 1000), flags, value, wait, timeout, limits)
+    return LockRequest(
+        raw_name=key,
+        slots=slots or 0,
+        keys=keys,
+        ttl_ms=int(ttl * 1000),
+        flags=flags,
+        text=value,
+        wait=wait,
+        timeout=timeout,
+        limits=limits,
+    )
 
 
 class Lease:

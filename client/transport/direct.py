@@ -430,16 +430,16 @@ class DirectPath(Generic[S]):
                 self._dials[address] = self._loop.create_task(self._dial(address))
             return
         self._routes[gid, traffic_class] = Route(
-            batcher,
-            address,
-            stream,
-            TRAFFIC_CLASSES[traffic_class][1].encode(),
-            self._clock() + options.route_seconds,
-            core.config_num() & frames.MAX_U32,
-            core.session_of(NO_SHARD).id,
-            batcher.flow.min_rtt,
-            issued_ms,
-            core.clocks.highest_ms,
+            batcher=batcher,
+            address=address,
+            stream=stream,
+            method=TRAFFIC_CLASSES[traffic_class][1].encode(),
+            expires_at=self._clock() + options.route_seconds,
+            config_num=core.config_num() & frames.MAX_U32,
+            reader_id=core.session_of(NO_SHARD).id,
+            rtt_seconds=batcher.flow.min_rtt,
+            issued_ms=issued_ms,
+            max_seen_ms=core.clocks.highest_ms,
         )
         self._restart_idle_timer(address)
 

@@ -86,14 +86,14 @@ class UndoPager(HistoryPager):
             deadline = arrived + (ttl_ms - age_ms) / 1000
         plain = super()._to_change(gid, logged)
         return TimedChange(
-            plain.key,
-            plain.time,
-            plain.version,
-            plain.value,
-            plain.previous,
-            plain.is_previous_known,
-            logged.previous_ttl,
-            deadline,
+            key=plain.key,
+            time=plain.time,
+            version=plain.version,
+            value=plain.value,
+            previous=plain.previous,
+            is_previous_known=plain.is_previous_known,
+            previous_ttl=logged.previous_ttl,
+            deadline=deadline,
         )
 
 

@@ -140,17 +140,17 @@ class Balancer:
         excluded = loads.liveness.excluded(machine.known_groups, now_ms)
         self._log_exclusions(excluded.describe(machine.config.groups))
         statistics = ClusterStatistics(
-            now_ms,
-            machine.config,
-            machine.auto,
-            {gid: tuple(windows) for gid, windows in loads.windows.items()},
-            loads.peaks,
-            loads.since_ms,
-            self._merge_cursor,
-            excluded,
-            machine.level >= DRAIN_LEVEL,
-            self._changed_in,
-            self._turn,
+            now_ms=now_ms,
+            config=machine.config,
+            auto=machine.auto,
+            windows={gid: tuple(windows) for gid, windows in loads.windows.items()},
+            peaks=loads.peaks,
+            since_ms=loads.since_ms,
+            merge_cursor=self._merge_cursor,
+            excluded=excluded,
+            records_drains=machine.level >= DRAIN_LEVEL,
+            changed_in=self._changed_in,
+            turn=self._turn,
         )
         if len(machine.config.groups) <= MAX_GROUPS_IN_ONE_STEP:
             self._carry_out(rules.decide(statistics))
@@ -340,30 +340,30 @@ def window_from_report(report: pb.LoadReport, config: Config, now_ms: int) -> Wi
         for load in own
     }
     return Window(
-        report.num,
-        seconds,
-        report.work / seconds,
-        report.size,
-        PackedLoads(rows),
-        report.settled,
-        report.low_on_space,
-        now_ms,
-        report.write_us / 1e6,
-        report.late_us / 1e6,
-        report.term,
-        report.number,
-        frozenset(report.partners if len(report.partners) <= MAX_PARTNERS else ()),
-        _waiting_partners(report),
-        report.steady_ms,
-        report.machine,
-        report.busy_percent / 100,
-        report.processors,
-        tuple(
+        num=report.num,
+        seconds=seconds,
+        work=report.work / seconds,
+        size=report.size,
+        shards=PackedLoads(rows),
+        settled=report.settled,
+        low_on_space=report.low_on_space,
+        at_ms=now_ms,
+        write_seconds=report.write_us / 1e6,
+        late_seconds=report.late_us / 1e6,
+        term=report.term,
+        number=report.number,
+        partners=frozenset(report.partners if len(report.partners) <= MAX_PARTNERS else ()),
+        waiting=_waiting_partners(report),
+        steady_ms=report.steady_ms,
+        machine=report.machine,
+        busy=report.busy_percent / 100,
+        processors=report.processors,
+        disks=tuple(
             Disk(disk.id, disk.total_bytes, disk.free_bytes, disk.reserve_bytes)
             for disk in report.disks[:MAX_DISKS]
         ),
-        report.restore_generation,
-        any(load.size >= OPTIONS.split_bytes for load in own),
+        restore_generation=report.restore_generation,
+        may_have_large_shard=any(load.size >= OPTIONS.split_bytes for load in own),
     )
 
 

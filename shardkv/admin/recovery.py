@@ -260,12 +260,12 @@ async def _make_only_voter(
         return await force_single_voter(
             directory,
             Random(),
-            identity.replica,
-            identity.incarnation,
-            address,
-            machine.applied,
-            known,
-            command,
+            id=identity.replica,
+            incarnation=identity.incarnation,
+            address=address,
+            applied=machine.applied,
+            known=known,
+            command=command,
         )
     finally:
         machine.close()

@@ -34,7 +34,13 @@ class Session:
         current = self.controller.addresses
         addresses = [address for address in self.addresses if address in current] or current
         return await fetch_overview(
-            self.controller, self.dialer, addresses, timeout, status_timeout, with_sizes, may_be_brief
+            self.controller,
+            self.dialer,
+            addresses,
+            timeout=timeout,
+            status_timeout=status_timeout,
+            with_sizes=with_sizes,
+            may_be_brief=may_be_brief,
         )
 
     async def controller_statuses(self, timeout: float) -> Statuses:

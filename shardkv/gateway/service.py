@@ -244,7 +244,13 @@ class KVService(pb_grpc.KVServicer):
     ) -> tuple[bytes, bytes | None]:
         timeout = max(_call_of(context).remaining, 0.001)
         return await self._gateway.snapshots.page(
-            request.snapshot, request.start, request.end, reverse, limit, flags, timeout
+            request.snapshot,
+            start=request.start,
+            end=request.end,
+            reverse=reverse,
+            limit=limit,
+            flags=flags,
+            timeout=timeout,
         )
 
     # ---- Executing one operation

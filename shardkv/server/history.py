@@ -86,7 +86,15 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
     else:  # The caller has already accounted for the keys that came from elsewhere.
         covered_from_ms = log.reader.covered_from_ms(request.span, replica.wall_ms())
     first_join = machine.ownership.joins[0]
-    page = HistoryPage(changes, upto, through, covered_from_ms, is_trimmed, first_join, replica.wall_ms())
+    page = HistoryPage(
+        changes=changes,
+        upto=upto,
+        through=through,
+        covered_from_ms=covered_from_ms,
+        is_trimmed=is_trimmed,
+        first_join=first_join,
+        now_ms=replica.wall_ms(),
+    )
     wants_summary = request.after == LAST_ENTRY
     if wants_summary:
         with replica.guard_read():

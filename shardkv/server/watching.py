@@ -405,7 +405,15 @@ class WatchService(Service):
             return WatchUpdate(segments=_redirect(segment, machine.gid))
         try:
             with self._replica.guard_read():
-                page, _ = scan_page(machine, descriptor, start, end, 0, max_bytes, frames.ENTRIES)
+                page, _ = scan_page(
+                    machine,
+                    descriptor,
+                    start=start,
+                    end=end,
+                    limit=0,
+                    max_bytes=max_bytes,
+                    flags=frames.ENTRIES,
+                )
         except TooManyTombstones:
             return WatchUpdate()  # The scan met too many tombstones. The next poll resumes after them.
         is_last, next_key, pairs = frames.unpack_page(page)

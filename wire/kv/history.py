@@ -115,4 +115,13 @@ class HistoryPage(NamedTuple):
         summary = b""
         if unpacker.has_strings:
             (summary,) = unpacker.strings(1)
-        return cls(changes, upto, through, covered_from_ms, bool(is_trimmed), first_join, now_ms, summary)
+        return cls(
+            changes=changes,
+            upto=upto,
+            through=through,
+            covered_from_ms=covered_from_ms,
+            is_trimmed=bool(is_trimmed),
+            first_join=first_join,
+            now_ms=now_ms,
+            summary=summary,
+        )

@@ -60,4 +60,12 @@ class LogSummary(NamedTuple):
             source, joined, epoch, entry, wall_ms = unpacker.numbers(5)
             arrivals.append(Arrival(span, source, joined, epoch, entry, wall_ms))
         tail = (size_bytes, newest_ms)
-        return cls(served, arrivals, after, through, trimmed_ms, tail, bool(has_prepared))
+        return cls(
+            served=served,
+            arrivals=arrivals,
+            after=after,
+            through=through,
+            trimmed_ms=trimmed_ms,
+            tail=tail,
+            has_prepared=bool(has_prepared),
+        )

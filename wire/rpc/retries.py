@@ -120,7 +120,13 @@ class ReplicaCaller:
         factor = min(2**stalls, MAX_STALL_FACTOR)
         try:
             reply = await attempt(
-                self._dialer, address, method, payload, factor * stall_seconds, deadline, replicas
+                self._dialer,
+                address,
+                method,
+                payload,
+                factor * stall_seconds,
+                deadline=deadline,
+                replicas=replicas,
             )
         except Unreachable as error:
             if isinstance(error, Stalled):

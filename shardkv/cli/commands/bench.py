@@ -324,18 +324,18 @@ def bench(
     if plot_file is not None:
         _check_can_plot(plot_file)
     load_shape = Workload(
-        shares,
-        distribution or default_distribution,
-        keys,
-        value_size,
-        key_shape,
-        keep or f"bench-{secrets.token_hex(3)}",
-        ttl,
+        mix=shares,
+        distribution=distribution or default_distribution,
+        keys=keys,
+        value_bytes=value_size,
+        shape=key_shape,
+        name=keep or f"bench-{secrets.token_hex(3)}",
+        ttl=ttl,
     )
     job = Job(
-        find_controllers(controllers),
-        load_shape,
-        LoadPlan(
+        controllers=find_controllers(controllers),
+        workload=load_shape,
+        plan=LoadPlan(
             clients,
             ops if ops is not None or seconds is not None else DEFAULT_OPS,
             seconds,
@@ -343,12 +343,12 @@ def bench(
             warm_up,
             consistency,  # type: ignore[arg-type]  # one of the choices above
         ),
-        load if load is not None else load_shape.reads,
-        blocking,
-        timeout,
-        processes,
-        find_tls(),
-        find_login(),
+        load=load if load is not None else load_shape.reads,
+        blocking=blocking,
+        timeout=timeout,
+        processes=processes,
+        tls=find_tls(),
+        login=find_login(),
     )
     name = workload if mix is None and read_ratio is None else _describe(shares)
     is_reachable, capacity = True, None

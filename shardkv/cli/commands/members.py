@@ -141,14 +141,14 @@ def add(gid: int, newcomer: str, learner: bool, timeout: float, controllers: str
     """
     number, address = _parse_new_replica(newcomer)
     _change_and_report(
-        gid,
-        lambda now: with_added(now, number, address, learner),
-        number,
-        address,
-        True,
-        timeout,
-        controllers,
-        output,
+        gid=gid,
+        target=lambda now: with_added(now, number, address, learner),
+        number=number,
+        address=address,
+        force=True,
+        timeout=timeout,
+        controllers=controllers,
+        output=output,
     )
 
 
@@ -168,7 +168,14 @@ def promote(gid: int, replica: int, timeout: float, controllers: str | None, out
     """
     number = str(replica)
     _change_and_report(
-        gid, lambda now: with_promoted(now, gid, number), number, None, True, timeout, controllers, output
+        gid=gid,
+        target=lambda now: with_promoted(now, gid, number),
+        number=number,
+        address=None,
+        force=True,
+        timeout=timeout,
+        controllers=controllers,
+        output=output,
     )
 
 
@@ -188,7 +195,14 @@ def remove(gid: int, replica: int, force: bool, timeout: float, controllers: str
       shardkv admin member remove 1 3
     """
     _change_and_report(
-        gid, lambda now: with_removed(now, gid, str(replica)), None, None, force, timeout, controllers, output
+        gid=gid,
+        target=lambda now: with_removed(now, gid, str(replica)),
+        number=None,
+        address=None,
+        force=force,
+        timeout=timeout,
+        controllers=controllers,
+        output=output,
     )
 
 
@@ -223,14 +237,14 @@ def replace(
     """
     number, address = _parse_new_replica(newcomer)
     _change_and_report(
-        gid,
-        lambda now: with_replaced(now, gid, str(replica), number, address),
-        number,
-        address,
-        force,
-        timeout,
-        controllers,
-        output,
+        gid=gid,
+        target=lambda now: with_replaced(now, gid, str(replica), number, address),
+        number=number,
+        address=address,
+        force=force,
+        timeout=timeout,
+        controllers=controllers,
+        output=output,
         replacing=True,
     )
 
@@ -252,7 +266,16 @@ def _change_and_report(
 
     async def run(session: Session) -> tuple[Members, bool]:
         members, changed = await change_members(
-            session, gid, target, number, address, force, timeout, replacing, requested.append, is_default
+            session,
+            gid=gid,
+            target=target,
+            number=number,
+            address=address,
+            force=force,
+            timeout=timeout,
+            replacing=replacing,
+            on_request=requested.append,
+            waits_for_progress=is_default,
         )
         await _warn_of_placement(session, gid, members)
         return members, changed

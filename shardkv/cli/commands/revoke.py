@@ -119,7 +119,15 @@ def revoke(
             return list(accounts["revoked"]), 0
         assert tls is not None
         issuers = await fetch_issuers(session, tls, paths, timeout)
-        choice = choose(in_directories, in_files, nodes, users, keep_newest, issuers, force)
+        choice = choose(
+            directories=in_directories,
+            files=in_files,
+            nodes=nodes,
+            users=users,
+            keep_newest=keep_newest,
+            issuers=issuers,
+            force=force,
+        )
         for warning in choice.warnings:
             print_line(f"shardkv: {warning}", err=True)
         already_revoked = {each["id"] for each in accounts["revoked"]}

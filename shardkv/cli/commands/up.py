@@ -225,18 +225,18 @@ def up(
     with interrupted_by_signals() as interrupted, acquire_start_lock(data, interrupted) as directory_lock:
         cluster = _prepare(
             data,
-            groups,
-            replicas,
-            controllers,
-            shards,
-            auto,
-            port,
-            metrics_port,
-            web_port,
-            redis_port,
-            http_port,
-            ephemeral,
-            read_lease,
+            groups=groups,
+            replicas=replicas,
+            controllers=controllers,
+            shards=shards,
+            auto=auto,
+            port=port,
+            metrics_port=metrics_port,
+            web_port=web_port,
+            redis_port=redis_port,
+            http_port=http_port,
+            ephemeral=ephemeral,
+            read_lease=read_lease,
         )
         if all(process.running for process in cluster.replicas("controller", 0)):
             running = {process.gid for process in cluster.members if process.running}
@@ -438,7 +438,14 @@ def _prepare(
         check_versions(cluster)
         find_restarted(cluster)
         controllers, groups, replicas, port = _check_options(
-            cluster, controllers, groups, replicas, shards or cluster.shards, auto, port, ephemeral
+            cluster,
+            controllers=controllers,
+            groups=groups,
+            replicas=replicas,
+            shards=shards or cluster.shards,
+            auto=auto,
+            port=port,
+            ephemeral=ephemeral,
         )
         _switch_tls(cluster)
     elif (data / IDENTITY).exists():
@@ -464,7 +471,17 @@ def _prepare(
             f"{groups} groups of {replicas} and {controllers} controllers are {requested:,} processes: "
             f"on one machine, a cluster has at most {MAX_PROCESSES}"
         )
-    extend_plan(cluster, controllers, groups, replicas, port, metrics_port, web_port, redis_port, http_port)
+    extend_plan(
+        cluster,
+        controllers=controllers,
+        groups=groups,
+        replicas=replicas,
+        port=port,
+        metrics_port=metrics_port,
+        web_port=web_port,
+        redis_port=redis_port,
+        http_port=http_port,
+    )
     use_tls(cluster.tls)
     if cluster.secret_file.exists():
         use_secret(cluster.secret_file)

@@ -63,7 +63,15 @@ class Chunk:
         reply = pb.PullReply.FromString(packed)
         keys = [*items_of(reply), *reply.table.timed]
         size = reply.table_bytes or len(body)  # Only a table is compressed.
-        return cls(source, request, reply, table_data, keys, size, received_at)
+        return cls(
+            source=source,
+            request=request,
+            reply=reply,
+            table_data=table_data,
+            keys=keys,
+            size=size,
+            received_at=received_at,
+        )
 
     @property
     def start(self) -> Cursor:
