@@ -1,12 +1,28 @@
 """Raft consensus for one group of replicas. This package is independent of keys, shards and the shard map.
 
-`protocol/` is the algorithm as a pure core. A node (`node.py`) drives the core: it feeds in ticks and messages,
-and persists, sends and applies what comes out. A replica (`replica.py`) is a node plus a state machine
-(`machine.py`).
+Begin with `replica.py`, the API that groups and controllers use. A proposed command passes these in order:
 
-A node needs a disk (`disk.py`, with the write-ahead log in `wal.py`) and a network (`transport.py`). A replica
-that is too far behind is sent a snapshot (`snapshot.py`). `reconfigure.py` changes a group's membership, and
-`incarnations.py` detects a member that has lost its disk. `sessions.py` deduplicates retried writes.
-`repair.py` restores a corrupt state machine from the other replicas, and `recover.py` revives a group that has
-lost its quorum.
+    replica.py      stamps the command with the time, and waits for its reply
+    protocol/       the algorithm as a pure core, which appends the command to its log in memory
+    node.py         drives the core: feeds in ticks and messages, and persists and sends what comes out
+    wal.py          stores the entry in the write-ahead log, on the files of `disk.py`
+    transport.py    meanwhile sends it to the followers
+    applier.py      passes the committed entry to the state machine (`machine.py`)
+
+`interfaces.py` describes the disk and the network, which the simulator replaces. `errors.py` has the
+exceptions, `service.py` the RPC handling that groups and controllers share, and `sessions.py` the deduplication
+of retried writes.
+
+    Catching up     A follower that is far behind gets old entries from `backlog.py`, or else a snapshot
+                    (`snapshot.py`). `retention.py` keeps entries for readers outside the group.
+    Membership      `reconfigure.py` changes the members, and `incarnations.py` detects one that has lost its
+                    disk. `recover.py` revives a group that has lost its quorum.
+    Leadership      `preference.py` returns it to the replica that the operator chose. `certificate_monitor.py`
+                    keeps it from a replica to which clients cannot connect.
+    Corruption      `checked_file.py` detects it in whole files, `corruption.py` records it, and `repair.py`
+                    restores a corrupt state machine from the other replicas.
+    Health          `health.py` is the leader's view of its group, `readiness.py` says whether the group can
+                    count on a replica, and `stall.py` detects a follower that makes no progress.
+    Bad links       `bypass.py` lets heartbeats overtake a large message, and `relay/` calls other groups
+                    through a third replica.
 """

@@ -1,7 +1,27 @@
 """A range-sharded, Raft-replicated, linearizable key-value service: the client library and the servers.
 
 `from shardkv import ShardClerk` is all that an application needs. The client is loaded when a program first
-uses one of its names, so that servers do not load it.
+uses one of its names, so that servers do not load it. `testing.py` has fixtures for an application's tests.
+
+Begin with `server/group.py` to read the servers. A write passes these folders in order:
+
+    client/         the clerk, which routes the write by the shard map of `shardctrler/`
+    wire/           its format, and the RPC layer that carries it
+    access/         checks the caller's permissions and quotas
+    server/         the services of a group's replica, which propose the write
+    raft/           replicates it
+    state/          the group's state machine, which applies it
+    storage/        keeps the result in RocksDB
+
+In a checkout, `client/`, `wire/`, `raft/` and `shardctrler/` are links to folders at the top. The others are:
+
+    gateway/, http/, resp/      the front ends for gRPC, HTTP and Redis clients
+    celery/                     the broker and the result backend for Celery
+    process/, node/             start one replica, and supervise all replicas of a machine
+    observe/, web/              the status, the metrics and the web page
+    backup/, interchange/       backups, and the formats of `load` and `dump`
+    load/                       the load generator of `shardkv bench`
+    admin/, cli/                the administrative operations, and the command line that `__main__.py` starts
 """
 
 from __future__ import annotations

@@ -1,1 +1,20 @@
-"""How operations reach a group: routing, batching, flow control and the handling of replies."""
+"""How operations reach a group: routing, batching, flow control and the handling of replies.
+
+Begin with `batcher.py`. The clerk's core (`client/core.py`) has one batcher for each group and traffic class.
+An operation passes these files in order:
+
+    router.py               finds the operation's shard and group in the cached shard map
+    batcher.py              queues the operation until the next frame
+    flow_control.py         decides when that frame may go and how large it is, and sheds load
+    sections.py             groups the frame's operations by shard and session
+    replica_selector.py     picks the replica that gets the frame
+    replies.py              completes the operation, fails it, or has it retried
+
+Two files help if the cached map is wrong:
+
+    reported_shards.py      remembers the shards that a group serves with other boundaries
+    shard_search.py         searches for a shard's group if the expected one gives no redirect
+
+A lone blocking caller skips the batcher for its first attempt, and sends it from its own thread (`direct.py`).
+`slow_calls.py` warns of calls that wait long, and `options.py` has the tuning values.
+"""

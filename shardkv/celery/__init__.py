@@ -2,9 +2,28 @@
 
     broker_url = result_backend = "shardkv://host:7400"
 
-`transport.py` and `channel.py` implement kombu's interfaces, `backend.py` implements Celery's, and `worker.py`
-adds a step to workers. `store.py` lists the keys that they write. `internals.py` has all uses of Celery's
-and kombu's internals.
+Begin with `channel.py`, which implements kombu's interface together with `transport.py`. `store.py` lists the
+keys that this package writes. A task passes these files in order:
+
+    publications.py     adds the task to its queue at most once, within the time of `retry_policy.py`
+    queues.py           claims it in a worker's background thread, within the limit of `prefetch.py`
+    inbox.py            passes it to the worker's event loop
+    dispatcher.py       holds it until the pool can start it at once
+    starts.py           makes the writes that must precede the start; `attempts.py` counts the attempts
+    backend.py          stores the result, for which the caller waits in `waiting.py`
+    settlements.py      finishes or retries the task's job, in the batches of `outbox.py`
+
+`worker.py` is the step that adds the dispatcher to a worker. The other features of Celery have a file each:
+
+    chords.py           the barrier of a chord
+    broadcasts.py       remote control, events and fanout exchanges
+    routes.py           exchanges and bindings
+    revocations.py      revocations that outlast the workers
+    burials.py          fails the tasks that have no attempts left
+    strategies.py       counts the attempts of tasks that have their own `Strategy`
+
+`outages.py` repeats calls while the cluster is down, and `options.py` has the settings. `internals.py` has all
+uses of Celery's and kombu's internals.
 """
 
 from __future__ import annotations

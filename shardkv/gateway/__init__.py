@@ -1,1 +1,25 @@
-"""The gateway: the gRPC front end of a process, which executes calls here or at other replicas."""
+"""The gateway: the gRPC front end of a process, which executes calls here or at other replicas.
+
+Begin with `service.py`, the service `KV`. A call passes these files in order:
+
+    server.py            a pool of grpcio servers, to which the main port passes its gRPC connections
+    interceptor.py       admits the call, within the limits of `open_calls.py`
+    service.py           turns the request into operations; `batch.py` does so for those on single keys
+    dispatch.py          executes them at this replica, or has them forwarded, and retries them
+    forwarding.py        sends them to another replica, as a clerk would
+    errors.py            turns a failure into a status code, a message and trailing metadata
+
+`transactions.py` serves the call `Txn`, and `snapshots.py` the read snapshots. A process has no permissions for
+keys, so it calls other replicas in the name of its caller:
+
+    principal.py         the caller for which the process acts
+    logins.py            keeps the clients of each login in a pool
+    clerks.py            runs cross-group transactions and watches with a clerk for each login
+    local_dialer.py      serves the callers that have only a certificate
+
+The other services:
+
+    controller.py        the service `Controller`, with the handlers of `controller_handlers.py`
+    controller_proxy.py  forwards that service from a group's replica to the controllers
+    health.py            health checks and reflection
+"""

@@ -1,8 +1,23 @@
 """The Redis proxy: it speaks RESP, the Redis protocol, so that programs written for Redis can use a cluster.
 
-`proxy.py` accepts clients, and `connection.py` runs the commands of each in order. `dispatch.py` finds the
-function in `commands/` that translates a command into operations (`work.py`), which `clerk.py` sends to the
-cluster.
+Begin with `connection.py`, which runs the commands of one client in order. `run.py` starts the process, and
+`proxy.py` accepts the clients, with the TLS files of `tls_files.py`. A command passes these files in order:
+
+    parser.py       parses it from the client's bytes
+    session.py      checks the client's login, and executes commands on the connection itself, such as AUTH
+    dispatch.py     finds the function in `commands/` that translates any other command
+    work.py         the result of that: operations, and how their results become the reply
+    clerk.py        sends the operations to the cluster, with the client's login
+    replies.py      encodes the reply or the error
+
+Several commands may run together:
+
+    pipeline.py     batches pipelined commands, so that other clients still observe them in order
+    multi.py        MULTI and EXEC
+    transaction.py  runs commands inside an optimistic transaction
+    read_budget.py  bounds the memory of concurrent reads
+
+`info.py` builds the reply to INFO.
 """
 
 PREFIX = "redis/"  # The default prefix of all keys. The number of the database follows it.

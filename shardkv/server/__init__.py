@@ -1,3 +1,33 @@
 """The services of one replica of a group: reads and writes, shard migration, transaction recovery, watches and
-read snapshots. Nothing here depends on the process that hosts the replica.
+read snapshots. Nothing here depends on the process that hosts the replica, except through `host.py`.
+
+Begin with `group.py`. It creates the services (`service.py`), and passes each call to one of them. A service
+changes the state only by proposing a command to the Raft log, which `shardkv/state/` then applies. It serves
+reads from the applied state.
+
+The calls of clients:
+
+    writes/, reads/           the paths of a write frame and of a read frame
+    throttle.py               slows the writers that cause more background work than gets done
+    watching.py               watches; `history.py` serves pages of the change log
+    snapshots/                read snapshots
+    lock_queues.py            the queues of those who wait for a lock
+
+The work in the background:
+
+    migration/                moves shards between groups; `peers.py` calls the other groups
+    expiry/                   proposes the ticks that delete expired keys
+    transaction_recovery.py   resolves the transactions of dead clerks, with `participant_client.py`
+    participant_collector.py  deletes the committed participants that no clerk has acknowledged
+    apply_prefetch.py         caches what committed entries will read; `range_prefetch.py` does so for ranges
+    space.py                  frees disk space when it is low
+    feature_levels.py         raises the group's feature level
+
+The calls of operators and controllers:
+
+    reports/                  the status, the sizes and the load of the shards
+    replication.py            membership changes, leadership transfer and readiness
+    backups.py                reads the whole state (`state_views.py`) and the log (`log_readers.py`)
+    restore.py                proposes the steps of a restore
+    holdings.py               lists the shards, so that lost controllers can rebuild the map
 """

@@ -1,1 +1,28 @@
-"""The deterministic, replicated state of a group: shard ownership, sessions for deduplication, and data."""
+"""The deterministic, replicated state of a group: shard ownership, sessions for deduplication, and data.
+
+Begin with `machine.py`, which applies each committed entry of the Raft log. `layout.py` says where the results
+lie in the storage engine. A client's write passes these files in order:
+
+    commands.py         decodes the entry, which is a frame of operations or a step such as that of a migration
+    ownership.py        says whether the group serves the shard; it is the state machine of migrations
+    deduplication.py    returns the original reply if the write is a retry
+    writes.py           applies the write; `txn/` applies transactions, and `locks.py` leased keys
+    values.py           stores the value with its version; `floors.py` has a shard's lowest versions
+    change_buffer.py    keeps the change in memory, for watches
+    change_log.py       may also store it, as a row of `change_rows.py`; `change_log_reader.py` reads those
+
+`single_puts.py` is a fast path with the same effects. The other steps in the log belong to these features:
+
+    Expiry          `expiry.py` counts the time and deletes the keys that are due, by the timers of `timers.py`.
+    Migrations      `journal.py` records the keys that change during a copy, and `incoming_tables.py` installs
+                    the tables that arrive. `codec.py` encodes shard descriptors and chunks.
+    Read snapshots  `read_snapshots.py` opens and closes them, and `barriers.py` pauses writes for that.
+    Restores        `restore_steps.py` locks shards, fills them from a backup, and reopens them.
+
+These files change no replicated state:
+
+    shard_load.py       measures each shard's load, for the balancer
+    read_sets.py        predicts what a frame will read, for prefetching
+    digests.py          hashes the state, to compare replicas and backups
+    table_sizing.py     chooses the size of the tables of a migration or a restore
+"""

@@ -1,1 +1,27 @@
-"""The RPC layer: multiplexed TCP streams, the handshake, the dialer and the listener."""
+"""The RPC layer: multiplexed calls over one long-lived TCP connection, a *stream*, for each address.
+
+Begin with `stream.py`, which has the format and what both ends share. A call passes these files in order:
+
+    retries.py          finds a group's leader, and repeats attempts with backoff
+    attempts.py         one attempt, which times out only if it makes no progress
+    dialer.py           the client's end: dials on demand, and matches replies to calls
+    server_stream.py    the server's end: authorizes each call, and passes it to the handler
+
+A new stream passes these:
+
+    resolver.py         looks up the host, and survives a failing name server; callers use `lookups.py`
+    candidates.py       races the addresses of a host that has several
+    acceptor.py         admits the connection within limits, which `fairness.py` shares among callers
+    tls_handshakes.py   limits the rate of TLS handshakes
+    listener.py         the main port, which tells streams from gRPC connections
+    handshake.py        authenticates both ends
+
+Special cases:
+
+    blocking_stream.py      a stream that a blocking caller uses from its own thread
+    handoff.py              passes gRPC connections from a node to its replicas
+    ready_connection.py     replies to a readiness probe
+    abandoned_replicas.py   keeps a client from returning to the replicas that a recovery has abandoned
+
+`status.py` and `users_poll.py` are two small calls that several packages need.
+"""

@@ -27,6 +27,8 @@ A target may run out of space halfway, because size estimates omit the journal a
 and a leader sees only whether its followers' disks are low. The source then serves until there is space, or
 until the map returns the shard to it.
 
+Begin with `target.py`, which drives the copy.
+
 - `service.py` serves the calls of the other group.
 - `source.py` builds the chunks, and decides when to freeze.
 - `baseline.py` tells the original data from later writes, so that the copy does not chase those.
