@@ -23,11 +23,12 @@ from shardkv.observe.collecting.consistency_check import (
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.state import layout
-from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable, parse_reply
+from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.packed_pairs import PackedPairs
 from shardkv.wire.rpc.attempts import attempt, is_connected
 from shardkv.wire.rpc.dialer import rtt_lookup_of
+from shardkv.wire.rpc.retries import CallResult
 from shardkv.wire.util.limits import TokenBucket
 
 # The stall timeout of one call.
@@ -116,20 +117,22 @@ async def call_replica(
     The call must be safe to repeat: it is sent once more if its connection breaks, as after a revocation.
     Repeating the opening of a view may leave an unused one, which the replica closes after its idle timeout.
     """
-    send = partial(attempt, dialer, address, method, payload, timeout, deadline, replicas)
+    send = partial(attempt, dialer, address, method, payload, timeout, deadline=deadline, replicas=replicas)
     try:
         try:
             reply = await send()
         except ConnectionBroken:
             reply = await send()
-        code, body = parse_reply(reply)
-    except (Unreachable, ValueError) as error:
+    except Unreachable as error:
         raise CallLost(str(error)) from None
-    if code is Code.DENIED:
-        raise AccessDenied(body.decode(errors="replace"))
-    if code is not Code.OK:
-        raise SourceLost(f"{address}: {code.name} {body.decode(errors='replace')}".strip())
-    return body
+    result = CallResult.of(address, reply)
+    if result.error is not None:
+        raise CallLost(result.detail)
+    if result.code is Code.DENIED:
+        raise AccessDenied(result.text)
+    if result.code is not Code.OK:
+        raise SourceLost(f"{address}: {result.code.name} {result.text}".strip())
+    return result.body
 
 
 def sort_by_rtt(dialer: Dialer, addresses: Sequence[str]) -> list[str]:

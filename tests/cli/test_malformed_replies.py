@@ -10,6 +10,8 @@ import pytest
 from shardkv.admin import leader_transfer, membership
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.cli.commands import transactions
+from shardkv.observe.collecting.backup_times import forget_archiver
+from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.wire.calls import ok_reply
 from tests.dialling import Scripted
 from tests.sim.loop import run
@@ -44,3 +46,10 @@ def test_a_membership_change_stays_unconfirmed(reply):
 def test_a_list_of_transactions_names_the_group_as_unreachable(reply):
     replies, unreachable = run(transactions._query_leaders(session_that_receives(reply), "", 1.0))
     assert (replies, unreachable) == ({}, [1])
+
+
+@pytest.mark.parametrize("reply", REASONS)
+def test_forgetting_an_archiver_fails_with_advice(reply):
+    controller = SimpleNamespace(addresses=[LEADER], changes=AsyncMock())
+    with pytest.raises(ControllerUnavailable, match="no controller has accepted the change"):
+        run(forget_archiver(Scripted(lambda *call: reply), controller, 1.0))

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
-from shardkv.wire.calls import Code, Dialer, Unreachable, parse_reply
-from shardkv.wire.rpc.attempts import attempt
+from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
 from shardkv.wire.status import BackupStatus
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
@@ -210,27 +210,25 @@ async def forget_archiver(dialer: Dialer, controller: ControllerClient, timeout:
     """Announce that no more reports will come. Raises AccessDenied, ControllerUnavailable."""
     report = {f"{kind}_period": 0 for kind in KINDS}
     await controller.changes(0, 0.0, timeout, limit=1)  # This replaces nodes' addresses with the controllers'.
-    replies = await _send(dialer, controller.addresses, report)
-    bodies_by_code = dict(map(parse_reply, replies))
-    if Code.DENIED in bodies_by_code:
-        raise AccessDenied(bodies_by_code[Code.DENIED].decode(errors="replace"))
-    if Code.OK not in bodies_by_code:
+    results = await _send(dialer, controller.addresses, report)
+    results_by_code = {result.code: result for result in results}
+    if Code.DENIED in results_by_code:
+        raise AccessDenied(results_by_code[Code.DENIED].text)
+    if Code.OK not in results_by_code:
         raise ControllerUnavailable("no controller has accepted the change: repeat the command")
 
 
-async def _send(dialer: Dialer, controllers: Sequence[str], report: dict[str, int]) -> list[bytes]:
-    """Send a report to every reachable controller, and return their replies."""
+async def _send(dialer: Dialer, controllers: Sequence[str], report: dict[str, int]) -> list[CallResult]:
+    """Send a report to every reachable controller, and return the result of each call."""
     payload = json.dumps(report).encode()
-    replies: list[bytes] = []
+    caller = ReplicaCaller(dialer)
 
-    async def call(address: str) -> None:
-        try:
-            reply = await attempt(
-                dialer, address, "ctl.backed_up", payload, REPORT_TIMEOUT_SECONDS, replicas=controllers
-            )
-            replies.append(reply)
-        except Unreachable as error:
-            log.debug("cannot reach %s to report %s: %s", address, report, error)
+    async def call(address: str) -> CallResult:
+        result = await caller.call(
+            address, "ctl.backed_up", payload, REPORT_TIMEOUT_SECONDS, replicas=controllers
+        )
+        if result.error is not None:
+            log.debug("cannot reach %s to report %s: %s", address, report, result.error)
+        return result
 
-    await asyncio.gather(*map(call, controllers))
-    return replies
+    return await asyncio.gather(*map(call, controllers))

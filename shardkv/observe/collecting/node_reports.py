@@ -10,7 +10,8 @@ from google.protobuf.message import DecodeError
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import RUNNING, directory_name
-from shardkv.wire.calls import Code, Dialer, Reason, Rejection, Unreachable, parse_reply
+from shardkv.wire.calls import Code, Dialer, Reason, Rejection, Unreachable
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv.wire.util.address import split_address
@@ -68,9 +69,11 @@ async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> Nod
     with suppress(Unreachable, ValueError, DecodeError, TimeoutError):
         async with asyncio.timeout(timeout):
             # Without a founding, this call changes nothing. It needs an admin's login.
-            code, body = parse_reply(await dialer.call(address, "node.found", b"", timeout))
-            if code is Code.OK:
-                report = report_of(pb.NodeInfo.FromString(body))
+            result = await call_once(dialer, address, "node.found", b"", timeout)
+            if result.error is not None:
+                raise result.error
+            if result.code is Code.OK:
+                report = report_of(pb.NodeInfo.FromString(result.body))
             for _ in range(REDIRECT_SAMPLES):
                 await fetch_status(dialer, address, "ctl.status", timeout, b"", None, redirects)
                 named.update(redirects.values())
