@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.status import ReplicaStatus
+from shardkv.wire.util.text import format_size
 
 
 def stored_bytes(leader: ReplicaStatus) -> dict[ShardId, int]:
@@ -35,7 +36,7 @@ def describe_shortage(arriving: Mapping[Gid, int], replicas: Mapping[Gid, Iterab
         spare = max(0, status.free_bytes - volume.reserve_bytes)
         if arriving[gid] and size > spare:
             return (
-                f"the disk of replica {status.replica} of group {gid} would get about {size / 1e6:,.1f} MB, "
-                f"and has {spare / 1e6:,.1f} MB free above its reserve"
+                f"the disk of replica {status.replica} of group {gid} would get about "
+                f"{format_size(size, 'MB')}, and has {format_size(spare, 'MB')} free above its reserve"
             )
     return ""

@@ -60,6 +60,7 @@ from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import Reason
 from shardkv.wire.status import Statuses, documents, reachable
 from shardkv.wire.util.steps import Steps, run_at_once
+from shardkv.wire.util.text import format_mib
 
 MAX_BALANCER_CHANGES = 3  # Only this many of the balancer's latest changes are shown.
 
@@ -416,7 +417,7 @@ def balancer_notes(overview: Overview) -> list[str]:
         size = _shard_bytes(overview, shard)
         if size >= OPTIONS.split_bytes:
             lines.append(
-                f"shard {shard} is pinned and has about {size >> 20:,} MiB, so the cluster does not split it. "
+                f"shard {shard} is pinned and has about {format_mib(size)}, so the cluster does not split it. "
                 f"`shardkv admin unpin {shard}` allows that"
             )
     lines += [

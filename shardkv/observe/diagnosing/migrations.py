@@ -12,6 +12,7 @@ from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, lost
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import REJECTS_LOGIN
 from shardkv.wire.status import ShardStatus
+from shardkv.wire.util.text import format_size
 
 # This describes each phase of a migration, by the value of `ShardStatus.copying`.
 PHASES = {
@@ -110,7 +111,7 @@ def _progress(copy: ObservedCopy, target: ShardStatus, source: ShardStatus | Non
         return text
     remaining = _remaining_bytes(target, source)
     if not remaining:  # A percentage would stand still without an estimate, so the bytes show the progress.
-        return f"{text}, {copy.copied_bytes / 1e6:,.1f} MB copied"
+        return f"{text}, {format_size(copy.copied_bytes, 'MB')} copied"
     text += f", {copy.share.percent} % copied"
     if target.bytes_per_second is not None:
         seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0

@@ -17,7 +17,7 @@ from typing import Self
 from shardkv.observe.symptoms.pods import any_pod
 from shardkv.observe.symptoms.tls_problems import tls_problems
 from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
-from shardkv.wire.util.text import format_time, plural
+from shardkv.wire.util.text import format_size, format_time, plural
 
 NOTE_LIFETIME_MS = 24 * 60 * 60 * 1000  # A note about a past event is shown for a day.
 LATE_EXPIRY_SECONDS = 10  # Keys that expire at least this late get a note.
@@ -183,7 +183,7 @@ def _blocking_voters(member: ReplicaStatus, replicas: Statuses) -> list[str]:
 def _describe_space(status: ReplicaStatus) -> str:
     if status.volume and status.volume.scarce_inodes is not None:
         return f"has {plural(status.volume.scarce_inodes, 'inode')} left on its disk ({status.space})"
-    return f"has {status.free_bytes / 1e6:,.0f} MB left on its disk ({status.space})"
+    return f"has {format_size(status.free_bytes, 'MB', decimals=0)} left on its disk ({status.space})"
 
 
 def _connection_limits(status: ReplicaStatus) -> Iterator[str]:
@@ -451,7 +451,8 @@ def _describe_catch_up(node: str, progress: CatchUp) -> str:
     if progress.snapshot_bytes is None:
         return f"replica {node} gets a snapshot once the leader has verified it"
     sent, total = progress.sent_bytes or 0, progress.snapshot_bytes
-    return f"replica {node} has received {100 * sent // max(1, total)} % of a snapshot of {total / 1e6:,.1f} MB"
+    percent = 100 * sent // max(1, total)
+    return f"replica {node} has received {percent} % of a snapshot of {format_size(total, 'MB')}"
 
 
 def clock_problems(name: str, statuses: Mapping[str, ReplicaStatus]) -> list[Problem]:
