@@ -11,6 +11,8 @@ MIN_DOMAINS = 3  # With fewer hosts or zones than this, one of them has a majori
 REPLACE_AFTER_SECONDS = 1800.0  # The default time after which an unreachable replica counts as dead.
 # A recovery skips this many group and replica numbers, which only unreachable nodes may have seen.
 SKIPPED_NUMBERS = 1000
+# An operator creates a file of this name in the directory of an abandoned replica, so that its node starts it.
+REINSTATED = "reinstated"
 
 
 @dataclass(frozen=True, slots=True)

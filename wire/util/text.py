@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Literal
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MAX_TIME_MS = 253_402_300_799_999  # The largest valid time is the end of the year 9999.
 DECIMAL_UNITS = {"kB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12, "PB": 10**15, "EB": 10**18}
 BYTES_PER_UNIT = {**DECIMAL_UNITS, "MiB": 1 << 20}
 

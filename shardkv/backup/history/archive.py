@@ -30,7 +30,6 @@ from functools import partial
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup import release_0_1
 from shardkv.backup.manifest import (
-    MAX_TIME_MS,
     NEWER_COMMAND_ADVICE,
     Damaged,
     Missing,
@@ -41,6 +40,7 @@ from shardkv.backup.stores.store import Store, log_chunk
 from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, Term
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.text import MAX_TIME_MS
 
 # A watermark is a small JSON object, so a larger one is corrupt.
 MAX_WATERMARK_BYTES = 4096

@@ -26,9 +26,10 @@ from shardkv.backup.history.archive import (
     wall_ms_of,
 )
 from shardkv.backup.history.log_reader import History
-from shardkv.backup.manifest import MAX_TIME_MS, Damaged, GroupBackup, Manifest
+from shardkv.backup.manifest import Damaged, GroupBackup, Manifest
 from shardkv.backup.stores.clusters import read_config
 from shardkv.backup.stores.store import Store
+from shardkv.wire.util.text import MAX_TIME_MS
 
 
 class _Start(NamedTuple):

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from shardkv.backup.history.archive import ArchivedGroup, Segment, SeriesEnd, wall_ms_of
 from shardkv.backup.history.incidents import Incident, count_recoveries, find_incidents
 from shardkv.backup.history.recovery_window import RecoveryWindows, has_left
-from shardkv.backup.manifest import MAX_TIME_MS, Damaged, Manifest
+from shardkv.backup.manifest import Damaged, Manifest
 from shardkv.backup.restoring.restore_point import RestorePoint
 from shardkv.backup.stores.clusters import BackedUpCluster, claimed_groups, groups_of, read_config
 from shardkv.backup.stores.store import Store
@@ -30,6 +30,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.util.text import MAX_TIME_MS
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,6 @@ from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, json_bytes, print_json, print_line, print_table
 from shardkv.cli.session import with_session
 from shardkv.observe.collecting.consistency_check import (
-    CONTROLLERS,
     STALL_TIMEOUT_SECONDS,
     CheckNotStarted,
     Difference,
@@ -27,6 +26,7 @@ from shardkv.observe.collecting.consistency_check import (
     check_group,
 )
 from shardkv.observe.diagnosing.diagnosis import unwritable_groups
+from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.wire.util.text import plural
 
 

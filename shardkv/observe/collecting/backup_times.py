@@ -27,12 +27,12 @@ from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.text import MAX_TIME_MS
 
 log = logger_with_aliases("shardkv.observe.backup_times", "shardkv.observe.backed_up")
 
 KINDS = ("backup", "archive")
 FIELDS = ("saved", *(kind + suffix for kind in KINDS for suffix in ("", "_age", "_period", "_period_age")))
-MAX_TIME_MS = 253_402_300_799_999  # The largest valid time is the end of the year 9999.
 # This timeout is short, because an unreachable controller must not delay the backup command.
 REPORT_TIMEOUT_SECONDS = 2.0
 FILE = "backed-up.json"

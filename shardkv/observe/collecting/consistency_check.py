@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied
+from shardkv.shardctrler.nodes.options import CONTROLLERS
 from shardkv.state.digests import Digest, ShardRange
 from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.rpc.attempts import is_absent
@@ -39,7 +40,6 @@ POLL_INTERVAL_SECONDS = 0.1  # The interval between two polls of a replica.
 STALL_TIMEOUT_SECONDS = 30.0  # A replica that makes no progress for this long is not compared.
 # A replica that has not replied for this long counts as silent. A distant one has connected by then.
 SILENT_SECONDS = 2.0
-CONTROLLERS = 0  # The group number of the controller.
 
 
 class CheckNotStarted(Exception):

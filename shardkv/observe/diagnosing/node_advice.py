@@ -45,7 +45,7 @@ from shardkv.observe.symptoms.replica_problems import (
 )
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import doing_of, waits_of
-from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS
+from shardkv.shardctrler.nodes.options import CONTROLLERS, REINSTATED, REPLICAS
 from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import HostedReplica, NodeReport, ReplicaStatus, reachable
@@ -54,7 +54,6 @@ from shardkv.wire.util.text import plural
 MAX_PLANNER_LINES = 2  # A problem quotes no more than this many of the planner's lines.
 START_NODE = "start the machine and its node if they have stopped. If they run, they are frozen or cut off"
 START_FIRST = "First start their machines on their old disks or, if those run, check the nodes and the network"
-REINSTATED = "reinstated"  # This repeats `process/file_names.py`, which is in a higher layer.
 GOING_BACK = (
     "The recovered cluster has newer data, so first start its machines, or name one in --controllers. Only if "
     f"it is lost for good, go back to the old data: create the file `{REINSTATED}` in the directory of each "
