@@ -1,4 +1,4 @@
-"""A minimal X.509 certificate authority (CA) for trials and tests, which certifies processes and users.
+"""A minimal X.509 certificate authority (CA), which certifies processes and users.
 
 A process's certificate has a URI that names the process (`wire/security/auth.py`), and is valid for both
 servers and clients. A user's certificate has the user's name, and is only valid for clients (clientAuth).
