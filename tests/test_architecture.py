@@ -143,6 +143,7 @@ PLANTED = [
     ("raft/wal.py", "try: sync()\nexcept Exception: pass", "nothing_is_silenced"),
     ("raft/wal.py", "with contextlib.suppress(Exception): sync()", "nothing_is_silenced"),
     ("raft/node.py", "time.sleep(0.1)", "nothing_is_silenced"),
+    ("shardkv/state/codec.py", "ShardDescriptor(a, b, c, d, e, f, g, h, i, j)", "long_calls_use_keywords"),
     ("shardkv/server/reads/long.py", "pass\n" * 600, "server_files_stay_short"),
 ]
 

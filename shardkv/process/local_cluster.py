@@ -158,15 +158,15 @@ class Cluster:
             raise ClusterError(f"{path} is corrupt: {error}. {MANIFEST_ADVICE}") from None
         try:
             loaded = cls(
-                directory,
-                found["cluster"],
-                found["shards"],
-                found["ephemeral"],
-                found.get("auto", DRY_RUN),
-                found.get("tls", {}),
-                found.get("read_lease", False),
-                [Process(**process) for process in found["processes"]],
-                list(map(int, found.get("left", []))),
+                directory=directory,
+                cluster=found["cluster"],
+                shards=found["shards"],
+                ephemeral=found["ephemeral"],
+                auto=found.get("auto", DRY_RUN),
+                tls=found.get("tls", {}),
+                read_lease=found.get("read_lease", False),
+                processes=[Process(**process) for process in found["processes"]],
+                left=list(map(int, found.get("left", []))),
             )
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise ClusterError(

@@ -264,6 +264,8 @@ MAY_SLEEP = (
     "shardkv/process/",
     "shardkv/storage/tables.py",
 )
+# This limit does not apply to the benchmarks, whose long calls list the words of a command line.
+MAX_POSITIONAL_ARGUMENTS = 9
 
 
 # ---- the rules
@@ -545,6 +547,20 @@ def nothing_is_silenced(source: Source) -> Iterator[str]:
             yield "time.sleep blocks the event loop"
 
 
+def long_calls_use_keywords(source: Source) -> Iterator[str]:
+    """mypy does not notice if two arguments of one type are swapped. Keywords cost too much on a hot path."""
+    for node in source.nodes:
+        if isinstance(node, ast.Call) and len(node.args) > MAX_POSITIONAL_ARGUMENTS:
+            if source.package != "bench" and not _is_on_hot_path(source, node):
+                yield f"line {node.lineno}: name the arguments of {dotted(node.func)}"
+
+
+def _is_on_hot_path(source: Source, call: ast.Call) -> bool:
+    functions = [node for node in source.nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    enclosing = [node for node in functions if node.lineno <= call.lineno <= (node.end_lineno or 0)]
+    return any("# Hot path" in (ast.get_source_segment(source.text, node) or "") for node in enclosing)
+
+
 def server_files_stay_short(source: Source) -> Iterator[str]:
     """Most features add something to the request path, so its files tend to collect several jobs."""
     max_lines = 499 if source.name == "shardkv/server/group.py" else 600
@@ -573,6 +589,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     private_names_stay_in_their_file,
     statuses_stay_typed,
     nothing_is_silenced,
+    long_calls_use_keywords,
     server_files_stay_short,
     every_file_has_a_docstring,
 )

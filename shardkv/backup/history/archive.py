@@ -257,7 +257,15 @@ class Watermark:
             if max(absent_from_ms, unread_from_ms) > MAX_TIME_MS:
                 raise ValueError(f"{max(absent_from_ms, unread_from_ms)} is not a time")
             return cls(
-                last, term, time_ms, clock_ms, has_left, joined, absent_from_ms, absent_until_ms, unread_from_ms
+                last_index=last,
+                term=term,
+                time_ms=time_ms,
+                clock_ms=clock_ms,
+                has_left=has_left,
+                joined=joined,
+                absent_from_ms=absent_from_ms,
+                absent_until_ms=absent_until_ms,
+                unread_from_ms=unread_from_ms,
             )
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise Damaged(f"{name} is corrupt: {error}") from None

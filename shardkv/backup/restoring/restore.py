@@ -191,7 +191,9 @@ class Restore:
         is_final = self._lost_range is not None
         applied = group.machine.applied
         try:
-            group.history = await read_history(self._store, manifest, group.name, log, applied, at_ms, is_final)
+            group.history = await read_history(
+                self._store, manifest, group.name, log, applied=applied, at_ms=at_ms, is_final=is_final
+            )
         except Damaged as error:
             group.failure = str(error)  # This matters only if no other group holds its ranges.
 

@@ -56,7 +56,7 @@ async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> Nod
     # An older node does not serve the first call, but shows what it is by redirecting the second.
     status, _ = await asyncio.gather(
         fetch_status(dialer, address, "node.status", timeout),
-        fetch_status(dialer, address, "ctl.status", timeout, b"", rejections, redirects),
+        fetch_status(dialer, address, "ctl.status", timeout, rejections=rejections, redirects=redirects),
     )
     if status and status.node:
         return status.node
@@ -75,7 +75,7 @@ async def fetch_node_report(dialer: Dialer, address: str, timeout: float) -> Nod
             if result.code is Code.OK:
                 report = report_of(pb.NodeInfo.FromString(result.body))
             for _ in range(REDIRECT_SAMPLES):
-                await fetch_status(dialer, address, "ctl.status", timeout, b"", None, redirects)
+                await fetch_status(dialer, address, "ctl.status", timeout, redirects=redirects)
                 named.update(redirects.values())
     report.controllers = sorted(named - {""})
     return report

@@ -145,7 +145,7 @@ class _Crawl:
         rejections: dict[str, Rejection] = {}
         redirects: dict[str, str] = {}
         status = await fetch_status(
-            self._dialer, address, "ctl.status", self._timeout, b"", rejections, redirects
+            self._dialer, address, "ctl.status", self._timeout, rejections=rejections, redirects=redirects
         )
         self._visit(SUPERVISORS, candidates_of(self._dialer, address), self._visit_any)
         if status:

@@ -303,7 +303,9 @@ async def _fetch_controllers(
     known: Iterable[ReplicaStatus | None] = (),
 ) -> Statuses:
     async def fetch(address: str) -> ReplicaStatus | None:
-        return await fetch_status(dialer, address, "ctl.status", timeout, b"", rejections, redirects)
+        return await fetch_status(
+            dialer, address, "ctl.status", timeout, rejections=rejections, redirects=redirects
+        )
 
     return await gather_statuses(addresses, fetch, known)
 

@@ -143,13 +143,13 @@ class Identity:
         if fields.pop("crc32c", None) != _checksum(fields):
             raise ValueError(f"corrupt: the file does not match its checksum. {LOST_DISK_ADVICE}")
         return cls(
-            fields["cluster"],
-            fields["gid"],
-            fields["replica"],
-            fields["engine"],
-            int(fields["incarnation"], 16),
-            {int(node): address for node, address in fields["first_members"].items()},
-            fields.get("level", 0),
+            cluster=fields["cluster"],
+            gid=fields["gid"],
+            replica=fields["replica"],
+            engine=fields["engine"],
+            incarnation=int(fields["incarnation"], 16),
+            first={int(node): address for node, address in fields["first_members"].items()},
+            level=fields.get("level", 0),
         )
 
 

@@ -75,12 +75,12 @@ class Frontend:
             timed(server.handle, metrics.call_observer),
             resources.transport.on_one_way_rpc,
             self._grpc_server.address,
-            authorizer,
-            options.descriptors,
-            audit,
-            self._grpc_connections,
-            batch_handler,
-            UserRules(
+            authorizer=authorizer,
+            descriptors=options.descriptors,
+            audit=audit,
+            pipes=self._grpc_connections,
+            batch_handler=batch_handler,
+            users=UserRules(
                 has_users=lambda: authorizer.has_users,
                 max_connections_of=quotas.max_connections,
                 on_over_quota=lambda user: quotas.throttling.record(user, "connections"),

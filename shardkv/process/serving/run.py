@@ -148,15 +148,15 @@ def _open_resources(
     members = disks.addresses(disks.bootstrap)
     peers = {node: address for node, address in members.items() if node != options.replica}
     transport = TcpTransport(
-        options.cluster,
-        options.gid,
-        options.address,
-        peers,
-        certificates,
-        login if is_secured else None,
-        identity.incarnation,
-        _raft_message_sealing(secrets, options),
-        FoundingId(options.founding),  # It is not shared, because Raft must notify abandoned replicas.
+        cluster=options.cluster,
+        group=options.gid,
+        address=options.address,
+        peers=peers,
+        tls=certificates,
+        login=login if is_secured else None,
+        incarnation=identity.incarnation,
+        sealing=_raft_message_sealing(secrets, options),
+        founding=FoundingId(options.founding),  # It is not shared, because Raft must notify abandoned replicas.
     )
     dialer = TcpDialer(options.cluster, certificates, login, FoundingId(options.founding))
     secrets.on_first_change += [transport.log_in_again, dialer.log_in_again]
