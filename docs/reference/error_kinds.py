@@ -30,7 +30,7 @@ KIND_ARGUMENTS = {"Failed": (2, 1), "report_failure": (2, 1), "CannotServe": (0,
 # The arguments that compute a kind, by file. `find_kinds` covers all their values.
 COMPUTED_KINDS = {
     "admin/load_dump.py": {"error.kind", "type(cause).__name__"},
-    "cli/commands/admin.py": {"error.kind"},
+    "cli/commands/change_map.py": {"error.kind"},
     "cli/commands/lock.py": {"type(error).__name__"},
     "cli/commands/node.py": {"CannotStart.__name__", "type(error).__name__"},
     "cli/commands/serve.py": {"error.kind"},

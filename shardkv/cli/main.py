@@ -56,7 +56,7 @@ SECTIONS = {
         "serve": "serve:serve",
     },
     "Observe and administer": {
-        "status": "admin:status",
+        "status": "status:status",
         "top": "top:top",
         "health": "health:health",
         "monitoring": "monitoring:monitoring",

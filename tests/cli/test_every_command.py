@@ -385,8 +385,8 @@ def test_ctrl_c_during_wait_says_that_the_change_goes_on(monkeypatch: pytest.Mon
     async def interrupted(*_: object) -> bool:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("shardkv.cli.commands.admin.with_session", with_session)
-    monkeypatch.setattr("shardkv.cli.commands.admin._wait_until_served", interrupted)
+    monkeypatch.setattr("shardkv.cli.commands.change_map.with_session", with_session)
+    monkeypatch.setattr("shardkv.admin.map_wait.MapWait.until_served", interrupted)
     result = run("admin", "leave", "1", "--force", "--wait", "-o", "json")
     assert result.exit_code == 130
     assert "configuration 7 is made, and its moves go on" in result.stderr

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.cli.commands import admin
+from shardkv.admin.map_wait import MapWait
 from shardkv.observe.collecting.overview import AwaitedShards
 from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
 from shardkv.shardctrler.shard_map import Config, Group, Shard
@@ -18,6 +18,17 @@ from tests.sim import loop
 from tests.sim.world import in_world
 
 SHARD_BYTES = 10**9
+
+
+async def is_served_within(overview, seconds: float, is_limited: bool) -> bool:
+    """Wait as `--wait` does, in a cluster whose overviews come from the function `overview`."""
+
+    async def query(num, timeout):
+        return (await overview(timeout)).config
+
+    session = SimpleNamespace(overview=overview, controller=SimpleNamespace(query=query))
+    wait = MapWait(session, AwaitedShards(), 10.0, seconds, is_limited)
+    return (await wait.until_served((), lambda overview: None, lambda text: None)).is_served
 
 
 def overview_at(config: Config, copied: int):
@@ -44,14 +55,13 @@ def test_only_the_default_timeout_starts_again_with_each_progress(
     @in_world(groups=(1,), replicas=1, controllers=1, shards=4)
     async def scenario(world) -> None:
         config, clock = await world.config(), asyncio.get_running_loop().time
-        moves = MoveProgress(clock)
+        began_at = clock()
 
-        async def overview(timeout, with_sizes):
-            return overview_at(config, int(min(clock() - moves.began_at, stalls_at) * 20e6))
+        async def overview(timeout, with_sizes=True):
+            return overview_at(config, int(min(clock() - began_at, stalls_at) * 20e6))
 
-        session = SimpleNamespace(overview=overview)
-        assert await admin._wait_until_served(session, moves, 10.0, 60.0, is_limited, "json") is is_served
-        assert clock() - moves.began_at == pytest.approx(seconds, abs=2)
+        assert await is_served_within(overview, 60.0, is_limited) is is_served
+        assert clock() - began_at == pytest.approx(seconds, abs=2)
 
     scenario()
 
@@ -85,16 +95,15 @@ def moving(num, starts, copied):
 def test_endless_other_moves_neither_prolong_a_wait_nor_hide_a_stuck_move(arrives_at, is_served, seconds):
     async def scenario():
         clock = asyncio.get_running_loop().time
-        moves = MoveProgress(clock)
+        began_at = clock()
 
-        async def overview(timeout, with_sizes):
-            second = int(clock() - moves.began_at)
+        async def overview(timeout, with_sizes=True):
+            second = int(clock() - began_at)
             own = {1: 0} if second < arrives_at else {}
             return moving(1 + second, {1: b"", 2: b"g", 3: b"p"}, own | {2 + second % 2: second})
 
-        session = SimpleNamespace(overview=overview)
-        assert await admin._wait_until_served(session, moves, 10.0, 10.0, False, "json") is is_served
-        assert clock() - moves.began_at == pytest.approx(seconds, abs=2)
+        assert await is_served_within(overview, 10.0, is_limited=False) is is_served
+        assert clock() - began_at == pytest.approx(seconds, abs=2)
 
     loop.run(scenario())
 

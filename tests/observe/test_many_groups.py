@@ -10,7 +10,7 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from shardkv.backup.creation.confirmation import Confirmation, describe_unconfirmed
-from shardkv.cli.commands import admin
+from shardkv.cli.commands import query, status
 from shardkv.cli.commands.top import Screen
 from shardkv.observe.collecting.fan_out import BURST_CALLS, FanOut
 from shardkv.observe.diagnosing.diagnosis import problems, status_json
@@ -70,7 +70,7 @@ def test_a_pipe_gets_every_move_and_the_address_of_every_affected_replica(capsys
     cluster.extra = {cluster.hosts[0]: {"space": "LOW"}}
     for shard in range(1, 6):
         cluster.start_move(shard, 9)
-    admin._print_status(cluster.overview(), [], {}, None)
+    status._print_status(cluster.overview(), [], {}, None)
     shown = capsys.readouterr().out
     assert shown.count("is moving") == 5 and shown.count("\n! ") == 1 + 10
     assert "group 7: 127.0.1.3:7417" in shown
@@ -91,11 +91,11 @@ def test_a_backup_warns_once_about_many_unconfirmed_groups():
 
 @pytest.mark.parametrize(("groups", "is_terminal", "rows"), [(8, True, 24), (9, True, 9), (9, False, 27)])
 def test_status_has_a_row_for_each_group_only_on_a_terminal(monkeypatch, capsys, groups, is_terminal, rows):
-    monkeypatch.setattr(admin, "console", lambda: Console(force_terminal=is_terminal))
+    monkeypatch.setattr(status, "console", lambda: Console(force_terminal=is_terminal))
     cluster = LargeCluster(groups, groups)
     cluster.dead.add(cluster.hosts[2])
     cluster.extra = {cluster.hosts[1]: {"commit_index": 7, "applied_index": 7}}
-    admin._print_status(cluster.overview(), [], {}, None)
+    status._print_status(cluster.overview(), [], {}, None)
     shown = capsys.readouterr().out
     assert shown.count("\ngroup ") == rows and shown.count("shards serve") == 1
     assert bool(re.search(r"group 1 +127.0.1.2:7411 +2/3 +7 +1 serving +250.0 MB", shown)) == (rows == 9)
@@ -105,9 +105,9 @@ def test_status_has_a_row_for_each_group_only_on_a_terminal(monkeypatch, capsys,
     ("shards", "is_terminal", "lists"), [(1000, True, True), (1001, True, False), (1001, False, True)]
 )
 def test_query_omits_many_shards_only_on_a_terminal(monkeypatch, shards, is_terminal, lists):
-    monkeypatch.setattr(admin, "console", lambda: Console(force_terminal=is_terminal))
-    monkeypatch.setattr(admin, "with_session", lambda *_: LargeCluster(2, shards).config)
-    shown = CliRunner().invoke(admin.query).stdout
+    monkeypatch.setattr(query, "console", lambda: Console(force_terminal=is_terminal))
+    monkeypatch.setattr(query, "with_session", lambda *_: LargeCluster(2, shards).config)
+    shown = CliRunner().invoke(query.query).stdout
     assert ("user/000999" in shown) == lists and ("1,001 shards, 2 groups" in shown) != lists
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import ChangesLost
 from shardkv.admin.session import Session
-from shardkv.cli.commands import admin
+from shardkv.cli.commands import change_map
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -127,13 +127,13 @@ async def test_leave_warns_first_and_a_group_that_joins_again_closes_the_gap(wor
     session, request = Session(tuple(world.controllers), world._dialer), ctl.AdminRequest(leave={"gids": [gid]})
     session.controller = world.controller
     with (
-        click.Context(admin.leave),
-        mock.patch.object(admin, "with_session") as with_session,
-        mock.patch.object(admin, "print_line") as print_line,
+        click.Context(change_map.leave),
+        mock.patch.object(change_map, "with_session") as with_session,
+        mock.patch.object(change_map, "print_line") as print_line,
         mock.patch("time.time", return_value=since),
         mock.patch.object(world.controller, "change", side_effect=ControllerUnavailable("no reply")),
     ):
-        admin._change_map(request, None, 10, "table", False, 10, leaving=[gid])
+        change_map._change_map(request, None, 10, "table", False, 10, leaving=[gid])
         with pytest.raises(ControllerUnavailable):
             await with_session.call_args.args[1](session)
     addresses = ",".join(process.address for process in world.of(gid))

@@ -1,0 +1,32 @@
+"""Collects what `shardkv status` shows."""
+
+from __future__ import annotations
+
+from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.session import Session
+from shardkv.observe.collecting.overview import (
+    Overview,
+)
+from shardkv.observe.diagnosing.departed import DepartedGroup, find_departed
+from shardkv.observe.diagnosing.diagnosis import (
+    diagnose_controllers,
+)
+
+
+async def collect_status(
+    session: Session, timeout: float, may_be_brief: bool
+) -> tuple[Overview, list[DepartedGroup]]:
+    """Return the overview, and the groups that have left but are running or still needed.
+
+    If the controllers do not serve, a cluster of nodes still has an overview, from the nodes' own reports. For
+    any other cluster, this raises the controllers' error, or Failed if their statuses show its cause.
+    """
+    overview = await session.diagnosis(timeout, may_be_brief=may_be_brief)
+    if overview.failure is None:
+        return overview, await find_departed(overview, session.controller, session.dialer, timeout)
+    if overview.has_nodes:
+        return overview, []
+    reason = diagnose_controllers(overview)
+    if reason is None:
+        raise overview.failure
+    raise Failed(f"{overview.failure}\n! {reason}", UNREACHABLE)

@@ -1,0 +1,408 @@
+"""The commands that change the shard map: `admin join`, `leave`, `move`, `split`, `merge` and `rebalance`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from shardkv.admin.errors import INTERRUPTED, UNREACHABLE, Failed, convert_errors
+from shardkv.admin.map_changes import describe_still_needed, is_unfinished, submit_change
+from shardkv.admin.map_wait import MapWait, WaitOutcome, awaited_shards
+from shardkv.admin.session import Session
+from shardkv.admin.spread import spread_shards
+from shardkv.cli.common import (
+    MAX_NUMBER,
+    Number,
+    Seconds,
+    handle_errors,
+    output_option_with,
+    timeout_option,
+)
+from shardkv.cli.departed_groups import print_departed
+from shardkv.cli.keys import escaped_option, key_bytes
+from shardkv.cli.map_changes import changes_json, print_changes
+from shardkv.cli.options import controllers_option, find_local_cluster
+from shardkv.cli.output import (
+    print_json,
+    print_line,
+    warn,
+)
+from shardkv.cli.progress import ProgressLine, show_waiting
+from shardkv.cli.session import with_session
+from shardkv.observe.collecting.overview import (
+    Overview,
+)
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.shardctrler.rejections import RejectionCode
+from shardkv.shardctrler.shard_map import Shard
+from shardkv.wire.util.address import split_addresses
+from shardkv.wire.util.text import plural
+
+wait_option = click.option(
+    "--wait",
+    is_flag=True,
+    help="Wait until every shard serves, except for those that begin to move later, and for unrelated ones "
+    "that a fault holds up.",
+)
+wait_timeout_option = click.option(
+    "--wait-timeout",
+    type=Seconds(),
+    default=600.0,
+    help="Timeout of --wait in seconds. By default, --wait gives up only after 600 s without progress.",
+)
+
+force_option = click.option(
+    "--force", is_flag=True, help="Change the shard even if it is moving to an unreachable group."
+)
+
+
+def _change_map(
+    request: pb.AdminRequest | None,
+    controllers: str | None,
+    timeout: float,
+    output: str,
+    wait: bool,
+    wait_timeout: float,
+    leaving: Collection[int] = (),
+    concerns: Callable[[Shard], bool] | None = lambda shard: False,
+) -> None:
+    """Send a change of the map and print what it caused. With `wait`, then wait until every shard is served.
+
+    If `request` is None, nothing is changed, and the command only waits. The wait includes the snapshots and
+    backups that read from the groups in `leaving`.
+
+    A fault fails the wait only if it holds up a shard of the command: one that it has changed, one that a
+    leaving group still has, or one that `concerns` selects. If `concerns` is None, every shard counts.
+    """
+    # This gets the new configuration's number, so that a later failure can say that the change was made.
+    made: list[int] = []
+    is_limited = click.get_current_context().get_parameter_source("wait_timeout") != ParameterSource.DEFAULT
+    operation = request.WhichOneof("op") if request is not None else None
+
+    async def run(session: Session) -> None:
+        before, num = await submit_change(session, request, leaving, timeout, _print_warning)
+        made.append(num)
+        if operation in ("join", "rebalance"):
+            num = await _spread(session, num, timeout, wait_timeout if wait else None, output)
+        changed = await session.changes_between(before, num, timeout)
+        if output != "json":
+            print_changes(changed)
+        outcome = WaitOutcome()
+        if wait:
+            map_wait = MapWait(session, awaited_shards(changed, concerns), timeout, wait_timeout, is_limited)
+            outcome = await _wait_with_progress(map_wait, leaving, output)
+        if output == "json":
+            waited = _wait_json(outcome, leaving) if wait else {}
+            print_json({"ok": not outcome.failure, "num": num, **waited, **changes_json(changed)})
+        else:
+            click.echo(_describe_result(num, outcome))
+        if outcome.skipped:
+            others = plural(outcome.skipped, "unrelated shard")
+            warn(f"shardkv: a fault holds up {others}; `shardkv admin status` shows why")
+        if outcome.failure:
+            raise Failed(f"configuration {num} is made, but {outcome.failure}", UNREACHABLE)
+        if output != "json":
+            print_departed(outcome.departed, controllers)
+
+    try:
+        with_session(controllers, run)
+    except KeyboardInterrupt:
+        if not made:
+            raise
+        text = (
+            f"configuration {made[0]} is made, and its moves go on; `shardkv admin status` shows how far they "
+            "are"
+        )
+        raise Failed(text, INTERRUPTED, "Interrupted") from None
+    except ControllerUnavailable as error:
+        if not made:
+            raise
+        raise error.after(f"configuration {made[0]} is made") from None
+
+
+def _print_warning(text: str) -> None:
+    print_line(f"shardkv: {text}", err=True)
+
+
+async def _spread(session: Session, num: int, timeout: float, wait_timeout: float | None, output: str) -> int:
+    """Give each group a shard, and return the last configuration. `wait_timeout` is None without --wait."""
+    seconds = timeout / 2 if wait_timeout is None else wait_timeout
+    try:
+        with ProgressLine(output) as progress:
+            return await spread_shards(session, num, timeout, seconds, progress.show, warn)
+    except Failed as error:
+        if wait_timeout is not None:
+            raise
+        _print_warning(str(error))  # The requested change itself has succeeded.
+        return num
+
+
+async def _wait_with_progress(wait: MapWait, leaving: Collection[int], output: str) -> WaitOutcome:
+    with ProgressLine(output) as progress:
+        show_overview = partial(show_waiting, progress, moves=wait.moves)
+        outcome = await wait.until_served(leaving, show_overview, progress.show)
+    if not outcome.is_served or not leaving:
+        return outcome
+    with ProgressLine(output) as progress:
+        return await wait.until_departed(leaving, progress.show)
+
+
+def _wait_json(outcome: WaitOutcome, leaving: Collection[int]) -> dict[str, object]:
+    fields: dict[str, object] = {"served": outcome.is_served}
+    if leaving:
+        fields["left"] = {str(group.gid): group.as_json() for group in outcome.departed}
+    return fields
+
+
+def _describe_result(num: int, outcome: WaitOutcome) -> str:
+    if not outcome.is_served:
+        return f"configuration {num}"
+    served = "the shards of this command serve" if outcome.skipped else "every shard serves"
+    return f"configuration {num}, {served}"
+
+
+def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Add the options that all commands that change the map take."""
+    json_option = output_option_with(
+        "moves, num, ok, splits (num: the new configuration; with --wait also served, and for leave also left)"
+    )
+    for option in (controllers_option, timeout_option, json_option, wait_option, wait_timeout_option):
+        command = option(command)
+    return command
+
+
+@click.command()
+@click.argument("groups", nargs=-1, required=True, metavar="GID ADDR,ADDR,… [GID ADDR,…]…")
+@click.option(
+    "--if-new", is_flag=True, help="Skip groups that have joined already, so that a script can run again."
+)
+@_change_options
+@handle_errors
+def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
+    """Add groups to the cluster. Each gets an even share of the shards.
+
+    If there are fewer shards than groups, the largest shards are split at their median keys. The command prints
+    which key ranges move to which group.
+
+    Start the replicas first (`shardkv serve group`), with the cluster's --secret-file or TLS files: a group
+    that rejects the controllers' login cannot join. An unreachable group can join, but until it replies, the
+    shards that it should get stay where they are.
+
+    An empty shard is split in the middle of its range. If a split fails or is interrupted, run `shardkv admin
+    rebalance`. If you repeat the command with --wait while the shards are still moving, it waits for them.
+
+    \b
+    Example:
+      shardkv admin join 3 10.0.0.7:7400,10.0.0.8:7400,10.0.0.9:7400 --wait
+    """
+    if len(groups) % 2:
+        raise click.UsageError(
+            "give each group its number and its addresses, as in `shardkv admin join 3 10.0.0.7:7400`"
+        )
+    request = pb.AdminRequest(join=pb.Join())
+    named: dict[int, set[str]] = {}  # The addresses of each group on the command line.
+    joined: Collection[int] = ()
+    if if_new:
+        config = with_session(
+            options["controllers"], lambda session: session.controller.query(None, options["timeout"])
+        )
+        joined = config.groups
+    for gid, addresses in zip(groups[::2], groups[1::2], strict=True):
+        if not gid.isascii() or not gid.isdecimal() or not 0 < int(gid) <= MAX_NUMBER:
+            raise click.UsageError(
+                f"{gid!r} is not a group number: give GID ADDR,ADDR,… with a GID of 1 or more"
+            )
+        with convert_errors(ValueError, click.UsageError, f"group {gid}: "):
+            parsed = split_addresses(addresses)
+        named[int(gid)] = set(parsed)
+        if int(gid) not in joined:
+            request.join.groups.add(gid=int(gid), addresses=parsed)
+    _start_departed(request.join, options["controllers"])
+
+    def concerns(shard: Shard) -> bool:
+        return shard.gid in named
+
+    try:
+        _change_map(request if request.join.groups else None, **options, concerns=concerns)
+    except AdminRefused as error:
+        if error.kind != RejectionCode.DUPLICATE_GROUP or not options["wait"]:
+            raise
+        overview = _fetch_overview(options)
+        in_map = {gid: set(group.addresses) for gid, group in overview.config.groups.items() if gid in named}
+        if in_map != named or not is_unfinished(overview, concerns):
+            raise
+        _change_map(None, **options, concerns=concerns)
+
+
+def _start_departed(join: pb.Join, controllers: str | None) -> None:
+    """Start the stopped processes of each group of a local cluster that joins again."""
+    cluster = find_local_cluster(controllers)
+    if cluster is None:
+        return
+    from shardkv.process.supervision import wait_listening
+
+    for group in join.groups:
+        if group.gid in cluster.left and set(group.addresses) & set(cluster.addresses("group", group.gid)):
+            warn(f"starting the processes of group {group.gid}, which were stopped after it had left")
+            wait_listening(cluster.start_left(group.gid))
+
+
+def _fetch_overview(options: Mapping[str, Any]) -> Overview:
+    return with_session(
+        options["controllers"], lambda session: session.overview(options["timeout"], with_sizes=False)
+    )
+
+
+@click.command()
+@click.argument("gids", nargs=-1, required=True, type=Number())
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Remove the last group too: no shard serves until another group joins. "
+    "Remove a group that is down even if it may have the only data of a shard. "
+    "Remove a group even if its data does not fit on the other groups' disks.",
+)
+@click.option(
+    "--data-is-lost",
+    is_flag=True,
+    help=(
+        "All disks of these groups are lost: show which keys are lost with them. With --yes, the cluster "
+        "continues without these groups and keys."
+    ),
+)
+@click.option("--yes", is_flag=True, help="Confirm --data-is-lost.")
+@_change_options
+@handle_errors
+def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **options: Any) -> None:
+    """Remove groups from the cluster. Their shards move to the remaining groups.
+
+    `shardkv status` shows when the processes of such a group can be stopped. --wait also waits for the
+    snapshots and backups that still read from it, such as a running `dump`, and for the archiver of its log.
+
+    A group takes its retained changes (`admin retain`) with it. To lose none, move its shards away first, and
+    wait for the retention time.
+
+    For a day after a group has left, `status` keeps contacting it. Later it does so only while some shard is
+    not being served. If the group's machines are off, this delays `status` by about a second.
+
+    \b
+    Example:
+      shardkv admin leave 2 --wait
+    """
+    if data_is_lost:
+        from shardkv.cli.map_rebuild import preview_or_rebuild
+
+        num = preview_or_rebuild(options["controllers"], yes, options["timeout"], options["output"], lost=gids)
+        if num is not None:
+            print_line(f"configuration {num} goes on without these groups")
+        if num is not None and options["wait"]:
+            _change_map(None, **options, concerns=None)
+        return
+    if yes:
+        raise click.UsageError("--yes is only for --data-is-lost")
+    try:
+        _change_map(pb.AdminRequest(leave=pb.Leave(gids=gids, force=force)), **options, leaving=gids)
+    except AdminRefused as error:
+        warning = _still_needed(gids, options) if error.kind == RejectionCode.UNKNOWN_GROUP else ""
+        if not warning:
+            raise
+        if not options["wait"]:
+            raise Failed(warning, kind=error.kind) from None
+        print_line(warning, err=True)
+        _change_map(None, **options, leaving=gids)
+
+
+def _still_needed(gids: Collection[int], options: Mapping[str, Any]) -> str:
+    return with_session(
+        options["controllers"], lambda session: describe_still_needed(session, gids, options["timeout"])
+    )
+
+
+@click.command()
+@click.argument("shard", type=Number(0))
+@click.argument("gid", type=Number(0))
+@_change_options
+@handle_errors
+def move(shard: int, gid: int, **options: Any) -> None:
+    """Move a shard to a group, and pin it there.
+
+    If you repeat the command with --wait while the shard is still moving, it waits for that move.
+
+    \b
+    Example:
+      shardkv admin move 3 2 --wait
+    """
+
+    def concerns(each: Shard) -> bool:
+        return each.id == shard
+
+    try:
+        _change_map(pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid)), **options)
+    except AdminRefused as error:
+        if error.kind != RejectionCode.ALREADY_THERE or not is_unfinished(_fetch_overview(options), concerns):
+            raise
+        if not options["wait"]:
+            error.args = (
+                f"shard {shard} is already assigned to group {gid}, which does not serve it yet: add --wait to "
+                "wait for that",
+            )
+            raise
+        _change_map(None, **options, concerns=concerns)
+
+
+@click.command()
+@click.argument("shard", type=Number(0))
+@click.argument("key")
+@escaped_option
+@force_option
+@_change_options
+@handle_errors
+def split(shard: int, key: str, force: bool, **options: Any) -> None:
+    """Split a shard in two. The new shard begins at KEY.
+
+    \b
+    Example:
+      shardkv admin split 1 user/5000 --wait
+    """
+    request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=key_bytes(key), force=force))
+    try:
+        _change_map(request, **options)
+    except AdminRefused as error:
+        if error.kind == RejectionCode.KEY_OUTSIDE_SHARD:  # The controller's message shortens long keys.
+            error.args = (f"{error}. `shardkv admin query --escaped` shows the exact boundaries",)
+        raise
+
+
+@click.command()
+@click.argument("shard", type=Number(0))
+@force_option
+@_change_options
+@handle_errors
+def merge(shard: int, force: bool, **options: Any) -> None:
+    """Merge a shard with its right neighbour, and pin it. Both must belong to the same group.
+
+    \b
+    Example:
+      shardkv admin merge 3 --wait
+    """
+    _change_map(pb.AdminRequest(merge=pb.MergeShard(shard=shard, force=force)), **options)
+
+
+@click.command()
+@_change_options
+@handle_errors
+def rebalance(**options: Any) -> None:
+    """Give each group about the same number of shards. The command makes as few moves as possible.
+
+    If there are fewer shards than groups, the largest shards are split at their median keys.
+
+    \b
+    Example:
+      shardkv admin rebalance --wait
+    """
+    _change_map(pb.AdminRequest(rebalance=pb.Rebalance()), **options, concerns=None)
