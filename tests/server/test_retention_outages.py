@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from unittest import mock
 
 import pytest
 
 from shardkv import ChangesLost
+from shardkv.admin.levels import raise_levels
 from shardkv.admin.retention import describe_change_logs
 from shardkv.admin.session import Session
-from shardkv.cli.commands import raise_level
 from shardkv.client.coordination.watches import OPTIONS
 from tests.server.test_group_levels import supporting
 from tests.server.test_retained_changes import machines, restart_without_buffers, retain, synced_token
@@ -55,9 +54,7 @@ async def run_raise_level(world: World) -> None:
     """Run the work of `shardkv admin raise-level` on the simulated network."""
     session = Session(tuple(world.controllers), world._dialer)
     session.controller = world.controller
-    with mock.patch.object(raise_level, "with_session") as with_session:
-        raise_level.raise_level.callback(gids=(), controllers=None, timeout=10, output="table")
-    await with_session.call_args.args[1](session)
+    await raise_levels(session, (), timeout=10)
 
 
 @in_world(groups=(1,), controllers=1, shards=1)

@@ -1,0 +1,80 @@
+"""Raises groups or the controllers to the newest feature level."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.replicas import CONTROLLERS, group_name, require_leader, rpc_name
+from shardkv.admin.retention import change_log_of, repeat_rule
+from shardkv.admin.session import Session
+from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
+from shardkv.wire.calls import Code, Reason, Rejection, Unreachable
+from shardkv.wire.kv.features import LEVEL
+from shardkv.wire.rpc.retries import CallResult
+from shardkv.wire.status import Statuses
+from shardkv.wire.upgrades import UPGRADE_FIRST
+
+
+@dataclass(slots=True)
+class RaisedLevels:
+    """The outcome for each group."""
+
+    former: dict[int, int] = field(default_factory=dict)  # The former level of each group that has succeeded.
+    failed: dict[int, Failed] = field(default_factory=dict)
+
+
+def newest_level(gid: int) -> int:
+    return CONTROLLER_LEVEL if gid == CONTROLLERS else LEVEL
+
+
+async def raise_levels(session: Session, gids: Collection[int], timeout: float) -> RaisedLevels:
+    """Raise these groups, or without any, all but the controllers. Raises Failed if a group does not exist."""
+    overview = await session.overview(timeout, with_sizes=False)
+    unknown = set(gids) - {CONTROLLERS, *overview.config.groups}
+    if unknown:
+        raise Failed(f"there is no group {min(unknown)}; `shardkv admin query` lists the groups")
+    levels = RaisedLevels()
+
+    async def raise_one(gid: int) -> None:
+        try:
+            levels.former[gid] = await _request_level(session, gid, overview.replicas(gid), timeout)
+        except Failed as error:
+            levels.failed[gid] = error
+
+    await asyncio.gather(*map(raise_one, set(gids or overview.config.groups)))
+    # A group without a change log has ignored the rule at its former level.
+    data_groups = levels.former.keys() - {CONTROLLERS}
+    if overview.config.retention and any(change_log_of(overview, gid) is None for gid in data_groups):
+        await repeat_rule(session, timeout)
+    return levels
+
+
+async def _request_level(session: Session, gid: int, replicas: Statuses, timeout: float) -> int:
+    """Request the newest level from a group's leader, and return the former level. Raises Failed."""
+    status = require_leader(gid, replicas)
+    leader = status.leader
+    method, payload = rpc_name(gid, "raise_level"), b"%d" % newest_level(gid)
+    try:
+        result = CallResult.of(leader, await session.dialer.call(leader, method, payload, timeout))
+    except Unreachable as error:
+        result = CallResult.of(leader, error)
+    unknown = f"{group_name(gid)} has not confirmed its new level"
+    if result.error is not None:
+        raise Failed(f"{unknown} ({result.error}): repeat the command", UNREACHABLE)
+    if result.code is Code.OK:
+        try:
+            return int(result.body)
+        except ValueError:
+            raise Failed(
+                f"{unknown} ({leader}: its reply is not a level): repeat the command", UNREACHABLE
+            ) from None
+    if result.code in (Code.NOT_LEADER, Code.RETRY, Code.STOPPED):
+        raise Failed(f"{unknown}, because its leader is changing: repeat the command", UNREACHABLE)
+    rejection = Rejection.parse(result.code, result.text or result.code.name)
+    is_older_controller = gid == CONTROLLERS and status.knows_level < CONTROLLER_LEVEL
+    if rejection.reason is Reason.UNKNOWN_METHOD or is_older_controller:
+        rejection = Rejection(f"its leader at {leader} runs an older version: {UPGRADE_FIRST}")
+    raise Failed(f"{group_name(gid)} keeps its level: {rejection}")
