@@ -35,7 +35,7 @@ LAYERS: dict[str, set[str]] = {
     "load": set(),
     "interchange": set(),
     "backup": {"storage", "state", "observe"},
-    "admin": {"storage", "state", "server", "observe", "process", "interchange", "backup"},
+    "admin": {"storage", "state", "server", "observe", "process", "node", "interchange", "backup"},
     "cli": {
         "storage",
         "state",

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from shardkv.admin.errors import Failed
+from shardkv.admin.founding import POLL_SECONDS, retry_while_starting
 from shardkv.admin.session import Session
-from shardkv.cli.commands import init
 from shardkv.cli.commands.check import _explain_disagreement
 from shardkv.node.founding import CannotFound, NodeUnreachable
 from shardkv.observe.collecting.consistency_check import GroupCheck, ReplicaDigests, StartedCheck
@@ -109,14 +109,14 @@ def test_a_founding_shows_which_node_it_waits_for_and_advises_only_to_start_it(t
             cluster.run("init --no-access-control --timeout 2")
 
 
-@pytest.mark.parametrize(("error", "seconds"), [(CannotFound, 0), (NodeUnreachable, 10 - init.POLL_SECONDS)])
+@pytest.mark.parametrize(("error", "seconds"), [(CannotFound, 0), (NodeUnreachable, 10 - POLL_SECONDS)])
 def test_init_waits_only_for_a_node_that_may_still_start(error, seconds) -> None:
     async def attempt():
         raise error("the reason")
 
     async def main():
         with pytest.raises(Failed, match="the reason"):
-            await init._retry(attempt, world_time() + 10, "Start it", "json")
+            await retry_while_starting(attempt, world_time() + 10, "Start it", print)
         return world_time()
 
     assert run(main()) == seconds

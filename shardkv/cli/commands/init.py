@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
-from functools import cache
 from random import Random, SystemRandom
 
 import click
 
 from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.founding import FoundingRequest, FoundingRun
 from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
 from shardkv.cli.common import AmbiguousSeconds, PrintableText, Seconds, handle_errors, output_option_with
@@ -21,44 +17,9 @@ from shardkv.cli.options import controllers_option, encryption_login, find_contr
 from shardkv.cli.output import print_json, print_line, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
-from shardkv.node.founding import CannotFound, NodeUnreachable, found_cluster, recover_cluster
-from shardkv.observe.collecting.overview import AwaitedShards
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.nodes.client import list_nodes
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
-from shardkv.wire.calls import Dialer, HandshakeFailed
-from shardkv.wire.rpc.candidates import Candidate, candidates_of
-from shardkv.wire.rpc.lookups import resolver_of
-from shardkv.wire.rpc.resolver import Resolver
 from shardkv.wire.security.auth import NodeLogin, Operator
-
-POLL_SECONDS = 0.5
-RECOVERY_ADVICE = (
-    "Start it, and repeat the command. Or leave it out of --controllers, and then never start it on a disk "
-    "that still has a controller"
-)
-
-
-@dataclass(frozen=True)
-class _LimitedDialer:
-    """Limits each call to `--timeout`. Cancelling a whole attempt would not name the node that is silent."""
-
-    dialer: Dialer
-    max_seconds: float
-
-    async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
-        return await self.dialer.call(address, method, payload, min(timeout, self.max_seconds))
-
-    @property
-    def resolver(self) -> Resolver | None:
-        return resolver_of(self.dialer)
-
-    def candidates(self, address: str) -> Sequence[Candidate]:
-        return candidates_of(self.dialer, address)
-
-    async def close(self) -> None:
-        await self.dialer.close()
 
 
 @click.command()
@@ -104,7 +65,7 @@ def init(
         raise click.UsageError("give only one of --admin, --no-access-control and --recover")
     if isinstance(replace_after, AmbiguousSeconds):
         warn(replace_after.warning("--replace-after", ", and even a reboot may cost a node its replicas"))
-    addresses = find_controllers(controllers)
+    find_controllers(controllers)  # Missing addresses are reported before a missing login.
     login = node_login()
     may_found = isinstance(login, NodeLogin) if find_tls() else isinstance(login, Operator | None)
     if not may_found:
@@ -113,7 +74,6 @@ def init(
     token = new_token()
     rng = Random(SystemRandom().getrandbits(128))
 
-    @cache
     def make_verifier() -> bytes:
         """Only a new founding calls this, so a repeated command needs neither option."""
         if admin and login is None:
@@ -126,36 +86,28 @@ def init(
                 "other machines can reach the nodes: give --admin NAME, or --no-access-control"
             )
 
+    request = FoundingRequest(
+        cluster=cluster,
+        admin=admin or "",
+        make_verifier=make_verifier,
+        replace_after_seconds=replace_after,
+        on_exposed=on_exposed,
+    )
+
     async def run(session: Session) -> None:
-        deadline = asyncio.get_running_loop().time() + timeout
-        dialer = _LimitedDialer(session.dialer, timeout)
-
-        async def attempt() -> tuple[pb.Founding, bool]:
+        work = FoundingRun(session, timeout)
+        with ProgressLine(output) as progress:
             if recover:
-                return await recover_cluster(dialer, addresses)
-            return await found_cluster(
-                dialer,
-                addresses,
-                cluster,
-                rng,
-                admin or "",
-                make_verifier,
-                replace_after,
-                on_exposed=on_exposed,
-            )
-
-        advice = RECOVERY_ADVICE if recover else "Start it, and repeat the command"
-        founding, is_new = await _retry(attempt, deadline, advice, output)
-        has_made_verifier = make_verifier.cache_info().currsize > 0
-        if has_made_verifier and founding.verifier == make_verifier():
-            is_new = True  # An earlier attempt of this command has begun the founding.
+                founding, is_new = await work.recover(progress.show)
+            else:
+                founding, is_new = await work.found(request, rng, progress.show)
         shown = token if is_new and admin else None
         if output != "json":
             for line in _describe(founding, is_new, recover, shown):
                 print_line(line)
         is_ready = True  # A repeated command has changed nothing, so it does not wait.
         if is_new or recover:
-            is_ready = await _wait_until_ready(session, recover, deadline)
+            is_ready = await work.wait_until_ready(is_recovery=recover)
         if output == "json":
             print_json({"ok": is_ready, "cluster": founding.cluster, "is_new": is_new, "token": shown})
         if not is_ready:
@@ -167,23 +119,6 @@ def init(
             print_line("every shard serves")
 
     with_session(controllers, run, lambda: login)
-
-
-async def _retry(
-    attempt: Callable[[], Awaitable[tuple[pb.Founding, bool]]], deadline: float, advice: str, output: str
-) -> tuple[pb.Founding, bool]:
-    """Repeat an attempt while a node may still be starting, and show which one is missing. Raises Failed."""
-    with ProgressLine(output) as progress:
-        while True:
-            try:
-                return await attempt()
-            except CannotFound as error:
-                if not isinstance(error, NodeUnreachable) or isinstance(error.__cause__, HandshakeFailed):
-                    raise Failed(str(error)) from None
-                if asyncio.get_running_loop().time() + POLL_SECONDS >= deadline:
-                    raise Failed(f"{error}. {advice}", UNREACHABLE) from None
-                progress.show(f"waiting: {error}")
-            await asyncio.sleep(POLL_SECONDS)
 
 
 def _describe(founding: pb.Founding, is_new: bool, recover: bool, token: str | None) -> list[str]:
@@ -198,19 +133,3 @@ def _describe(founding: pb.Founding, is_new: bool, recover: bool, token: str | N
     if token:
         lines.append(f"the token of {founding.admin} cannot be shown again: {token}")
     return lines
-
-
-async def _wait_until_ready(session: Session, recover: bool, deadline: float) -> bool:
-    """Wait until all replicas admit clients or, after a recovery, until the controllers have a leader."""
-    awaited = AwaitedShards()
-    while (left := deadline - asyncio.get_running_loop().time()) > 0:
-        with suppress(ControllerUnavailable):
-            if recover:
-                await list_nodes(session.controller, left)
-                return True
-            overview = await session.overview(left, with_sizes=False)
-            awaited.update(overview)
-            if overview.config.groups and not awaited.ids and overview.replicas_know_users():
-                return True
-        await asyncio.sleep(POLL_SECONDS)
-    return False
