@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from shardkv.admin.session import Session
+from shardkv.backup.manifest import Manifest
 from shardkv.backup.stores.store import Store
 from shardkv.wire.security.auth import Login, Operator
+from shardkv.wire.util.text import format_time
 
 CONTROLLER_TIMEOUT_SECONDS = 10.0  # The timeout of one request to the controllers.
 
@@ -22,3 +24,7 @@ async def create_store(session: Session, open_for_writing: Callable[[], Store]) 
     """
     await session.controller.query(None, CONTROLLER_TIMEOUT_SECONDS)
     return open_for_writing()
+
+
+def describe_newer_archive(manifest: Manifest) -> str:
+    return f"the archive is newer than backup {manifest.id}, which shows {format_time(manifest.time_ms)}"

@@ -9,7 +9,6 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from shardkv.backup.manifest import Manifest
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
@@ -79,7 +78,3 @@ def point_json(point: RestorePoint) -> dict[str, object]:
         "cluster_label": point.cluster.label,
         "moment": format_time(point.time_ms),
     }
-
-
-def describe_newer_archive(manifest: Manifest) -> str:
-    return f"the archive is newer than backup {manifest.id}, which shows {format_time(manifest.time_ms)}"

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from click.testing import CliRunner
 
+from shardkv.admin.archive_job import backups_to_spare
 from shardkv.cli.commands import archive
 from shardkv.cli.common import Seconds
 from shardkv.cli.main import main
@@ -23,4 +24,5 @@ def test_a_small_bare_number_warns_and_spares_the_existing_backups(monkeypatch, 
     every = Seconds().convert(str(installed["backup-every"]), None, None)
     assert every == Seconds().convert(text, None, None)
     asyncio.run(world.create())
-    assert asyncio.run(archive._backups_to_spare(world.store, every)) == ({"b1"} if is_ambiguous else set())
+    plan = archive._backup_plan(every, keep=3, rate=0)
+    assert asyncio.run(backups_to_spare(world.store, plan)) == ({"b1"} if is_ambiguous else set())

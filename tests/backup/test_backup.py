@@ -338,9 +338,7 @@ def test_an_interrupted_restore_can_be_repeated(
         assert everything(other) == {}
         kill_restore(other, url)
         with monkeypatch.context() as patch:
-            patch.setattr(
-                "shardkv.cli.commands.restore.restore_users", Mock(side_effect=BackupError("cut off"))
-            )
+            patch.setattr("shardkv.admin.restore.restore_users", Mock(side_effect=BackupError("cut off")))
             cut = CliRunner().invoke(main, ["restore", url], env=other.environment)
         assert cut.exit_code == 1 and "cut off" in cut.stderr, cut.output
         run_json(other, "restore", url)  # Otherwise the users could not be restored.

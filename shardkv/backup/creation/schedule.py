@@ -9,7 +9,7 @@ The *archiver* copies the groups' Raft logs to the same store, so that times aft
 (`archiving/archiver.py`). A *break* is a gap or a fork in such a log. The archive then no longer *continues*
 the earlier backups, so a new one is due at once.
 
-`cli/commands/archive.py` creates the schedule, whose `run_once` and `wait` are called in turn.
+`admin/archive_job.py` creates the schedule, whose `run_once` and `wait` are called in turn.
 
 The schedule decides by what the store contains, so a restart or a second copy continues the same schedule. A
 restart verifies the current backup again. An older one that has failed its verification never counts towards

@@ -5,18 +5,12 @@ from __future__ import annotations
 import signal
 from functools import cache, partial
 from pathlib import Path
-from random import Random
 
 import click
 
-from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, ArchiveRunner, retry
-from shardkv.admin.backups import create_store
-from shardkv.admin.session import Session
+from shardkv.admin.archive_job import ArchiveJob, BackupPlan
+from shardkv.admin.archiving import ARCHIVE_BACKOFF_SECONDS, retry
 from shardkv.backup.archiving.archiver import RoundResult
-from shardkv.backup.creation.create import Backup
-from shardkv.backup.creation.schedule import Schedule
-from shardkv.backup.manifest import first_error
-from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import Store
 from shardkv.cli.archive_log import log_line, log_note, logging_with_times
 from shardkv.cli.archive_service import install_archiver
@@ -125,8 +119,6 @@ def archive(
         consequence = ", and --keep deletes none of the backups that exist now" if keep else ""
         warn(backup_every.warning("--backup-every", consequence))
     given = find_controllers(controllers)
-    addresses = given  # A new session contacts these.
-    spared: set[str] | None = None  # The store is listed only once, even if the command has to reconnect.
     click.get_current_context().with_resource(logging_with_times())
 
     def open_for_writing() -> Store:
@@ -134,47 +126,16 @@ def archive(
         store.on_wait = log_note
         return store
 
-    def new_runner(session: Session, store: Store) -> ArchiveRunner:
-        return ArchiveRunner(
-            session, store, interval, encryption_login, partial(_print_round, output), log_note
-        )
-
-    async def try_start(session: Session) -> None:
-        runner = new_runner(session, await create_store(session, open_for_writing))
-        await runner.archiver.start()
-
-    async def run_plain(session: Session) -> None:
-        runner = new_runner(session, await create_store(session, open_for_writing))
-        if once:
-            await runner.run_once()
-        else:
-            await runner.run_until_failure()
-
-    async def run_scheduled(store: Store, every: float, session: Session) -> None:
-        nonlocal addresses, spared
-        controller, dialer = session.controller, session.dialer
-        runner = new_runner(session, store)
-
-        def new_backup() -> Backup:
-            login = encryption_login()
-            return Backup(controller, dialer, store, Random(), rate * MEGABYTE, on_note=log_note, login=login)
-
-        try:
-            await runner.start_or_announce(every)
-            if spared is None:
-                spared = await _backups_to_spare(store, every)
-            schedule = Schedule(
-                controller, dialer, store, runner.archiver, new_backup, every, keep, log_note, spared
-            )
-            await runner.run_with_schedule(schedule)
-        except ExceptionGroup as failed:
-            raise first_error(failed) from None
-        finally:  # The controllers may have left all of the given addresses.
-            addresses = tuple(dict.fromkeys((*given, *controller.addresses)))
-
+    job = ArchiveJob(
+        open_store=open_for_writing,
+        interval=interval,
+        encryption_login=encryption_login,
+        on_round=partial(_print_round, output),
+        on_note=log_note,
+    )
     if install:
         settings = {"interval": interval, "backup-every": _as_setting(backup_every), "keep": keep, "rate": rate}
-        check = partial(with_session, controllers, try_start)
+        check = partial(with_session, controllers, job.try_start)
         name = install_archiver(url, endpoint, region, key_file, given, settings, check)
         print_result(output, {"ok": True}, f"the service {name} runs: `journalctl -u {name}` shows its log")
         return
@@ -182,9 +143,21 @@ def archive(
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if backup_every is None:
         notify_ready()
-        with_session(controllers, run_plain)
-        return
-    work = partial(run_scheduled, open_for_writing(), backup_every)
+        with_session(controllers, partial(job.run_plain, once=once))
+    else:
+        _run_with_schedule(job, _backup_plan(backup_every, keep, rate), given if controllers else ())
+
+
+def _backup_plan(every: float, keep: int | None, rate: float) -> BackupPlan:
+    may_mean_longer = isinstance(every, AmbiguousSeconds)  # The operator may have meant hours or days.
+    return BackupPlan(
+        every_seconds=every, keep=keep, bytes_per_second=rate * MEGABYTE, spares_existing=may_mean_longer
+    )
+
+
+def _run_with_schedule(job: ArchiveJob, plan: BackupPlan, given: tuple[str, ...]) -> None:
+    """Open a new session after each failure. `given` has the addresses of --controllers, if any."""
+    work = partial(job.run_scheduled, job.open_store(), plan)
     notify_ready()
 
     # All sessions share the last good TLS files, because those on disk may be unusable when one begins.
@@ -192,7 +165,7 @@ def archive(
 
     async def connect() -> None:
         # Without --controllers, each session reads the addresses from ./data/cluster.json again.
-        option = ",".join(addresses) if controllers else None
+        option = ",".join(dict.fromkeys((*given, *job.last_addresses))) if given else None
         await in_session(option, work, tls=tls)
 
     run_async(partial(retry, "archiving", connect, ARCHIVE_BACKOFF_SECONDS, log_note))
@@ -209,14 +182,6 @@ def _print_round(output: str, archived: list[RoundResult]) -> None:
             log_line(
                 f"group {done.gid}: {plural(done.entries, 'entry', 'entries')}, up to {done.last}", err=False
             )
-
-
-async def _backups_to_spare(store: Store, every: float) -> set[str]:
-    """The ids of all existing backups if the operator may have meant hours or days, and otherwise none."""
-    if not isinstance(every, AmbiguousSeconds):
-        return set()
-    manifests, _ = await catalog.scan(store)
-    return {manifest.id for manifest in manifests}
 
 
 def _as_setting(seconds: float | None) -> float | str | None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
-import time
-from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -18,22 +16,16 @@ from rich.progress import (
 )
 
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, create_store
+from shardkv.admin.put_back import PutBackRequest, PutBackRun
 from shardkv.admin.session import Session
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.history.recovery_window import Gap, RecoveryWindows
 from shardkv.backup.manifest import Damaged, Manifest
-from shardkv.backup.restoring.incident_advice import (
-    explaining_rejection,
-    how_to_restore_consistently,
-    past_incident_warnings,
-)
-from shardkv.backup.restoring.incident_times import Timeline, running_terms
-from shardkv.backup.restoring.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
-from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
+from shardkv.backup.restoring.put_back import PutBackCounts
+from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime
 from shardkv.backup.retention import catalog
 from shardkv.backup.retention.incident_holds import Hold, active_holds
-from shardkv.backup.stores.clusters import cluster_labels, group_by_cluster
+from shardkv.backup.stores.clusters import cluster_labels
 from shardkv.backup.stores.encryption import make_key_file
 from shardkv.backup.stores.store import Store
 from shardkv.cli.backup_options import (
@@ -56,7 +48,6 @@ from shardkv.cli.options import (
 from shardkv.cli.output import console, print_json, print_line, print_result, print_table
 from shardkv.cli.restore_options import (
     cluster_option,
-    describe_newer_archive,
     parse_target_time,
     point_json,
     repeated_command,
@@ -65,13 +56,10 @@ from shardkv.cli.restore_options import (
     warn_and_keep,
 )
 from shardkv.cli.session import with_session
-from shardkv.client import AsyncShardClerk
 from shardkv.observe.collecting.backup_times import forget_archiver, report_backup
-from shardkv.shardctrler.shard_map import overlap
 from shardkv.wire.util.text import format_duration, format_size, format_time, plural
 
 NICENESS = 10  # A backup lowers its CPU priority by this much, because its machine may also run servers.
-PUT_BACK_SECONDS = 60.0  # The timeout for putting back one page of keys.
 PROGRESS_SECONDS = 10.0  # The interval between two progress lines if there is no progress bar.
 
 
@@ -494,77 +482,43 @@ def put_back_command(
     store = open_given_store(url, endpoint, region, key_file)
     key_range = parse_range(start, end, prefix or None)
     warnings: list[str] = []
-    restore_command = repeated_command("restore", url)
     command = repeated_command("backup", "put-back", url, *_typed_range(start, end, prefix))
     if cluster:
         command += f" --cluster {shlex.quote(cluster)}"
     if dry_run:
         command += " --dry-run"
-
-    async def choose(session: Session) -> RestorePoint:
-        warn = partial(warn_and_keep, warnings)
-        if is_before_loss:
-            return await _point_before_loss(session, store, key_range, warn)
-        own_groups = await session.controller.incarnations(CONTROLLER_TIMEOUT_SECONDS)
-        return await choose_restore_point(store, "", at, cluster, own_groups, warn)
+    request = PutBackRequest(
+        key_range=key_range,
+        at=at,
+        cluster=cluster,
+        is_before_loss=is_before_loss,
+        dry_run=dry_run,
+        put_back_command=command,
+        restore_command=repeated_command("restore", url),
+    )
 
     async def run(session: Session, directory: Path) -> tuple[RestorePoint, PutBackCounts]:
-        point = await choose(session)
-        manifest, at_ms = point.manifest, point.time_ms
-        timeline = Timeline(store, point.cluster, await session.controller.joins(CONTROLLER_TIMEOUT_SECONDS))
-        work = Restore(store, directory)
+        work = PutBackRun(session, store, request, partial(warn_and_keep, warnings))
+        point = await work.choose_point()
         with transfer_bar() as bar:
             comparing = bar.add_task("compare", total=None)
-            clerk = AsyncShardClerk(session.addresses, PUT_BACK_SECONDS, dialer=session.dialer)
-            try:
-                lost = await lost_groups(session.controller, manifest, CONTROLLER_TIMEOUT_SECONDS)
-                if at is None and not is_before_loss:
-                    await _warn_of_stale_values(warnings, session, timeline, manifest, lost)
-                async with catalog.reading(store, manifest):
-                    if is_before_loss:
-                        ranges = await work.rebuild(manifest, at_ms, key_range)
-                    else:
-                        async with explaining_rejection(timeline, point, work.is_drained):
-                            ranges = await work.rebuild(manifest, at_ms)
-                holders = {each.group for each in ranges}
-                hint = "" if is_before_loss else ". For the latest incident, --before-loss finds the time"
-                past = await past_incident_warnings(timeline, point, holders, work.is_drained, command, hint)
-                for warning in past:
-                    warn_and_keep(warnings, warning)
-                sources = {each.group.gid for each in ranges if overlap(each.start, each.end, *key_range)}
-                lost_sources = sorted(sources.intersection(lost))
-                if lost_sources:
-                    _warn_of_lost_writes(warnings, lost_sources, at_ms)
-                if lost_sources or is_before_loss:
-                    warn_and_keep(warnings, await how_to_restore_consistently(timeline, point, restore_command))
-                pairs = work.pairs(ranges, *key_range)
-
-                def ttls_in(start: bytes, end: bytes) -> Iterator[tuple[bytes, int, int]]:
-                    # A key that is put back expires when it would have, had it never been deleted.
-                    passed_ms = int(time.time() * 1000) - at_ms
-                    ttls = work.ttls(ranges, start, end)
-                    return ((key, left_ms - passed_ms, fence) for key, left_ms, fence in ttls)
-
-                counts = await put_back(
-                    clerk, pairs, ttls_in, dry_run, lambda size: bar.advance(comparing, size)
-                )
-                return point, counts
-            finally:
-                work.close()
-                await clerk.close()
+            return point, await work.put_back(point, directory, partial(bar.advance, comparing))
 
     with scratch_directory(scratch) as directory:
         point, found = with_session(controllers, lambda session: run(session, Path(directory)))
-    at_ms = point.time_ms
     if not found.missing:
-        warn_and_keep(warnings, _explain_nothing_missing(found, at_ms, is_before_loss))
+        warn_and_keep(warnings, _explain_nothing_missing(found, point.time_ms, is_before_loss))
         warn_about_escapes(start, end, prefix)
     if output == "json":
         print_json({"ok": True, **point_json(point), **asdict(found), "warnings": warnings})
-        return
+    else:
+        _print_put_back(point, found, dry_run)
+
+
+def _print_put_back(point: RestorePoint, found: PutBackCounts, dry_run: bool) -> None:
     outcome = f"{found.missing:,} would come back" if dry_run else f"{plural(found.put_back, 'is', 'are')} back"
     others = plural(found.other, "has another value now, and keeps it", "have other values now, and keep them")
-    print_line(f"of {plural(found.keys, 'key')} at {format_time(at_ms)}, {outcome}; {others}")
+    print_line(f"of {plural(found.keys, 'key')} at {format_time(point.time_ms)}, {outcome}; {others}")
     print_line(f"the source is backup {point.manifest.id} of cluster {point.cluster.label}")
     if found.locks:
         print_line(
@@ -582,55 +536,6 @@ def _typed_range(start: str, end: str, prefix: str) -> list[str]:
     if is_escaped():
         words.append("--escaped")
     return words
-
-
-async def _point_before_loss(
-    session: Session, store: Store, key_range: tuple[bytes, bytes], warn: Callable[[str], None]
-) -> RestorePoint:
-    controller = session.controller
-    joins = await controller.joins(CONTROLLER_TIMEOUT_SECONDS)
-    terms = await running_terms(session.dialer, await controller.query(None, CONTROLLER_TIMEOUT_SECONDS))
-    recoveries = []
-    for cluster in await group_by_cluster(store, await catalog.list_backups(store)):
-        timeline = Timeline(store, cluster, joins)
-        if timeline.is_running:
-            recoveries += [each for each in await timeline.incidents(terms=terms) if each.incident.recovery]
-    manifest, end_ms = await before_loss(
-        store, controller, CONTROLLER_TIMEOUT_SECONDS, warn, recoveries, key_range
-    )
-    return RestorePoint(await cluster_of(store, manifest), manifest, end_ms)
-
-
-async def _warn_of_stale_values(
-    warnings: list[str], session: Session, timeline: Timeline, manifest: Manifest, lost: list[int]
-) -> None:
-    """Warn that `put-back` ignores a newer archive. It must not advise the end, when the keys are gone."""
-    windows = timeline.windows
-    warn = partial(warn_and_keep, warnings)
-    if lost and await archive_end_ms(
-        windows, session.controller, manifest, lost, CONTROLLER_TIMEOUT_SECONDS, warn
-    ):
-        warn(f"{describe_newer_archive(manifest)}. For the newest values of a lost group, use --before-loss")
-        return
-    recoveries = [each for each in await timeline.incidents() if each.incident.recovery]
-    if any(manifest.time_ms < each.before_ms for each in recoveries):
-        warn(f"{describe_newer_archive(manifest)}. For the newest values before a recovery, use --before-loss")
-    until_ms = await windows.end_ms(manifest)
-    if until_ms:
-        warn(
-            f"{describe_newer_archive(manifest)}, and ends at {format_time(until_ms)}. To include the later "
-            "writes, use --at with a time just before the keys were deleted"
-        )
-
-
-def _warn_of_lost_writes(warnings: list[str], lost: list[int], at_ms: int) -> None:
-    """Warn that some groups have lost writes that the others have kept, which `put-back` cannot repair."""
-    warn_and_keep(
-        warnings,
-        f"the data of group {', '.join(map(str, lost))} was lost after this backup. Its keys come back as they "
-        f"were at {format_time(at_ms)}, while other groups keep their newer values, so transactions across "
-        "groups may be left half applied",
-    )
 
 
 def _explain_nothing_missing(found: PutBackCounts, at_ms: int, is_before_loss: bool) -> str:

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import shlex
-from dataclasses import dataclass, field
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import click
 
-from shardkv.admin.restore_settings import import_user, restore_retention, restore_users, warn_of_skipped_users
+from shardkv.admin.restore import RestoreReport, RestoreRequest, RestoreRun
+from shardkv.admin.restore_settings import import_user
 from shardkv.admin.session import Session
 from shardkv.backup.release_0_1 import accounts_of
-from shardkv.backup.restoring.incident_advice import (
-    explaining_rejection,
-    how_to_restore_later_writes,
-    past_incident_warnings,
-)
-from shardkv.backup.restoring.incident_times import Timeline
 from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point
-from shardkv.backup.restoring.restored_accounts import read_accounts
-from shardkv.backup.retention import catalog
+from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime
 from shardkv.cli.backup_options import (
     MEGABYTE,
     open_given_store,
@@ -41,7 +33,6 @@ from shardkv.cli.options import (
 from shardkv.cli.output import print_json, print_line, print_table, warn
 from shardkv.cli.restore_options import (
     cluster_option,
-    describe_newer_archive,
     parse_target_time,
     point_json,
     repeated_command,
@@ -51,21 +42,6 @@ from shardkv.cli.restore_options import (
 )
 from shardkv.cli.session import with_session
 from shardkv.wire.util.text import format_size, format_time, plural
-
-
-@dataclass
-class _RestoreReport:
-    """What `restore` prints at its end. Its steps fill this in."""
-
-    warnings: list[str] = field(default_factory=list)  # These were printed when they arose.
-    keys: int = 0
-    size: int = 0  # The bytes of the restored keys and values.
-    users: str = ""  # This says which users, quotas and revocations were restored.
-    left_out: str = ""  # This says which of them were not.
-    applied_changes: list[str] = field(default_factory=list)  # Access withdrawn after the restored time.
-    skipped_grants: list[str] = field(default_factory=list)  # Access granted after the restored time.
-    later_writes: str = ""  # This says how to restore the archive's later writes, if there are any.
-    incidents: list[str] = field(default_factory=list)  # The warnings of losses before the restored time.
 
 
 @click.command()
@@ -141,77 +117,36 @@ def restore(
       shardkv restore s3://bucket/prefix --at 2026-11-25T12:34:56Z
     """
     store = open_given_store(url, endpoint, region, key_file)
-    this_command = repeated_command("restore", url) + (" --merge-users" if is_merging else "")
-    report = _RestoreReport()
-    add_warning = partial(warn_and_keep, report.warnings)
+    command = repeated_command("restore", url) + (" --merge-users" if is_merging else "")
+    request = RestoreRequest(backup_id=id, at=at, cluster=cluster, is_merging=is_merging, command=command)
+    warnings: list[str] = []
 
-    async def run(session: Session, directory: Path) -> RestorePoint:
-        point = await choose_restore_point(store, id, at, cluster, warn=add_warning)
-        manifest = point.manifest
-        timeline = Timeline(store, point.cluster)
-        command = this_command
-        if id or cluster:
-            command += f" --cluster {shlex.quote(point.cluster.label)}"
-        accounts = await read_accounts(store, point, add_warning)
-        if accounts is not None:
-            report.applied_changes.extend(accounts.applied_changes())
-            report.skipped_grants.extend(accounts.skipped_grants())
-
-        async def finish() -> None:
-            """This runs after the keys are written, and before the cluster admits clients."""
-            await restore_retention(session, store, manifest, add_warning)
-            report.users, report.left_out = await restore_users(
-                session, store, manifest, is_merging, accounts, find_tls(), encryption_login
-            )
-
+    async def run(session: Session, directory: Path) -> tuple[RestorePoint, RestoreReport]:
+        restoring = RestoreRun(
+            session,
+            store,
+            request,
+            find_tls=find_tls,
+            encryption_login=encryption_login,
+            warn=partial(warn_and_keep, warnings),
+            on_skipped_users=warn,
+        )
+        point = await restoring.choose_point()
         with transfer_bar() as bar:
-            loading = bar.add_task("load", total=None)
-            writing = bar.add_task("write", total=None)
-            work = Restore(
-                store,
-                directory,
-                rate * MEGABYTE,
-                lambda size: bar.advance(loading, size),
-                lambda size: bar.advance(writing, size),
-            )
-            try:
-                if at is None:
-                    report.later_writes = await how_to_restore_later_writes(timeline, point, command)
-                if report.later_writes:
-                    add_warning(f"{describe_newer_archive(manifest)}. {report.later_writes}")
-                if not is_merging:
-                    await warn_of_skipped_users(session, store, manifest, accounts, warn)
-                async with (
-                    catalog.reading(store, manifest),
-                    explaining_rejection(timeline, point, work.is_drained),
-                ):
-                    ranges = await work.rebuild(manifest, point.time_ms)
-                holders = {each.group for each in ranges}
-                report.incidents = await past_incident_warnings(
-                    timeline, point, holders, work.is_drained, command, " on an empty cluster"
-                )
-                for warning in report.incidents:
-                    add_warning(warning)
-                name = manifest.id if at is None else f"{manifest.id} at {format_time(point.time_ms)}"
-                report.keys, report.size = await work.write(
-                    session.controller, session.dialer, ranges, name, finish
-                )
-                return point
-            finally:
-                work.close()
+            on_loaded = partial(bar.advance, bar.add_task("load", total=None))
+            on_written = partial(bar.advance, bar.add_task("write", total=None))
+            with closing(Restore(store, directory, rate * MEGABYTE, on_loaded, on_written)) as work:
+                return point, await restoring.restore(point, work)
 
     with scratch_directory(scratch) as directory:
-        point = with_session(controllers, lambda session: run(session, Path(directory)))
+        point, report = with_session(controllers, lambda session: run(session, Path(directory)))
     if output == "json":
-        print_json(_report_json(point, report))
+        print_json(_report_json(point, report, warnings))
     else:
         _print_report(point, report)
 
 
-def _report_json(point: RestorePoint, report: _RestoreReport) -> dict[str, object]:
-    warnings = list(report.warnings)
-    if report.left_out:
-        warnings.append(report.left_out)
+def _report_json(point: RestorePoint, report: RestoreReport, warnings: list[str]) -> dict[str, object]:
     return {
         "ok": True,
         **point_json(point),
@@ -220,11 +155,11 @@ def _report_json(point: RestorePoint, report: _RestoreReport) -> dict[str, objec
         "users": report.users or None,
         "applied_changes": report.applied_changes,
         "skipped_grants": report.skipped_grants,
-        "warnings": warnings,
+        "warnings": [*warnings, report.left_out] if report.left_out else warnings,
     }
 
 
-def _print_report(point: RestorePoint, report: _RestoreReport) -> None:
+def _print_report(point: RestorePoint, report: RestoreReport) -> None:
     print_line(
         f"restored {plural(report.keys, 'key')} ({format_size(report.size)}) as they were at "
         f"{format_time(point.time_ms)}, from backup {point.manifest.id}"

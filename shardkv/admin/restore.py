@@ -1,0 +1,133 @@
+"""Runs `shardkv restore`: rebuilds the data of a time, and writes it and the accounts into an empty cluster."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from shardkv.admin.backups import FindLogin, describe_newer_archive
+from shardkv.admin.restore_settings import restore_retention, restore_users, warn_of_skipped_users
+from shardkv.admin.session import Session
+from shardkv.backup.history.last_holders import HeldRange
+from shardkv.backup.restoring.incident_advice import (
+    explaining_rejection,
+    how_to_restore_later_writes,
+    past_incident_warnings,
+)
+from shardkv.backup.restoring.incident_times import Timeline
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point
+from shardkv.backup.restoring.restored_accounts import read_accounts
+from shardkv.backup.retention import catalog
+from shardkv.backup.stores.store import Store
+from shardkv.wire.security.tls import Tls
+from shardkv.wire.util.text import format_time
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreRequest:
+    """What the operator has asked for."""
+
+    backup_id: str
+    at: TargetTime
+    cluster: str
+    is_merging: bool  # Whether the backup's users are added to those that the cluster has.
+    command: str  # Warnings advise this command, and add a time to it.
+
+
+@dataclass
+class RestoreReport:
+    """What `restore` prints at its end. Its steps fill this in."""
+
+    keys: int = 0
+    size: int = 0  # The bytes of the restored keys and values.
+    users: str = ""  # This says which users, quotas and revocations were restored.
+    left_out: str = ""  # This says which of them were not.
+    applied_changes: list[str] = field(default_factory=list)  # Access withdrawn after the restored time.
+    skipped_grants: list[str] = field(default_factory=list)  # Access granted after the restored time.
+    later_writes: str = ""  # This says how to restore the archive's later writes, if there are any.
+    incidents: list[str] = field(default_factory=list)  # The warnings of losses before the restored time.
+
+
+class RestoreRun:
+    """One run. It calls `warn` and `on_skipped_users` at once, while the operator can still interrupt."""
+
+    def __init__(
+        self,
+        session: Session,
+        store: Store,
+        request: RestoreRequest,
+        *,
+        find_tls: Callable[[], Tls | None],
+        encryption_login: FindLogin,
+        warn: Callable[[str], None],
+        on_skipped_users: Callable[[str], None],
+    ) -> None:
+        self._session = session
+        self._store = store
+        self._request = request
+        self._find_tls = find_tls
+        self._encryption_login = encryption_login
+        self._warn = warn
+        self._on_skipped_users = on_skipped_users
+        self._report = RestoreReport()
+
+    async def choose_point(self) -> RestorePoint:
+        request = self._request
+        return await choose_restore_point(
+            self._store, request.backup_id, request.at, request.cluster, warn=self._warn
+        )
+
+    async def restore(self, point: RestorePoint, work: Restore) -> RestoreReport:
+        """Restore `point` by means of `work`, which the caller closes."""
+        session, store, request, report = self._session, self._store, self._request, self._report
+        manifest = point.manifest
+        accounts = await read_accounts(store, point, self._warn)
+        if accounts is not None:
+            report.applied_changes.extend(accounts.applied_changes())
+            report.skipped_grants.extend(accounts.skipped_grants())
+        timeline = Timeline(store, point.cluster)
+        if request.at is None:
+            await self._warn_of_later_writes(timeline, point)
+        if not request.is_merging:
+            await warn_of_skipped_users(session, store, manifest, accounts, self._on_skipped_users)
+        ranges = await self._rebuild(work, timeline, point)
+
+        async def finish() -> None:
+            """This runs after the keys are written, and before the cluster admits clients."""
+            await restore_retention(session, store, manifest, self._warn)
+            report.users, report.left_out = await restore_users(
+                session, store, manifest, request.is_merging, accounts, self._find_tls(), self._encryption_login
+            )
+
+        name = manifest.id if request.at is None else f"{manifest.id} at {format_time(point.time_ms)}"
+        report.keys, report.size = await work.write(session.controller, session.dialer, ranges, name, finish)
+        return report
+
+    async def _warn_of_later_writes(self, timeline: Timeline, point: RestorePoint) -> None:
+        advice = await how_to_restore_later_writes(timeline, point, self._advised_command(point))
+        self._report.later_writes = advice
+        if advice:
+            self._warn(f"{describe_newer_archive(point.manifest)}. {advice}")
+
+    async def _rebuild(self, work: Restore, timeline: Timeline, point: RestorePoint) -> list[HeldRange]:
+        """Rebuild the data of `point`, and warn of the losses before it."""
+        async with (
+            catalog.reading(self._store, point.manifest),
+            explaining_rejection(timeline, point, work.is_drained),
+        ):
+            ranges = await work.rebuild(point.manifest, point.time_ms)
+        holders = {each.group for each in ranges}
+        self._report.incidents = await past_incident_warnings(
+            timeline, point, holders, work.is_drained, self._advised_command(point), " on an empty cluster"
+        )
+        for warning in self._report.incidents:
+            self._warn(warning)
+        return ranges
+
+    def _advised_command(self, point: RestorePoint) -> str:
+        request = self._request
+        if request.backup_id or request.cluster:
+            return f"{request.command} --cluster {shlex.quote(point.cluster.label)}"
+        return request.command
