@@ -276,33 +276,35 @@ def group(max_key_bytes: int, max_value_bytes: int, scrub_rate: int, cache_mb: i
     )
 
 
-_proxy_host_option = click.option(
-    "--host",
-    default="127.0.0.1",
-    callback=_parse_host,
-    show_default=True,
-    help="Address to listen on. Without TLS, tokens and data travel unencrypted.",
-)
-_proxy_controllers_option = click.option(
-    "--controllers",
-    envvar="SHARDKV_CONTROLLERS",
-    metavar="HOST:PORT,…",
-    help="Addresses of the controllers. By default ./data/cluster.json names them.",
-)
+def _proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """The options that both proxies begin with: where they listen, and where the cluster is."""
+    port_option = click.option(
+        "--port",
+        type=click.IntRange(0, 65535),
+        default=default_port,
+        show_default=True,
+        # Kubernetes sets SHARDKV_REDIS_PORT to a URL if there is a service `shardkv-redis`, and so for HTTP.
+        allow_from_autoenv=False,
+        help="Port to listen on.",
+    )
+    host_option = click.option(
+        "--host",
+        default="127.0.0.1",
+        callback=_parse_host,
+        show_default=True,
+        help="Address to listen on. Without TLS, tokens and data travel unencrypted.",
+    )
+    controllers_option = click.option(
+        "--controllers",
+        envvar="SHARDKV_CONTROLLERS",
+        metavar="HOST:PORT,…",
+        help="Addresses of the controllers. By default ./data/cluster.json names them.",
+    )
+    return lambda command: port_option(host_option(controllers_option(command)))
 
 
 @serve.command()
-@click.option(
-    "--port",
-    type=click.IntRange(0, 65535),
-    default=6379,
-    show_default=True,
-    # Kubernetes sets SHARDKV_REDIS_PORT to a URL if there is a service named `shardkv-redis`.
-    allow_from_autoenv=False,
-    help="Port to listen on.",
-)
-@_proxy_host_option
-@_proxy_controllers_option
+@_proxy_address_options(default_port=6379)
 @click.option(
     "--prefix",
     type=PrintableText(),
@@ -351,17 +353,7 @@ def redis(port: int, host: str, controllers: str | None, prefix: str, timeout: f
 
 
 @serve.command()
-@click.option(
-    "--port",
-    type=click.IntRange(0, 65535),
-    default=HTTP_PORT,
-    show_default=True,
-    # Kubernetes sets SHARDKV_HTTP_PORT to a URL if there is a service named `shardkv-http`.
-    allow_from_autoenv=False,
-    help="Port to listen on.",
-)
-@_proxy_host_option
-@_proxy_controllers_option
+@_proxy_address_options(default_port=HTTP_PORT)
 @click.option(
     "--allow-host",
     "host_names",
