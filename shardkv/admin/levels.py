@@ -11,9 +11,9 @@ from shardkv.admin.replicas import CONTROLLERS, group_name, require_leader, rpc_
 from shardkv.admin.retention import change_log_of, repeat_rule
 from shardkv.admin.session import Session
 from shardkv.shardctrler.machine import LEVEL as CONTROLLER_LEVEL
-from shardkv.wire.calls import Code, Reason, Rejection, Unreachable
+from shardkv.wire.calls import Code, Reason, Rejection
 from shardkv.wire.kv.features import LEVEL
-from shardkv.wire.rpc.retries import CallResult
+from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.status import Statuses
 from shardkv.wire.upgrades import UPGRADE_FIRST
 
@@ -57,10 +57,7 @@ async def _request_level(session: Session, gid: int, replicas: Statuses, timeout
     status = require_leader(gid, replicas)
     leader = status.leader
     method, payload = rpc_name(gid, "raise_level"), b"%d" % newest_level(gid)
-    try:
-        result = CallResult.of(leader, await session.dialer.call(leader, method, payload, timeout))
-    except Unreachable as error:
-        result = CallResult.of(leader, error)
+    result = await call_once(session.dialer, leader, method, payload, timeout)
     unknown = f"{group_name(gid)} has not confirmed its new level"
     if result.error is not None:
         raise Failed(f"{unknown} ({result.error}): repeat the command", UNREACHABLE)
@@ -73,7 +70,7 @@ async def _request_level(session: Session, gid: int, replicas: Statuses, timeout
             ) from None
     if result.code in (Code.NOT_LEADER, Code.RETRY, Code.STOPPED):
         raise Failed(f"{unknown}, because its leader is changing: repeat the command", UNREACHABLE)
-    rejection = Rejection.parse(result.code, result.text or result.code.name)
+    rejection = Rejection.parse(result.code, result.detail)
     is_older_controller = gid == CONTROLLERS and status.knows_level < CONTROLLER_LEVEL
     if rejection.reason is Reason.UNKNOWN_METHOD or is_older_controller:
         rejection = Rejection(f"its leader at {leader} runs an older version: {UPGRADE_FIRST}")
