@@ -1,6 +1,7 @@
 """Diagnoses a whole cluster from its overview, and says what the operator should do.
 
-`diagnosis.py` joins the findings of `symptoms/` with those that need the whole overview, so begin there:
+It joins the findings of `symptoms/` with those that need the whole overview.
+Begin with `diagnosis.py`:
 
     diagnosis.py        lists the cluster's problems
     availability.py     which shards clients can use
