@@ -43,8 +43,11 @@ MODULES = (
     "shardkv.frames",
     "shardkv.testing",
 )
-# Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT.
-DEPENDS_ON_TIMING = re.compile(r"\.timeline\[\]\.|\.pace\.links\.|_follower_rtt_seconds( replica)?$")
+# Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT. A replica
+# looks for a relay only if one of its calls has failed, for example because the callee was still starting.
+DEPENDS_ON_TIMING = re.compile(
+    r"\.timeline\[\]\.|\.pace\.links\.|_follower_rtt_seconds( replica)?$| method node\.(ready|relay)$"
+)
 # Each of these commands runs with `-o json`, in this order.
 COMMANDS = """
 put a 1|append a 2|get a|get none|cas a 12 3|scan|incr n|put-if-absent b 1|expire b 99|ttl b|\
