@@ -108,8 +108,8 @@ proto: venv
 proto-check: $(VENV)/.quick
 	$(BIN)/python proto/generate.py --check .
 
-# Runs SEEDS random walks over bare Raft cores, SEEDS simulations of a whole cluster with every fault, and SEEDS
-# simulations of a cluster of nodes. It stops at the first kind that fails.
+# Runs SEEDS seeds of each simulation below, from FIRST_SEED on. A simulation runs all of its seeds, and prints a
+# command that replays each failed one. The simulations after a failed one do not run.
 sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.raft_walk $(FIRST_SEED) $(SEEDS)
 	$(BIN)/python -m tests.sim.soak --first $(FIRST_SEED) --seeds $(SEEDS)

@@ -19,6 +19,7 @@ Each part imports only from those above it in this list, which `suite/test_layou
     backups/       the archiver and the writers of `backup_soak.py`
     scenarios/     scenarios that tests run with many parameters
     large/         clusters with terabytes of data, whose groups are a model
+    seeds.py       the command line that the simulations share
     the commands   see below
     suite/         the tests of the simulator, and a few seeds of the commands
 

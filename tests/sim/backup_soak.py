@@ -11,11 +11,9 @@ may reject only a time that `backup list` does not offer, because it is in a lis
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import gc
 import tempfile
-import time
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
@@ -44,6 +42,9 @@ from tests.sim.backups.archiver import (
 )
 from tests.sim.backups.writers import Model, Write, seconds, true_ms
 from tests.sim.processes import CONTROLLER, Process, Settings
+from tests.sim.seeds import (
+    run_command,
+)
 from tests.sim.world import World
 
 PROFILES = (
@@ -476,29 +477,7 @@ def run_seed(seed: int) -> Counter[str]:
         return loop.run(run())
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--first", type=int, default=0)
-    options = parser.parse_args()
+if __name__ == "__main__":
     gc.freeze()
     gc.set_threshold(50_000)  # Frequent collections would only cost CPU.
-    totals, failed = Counter[str](), 0
-    for seed in range(options.first, options.first + options.seeds):
-        try:
-            totals += run_seed(seed)
-            print(f"seed {seed} passed, after {time.process_time():.0f} s of CPU", flush=True)
-        except Exception as error:
-            if options.seeds == 1:
-                raise
-            failed += 1
-            print(f"seed {seed} failed: {repr(error)[:1000]}")
-            print(f"replay it: python -m tests.sim.backup_soak --first {seed} --seeds 1", flush=True)
-    print(f"{options.seeds} seeds, {failed} failures")
-    for name, number in totals.most_common():
-        print(f"{number:>10,}  {name}")
-    raise SystemExit(bool(failed))
-
-
-if __name__ == "__main__":
-    main()
+    run_command(run_seed, default_seeds=200)

@@ -7,7 +7,6 @@ migrating shard is split or merged. At the end, the history must be linearizable
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 from collections import Counter
@@ -31,6 +30,9 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
 from tests.sim.faults.schedule import Faults
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_command,
+)
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, small_bounds
 from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World
@@ -118,19 +120,5 @@ def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
         return loop.run(scenario(seed, steps), limit=LIMIT_SECONDS)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100)
-    parser.add_argument("--first", type=int, default=0)
-    options = parser.parse_args()
-    totals = Counter[str]()
-    for seed in range(options.first, options.first + options.seeds):
-        print(f"seed {seed}", flush=True)
-        totals += run_seed(seed)
-    print(f"{options.seeds} seeds, 0 failures")
-    for name, number in totals.most_common():
-        print(f"{number:>10,}  {name}")
-
-
 if __name__ == "__main__":
-    main()
+    run_command(run_seed, default_seeds=100)

@@ -17,11 +17,9 @@ which the log cannot detect.
 
 from __future__ import annotations
 
-import argparse
 import sys
 from bisect import bisect_left
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
 from random import Random
 
 from shardkv.shardctrler.balance import rules
@@ -29,6 +27,11 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import HOUR_MS
 from tests.sim.models.balance_faults import MAX_GROUPS, FaultyModel
 from tests.sim.models.balance_model import Load
+from tests.sim.seeds import (
+    run_seeds,
+    seed_parser,
+    seed_range,
+)
 
 HOURS = 30
 STEPS_AN_HOUR = 10  # The hot range moves this many times per hour.
@@ -83,28 +86,15 @@ def check_acts(model: FaultyModel) -> None:
     assert cuts <= model.size(b"", b"") // (OPTIONS.split_bytes // 4) + merges, f"{cuts} cuts"
 
 
-def summarize_seed(seed: int) -> tuple[int, Counter[str], str]:
-    try:
-        return seed, walk(seed).counts, ""
-    except AssertionError as error:
-        return seed, Counter(), str(error) or "an assertion"
+def run_seed(seed: int) -> Counter[str]:
+    return walk(seed).counts
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--first", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=100)
+    parser = seed_parser(default_seeds=100)
     parser.add_argument("--workers", type=int, default=2)
     options = parser.parse_args()
-    totals, failed = Counter[str](), 0
-    with ProcessPoolExecutor(options.workers) as pool:
-        for seed, counts, why in pool.map(summarize_seed, range(options.first, options.first + options.seeds)):
-            totals += counts
-            if why:
-                failed += 1
-                print(f"seed {seed}: {why[:400]}", flush=True)
-    print(f"{options.seeds} seeds, {failed} failures: {dict(totals.most_common())}")
-    sys.exit(failed > 0)
+    sys.exit(run_seeds(run_seed, seed_range(options), workers=options.workers))
 
 
 if __name__ == "__main__":

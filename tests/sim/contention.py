@@ -8,7 +8,6 @@ client may delay the others only briefly, and the history must be strictly seria
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 from collections import Counter
 from contextlib import suppress
@@ -21,6 +20,9 @@ from tests.check.serializability import Appended, Outcome, check_appends
 from tests.sim import loop
 from tests.sim.loop import world_time
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_command,
+)
 from tests.sim.world import World
 
 ONE_GROUP = [b"0/ada", b"0/bob", b"0/cyd", b"0/dee"]
@@ -294,25 +296,5 @@ def run_seed(seed):
         return loop.run(scenario(seed))
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=300)
-    parser.add_argument("--first", type=int, default=0)
-    options = parser.parse_args()
-    counts, failures = Counter(), 0
-    for seed in range(options.first, options.first + options.seeds):
-        try:
-            counts += run_seed(seed)
-        except Exception as error:
-            failures += 1
-            print(f"{error!r}; replay it: python -m tests.sim.contention --first {seed} --seeds 1", flush=True)
-            if options.seeds == 1:
-                raise
-    print(f"{options.seeds} seeds, {failures} failures")
-    for name, number in counts.most_common():
-        print(f"{number:>10,}  {name}")
-    raise SystemExit(bool(failures))
-
-
 if __name__ == "__main__":
-    main()
+    run_command(run_seed, default_seeds=300)

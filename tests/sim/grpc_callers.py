@@ -6,7 +6,6 @@ run in simulated clusters (`python -m tests.sim.grpc_callers --seeds 100`), and 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -19,6 +18,9 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused
 from tests.cluster.grpc_world import RpcFailure, SimChannel
 from tests.sim.environment.network import NetworkFaults
+from tests.sim.seeds import (
+    run_command,
+)
 from tests.sim.world import World, in_world
 
 APPLIED, NO_EFFECT, UNKNOWN = "were applied", "had no effect", "have an unknown outcome"
@@ -156,15 +158,5 @@ def simulate(seed: int, faults: int = 8) -> Counter[str]:
     return conclusions
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--first", type=int, default=0)
-    parser.add_argument("--seeds", type=int, default=20)
-    options = parser.parse_args()
-    for seed in range(options.first, options.first + options.seeds):
-        print(f"seed {seed}: ", end="", flush=True)
-        print(", ".join(f"{count} {conclusion}" for conclusion, count in sorted(simulate(seed).items())))
-
-
 if __name__ == "__main__":
-    main()
+    run_command(simulate, default_seeds=20)

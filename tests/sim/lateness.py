@@ -7,8 +7,8 @@ time. Each migration may then add the time for which its shard was closed. Wall 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+import sys
 from contextlib import suppress
 from random import Random
 
@@ -18,6 +18,11 @@ from shardkv.shardctrler.client import AdminRefused
 from tests.sim import loop
 from tests.sim.loop import world_time
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_seeds,
+    seed_parser,
+    seed_range,
+)
 from tests.sim.world import World
 
 MAX_LATE_SECONDS = 0.05
@@ -142,22 +147,20 @@ async def scenario(seed: int) -> list[float]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=300)
-    parser.add_argument("--first", type=int, default=0)
-    options, seconds = parser.parse_args(), list[float]()
-    for seed in range(options.first, options.first + options.seeds):
-        try:
-            with loop.logging_disabled():
-                seconds += loop.run(scenario(seed))
-        except Exception:
-            print(f"seed {seed} failed; replay it with --first {seed} --seeds 1")
-            raise
-    seconds.sort()
-    p50, p99, worst = (1000 * seconds[int(share * (len(seconds) - 1))] for share in (0.5, 0.99, 1))
-    print(
-        f"{len(seconds)} keys, none early; late by {p50:.0f} ms (p50), {p99:.0f} ms (p99), {worst:.0f} ms (max)"
-    )
+    options = seed_parser(default_seeds=300).parse_args()
+    seconds = list[float]()
+
+    def measure(seed: int) -> None:
+        with loop.logging_disabled():
+            seconds.extend(loop.run(scenario(seed)))
+
+    status = run_seeds(measure, seed_range(options))
+    if status == 0:
+        seconds.sort()
+        p50, p99, worst = (1000 * seconds[int(share * (len(seconds) - 1))] for share in (0.5, 0.99, 1))
+        lateness = f"{p50:.0f} ms (p50), {p99:.0f} ms (p99), {worst:.0f} ms (max)"
+        print(f"{len(seconds)} keys, none early; late by {lateness}")
+    sys.exit(status)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ or the shard migrates, either before the lock is released or while the waiters a
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
@@ -20,6 +19,9 @@ from shardkv.shardctrler.client import AdminRefused
 from tests.sim import loop
 from tests.sim.loop import world_time
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_command,
+)
 from tests.sim.workloads.legacy_locks import with_legacy_locks
 from tests.sim.world import World
 
@@ -193,22 +195,5 @@ def run_seed(seed: int) -> Counter[str]:
         return loop.run(scenario(seed))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=300)
-    parser.add_argument("--first", type=int, default=0)
-    options = parser.parse_args()
-    counts = Counter[str]()
-    for seed in range(options.first, options.first + options.seeds):
-        try:
-            counts += run_seed(seed)
-        except BaseException:
-            print(f"seed {seed} failed; replay it: python -m tests.sim.lock_order --first {seed} --seeds 1")
-            raise
-    print(f"{options.seeds} seeds, 0 failures")
-    for name, number in counts.most_common():
-        print(f"{number:>10,}  {name}")
-
-
 if __name__ == "__main__":
-    main()
+    run_command(run_seed, default_seeds=300)

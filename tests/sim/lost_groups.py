@@ -12,8 +12,8 @@ unchanged.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+from collections import Counter
 from random import Random
 
 from shardkv.client.errors import ShardKVError
@@ -22,6 +22,9 @@ from tests.sim import loop
 from tests.sim.faults.lost_data import NotGivenUp, give_up, rebuild_map, record_losses
 from tests.sim.loop import world_time
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_command,
+)
 from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World
 
@@ -141,20 +144,5 @@ def run_seed(seed: int) -> int:
         return loop.run(scenario(seed), limit=LIMIT_SECONDS)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=100)
-    parser.add_argument("--first", type=int, default=0)
-    options = parser.parse_args()
-    checked = 0
-    for seed in range(options.first, options.first + options.seeds):
-        try:
-            checked += run_seed(seed)
-        except BaseException:
-            print(f"seed {seed} failed; replay it: python -m tests.sim.lost_groups --first {seed} --seeds 1")
-            raise
-    print(f"{options.seeds} seeds, {checked:,} operations checked")
-
-
 if __name__ == "__main__":
-    main()
+    run_command(lambda seed: Counter({"operations checked": run_seed(seed)}), default_seeds=100)

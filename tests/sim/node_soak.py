@@ -9,12 +9,11 @@ has committed a step. At the end these faults stop, and the cluster must reach t
 
 from __future__ import annotations
 
-import argparse
 import asyncio
+import shlex
 import sys
-import time
-import traceback
 from collections import Counter
+from functools import partial
 from random import Random
 
 from shardkv.wire.util.tasks import cancel
@@ -25,6 +24,11 @@ from tests.sim.nodes.goals import reach_goals
 from tests.sim.nodes.history import OPERATIONS, History
 from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_seeds,
+    seed_parser,
+    seed_range,
+)
 from tests.sim.workloads.mixed import Workload
 
 LIMIT_SECONDS = 1000.0
@@ -75,33 +79,20 @@ def run_seed(seed: int, printing=None, operations=OPERATIONS, has_probes=False) 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=500)
-    parser.add_argument("--first", type=int, default=0)
+    parser = seed_parser(default_seeds=500)
     parser.add_argument("--seed", type=int, help="run only this seed, and print its faults and steps")
-    parser.add_argument(
-        "--only", nargs="+", choices=OPERATIONS, default=OPERATIONS, help="use only these operations"
-    )
+    parser.add_argument("--only", nargs="+", choices=OPERATIONS, help="use only these operations")
     parser.add_argument("--probes", action="store_true", help="check that a node may stop if all are ready")
     options = parser.parse_args()
-    operations = {name: OPERATIONS[name] for name in options.only}
-    seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
-    totals, failed, began = Counter(), [], time.process_time()
-    for seed in seeds:
-        try:
-            totals += run_seed(seed, None if options.seed is None else print, operations, options.probes)
-        except Exception:
-            failed.append(seed)
-            print(f"seed {seed} fails:\n{traceback.format_exc(-3)}", flush=True)
-        if seed % 5 == 4:
-            print(
-                f"up to seed {seed}: {len(failed)} failures, {time.process_time() - began:.0f} s of CPU",
-                flush=True,
-            )
-    print(f"{len(seeds)} seeds, {len(failed)} failures {failed}, {time.process_time() - began:.0f} s of CPU")
-    for name, number in totals.most_common():
-        print(f"{number:>10,}  {name}")
-    sys.exit(bool(failed))
+    operations = {name: OPERATIONS[name] for name in options.only or OPERATIONS}
+    replay = "--seed {seed}"
+    if options.only:
+        replay += f" --only {shlex.join(options.only)}"
+    if options.probes:
+        replay += " --probes"
+    seeds, printing = (seed_range(options), None) if options.seed is None else ([options.seed], print)
+    run = partial(run_seed, printing=printing, operations=operations, has_probes=options.probes)
+    sys.exit(run_seeds(run, seeds, replay=replay))
 
 
 if __name__ == "__main__":

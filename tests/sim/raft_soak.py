@@ -7,7 +7,6 @@ reaches the rare interleavings of Raft itself. `python -m tests.sim.raft_soak FI
 from __future__ import annotations
 
 import asyncio
-import sys
 from dataclasses import replace
 from random import Random
 
@@ -17,6 +16,9 @@ from shardkv.raft.protocol.ready import Options
 from tests.sim import loop
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld
+from tests.sim.seeds import (
+    run_positional_command,
+)
 
 STEPS = 150
 NARROW_BYTES_PER_SECOND, LARGE_BYTES = 20_000, 20_000  # A large entry takes longer than an election timeout.
@@ -140,14 +142,6 @@ def run_seed(seed: int) -> None:
     loop.run(scenario(seed), limit=3000)
 
 
-def main() -> None:
-    first, count = int(sys.argv[1]), int(sys.argv[2])
-    for seed in range(first, first + count):
-        print(f"seed {seed}", flush=True)
-        with loop.logging_disabled():
-            run_seed(seed)
-    print("no failure")
-
-
 if __name__ == "__main__":
-    main()
+    with loop.logging_disabled():
+        run_positional_command(run_seed)

@@ -20,6 +20,9 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import NodeId, SnapshotMeta, TimeoutNow
 from shardkv.raft.protocol.ready import Options
 from tests.sim.raft.cores import TICK, Cores, Replica
+from tests.sim.seeds import (
+    run_positional_command,
+)
 
 STEPS = 4000
 NODES = range(1, 6)
@@ -342,20 +345,5 @@ def run_seed(seed: int) -> None:
     Walk(seed).run()
 
 
-def main() -> None:
-    import sys
-    import time
-
-    first, count = int(sys.argv[1]), int(sys.argv[2])
-    began = time.monotonic()
-    for seed in range(first, first + count):
-        try:
-            run_seed(seed)
-        except BaseException:
-            print(f"seed {seed} failed")
-            raise
-    print(f"{count} walks in {time.monotonic() - began:.1f} s")
-
-
 if __name__ == "__main__":
-    main()
+    run_positional_command(run_seed)

@@ -9,11 +9,9 @@ has all others.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -31,6 +29,11 @@ from tests.sim import loop
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import Host, world_time
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_seeds,
+    seed_parser,
+    seed_range,
+)
 from tests.sim.workloads.transactions import Reads, Transacting
 from tests.sim.world import World
 
@@ -183,25 +186,13 @@ def run_seed(seed: int, printing: Callable[[str], None] | None = None) -> Counte
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=500)
-    parser.add_argument("--first", type=int, default=0)
+    parser = seed_parser(default_seeds=500)
     parser.add_argument("--seed", type=int, help="run this one only")
     parser.add_argument("--trace", action="store_true", help="print every message, fault and change of state")
     options = parser.parse_args()
-    seeds = range(options.first, options.first + options.seeds) if options.seed is None else [options.seed]
-    totals, began = Counter[str](), time.process_time()
-    for seed in seeds:
-        try:
-            totals += run_seed(seed, print if options.trace else None)
-        except Exception:
-            print(
-                f"seed {seed} failed: python -m tests.sim.snapshotting --seed {seed} --trace", file=sys.stderr
-            )
-            raise
-    print(f"{len(seeds)} seeds, 0 failures, {time.process_time() - began:.0f} s of CPU")
-    for name, number in totals.most_common():
-        print(f"{number:>10,}  {name}")
+    seeds = seed_range(options) if options.seed is None else [options.seed]
+    run = partial(run_seed, printing=print if options.trace else None)
+    sys.exit(run_seeds(run, seeds, replay="--seed {seed} --trace"))
 
 
 if __name__ == "__main__":

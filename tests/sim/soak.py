@@ -8,17 +8,15 @@ checked for linearizability. `--seed N --trace` prints what happened, line by li
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import resource
 import signal
 import sys
-import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from random import Random
 from unittest import mock
 
@@ -43,6 +41,11 @@ from tests.sim.lateness import Lateness
 from tests.sim.lock_order import Round
 from tests.sim.loop import world_time
 from tests.sim.processes import Settings
+from tests.sim.seeds import (
+    run_seeds,
+    seed_parser,
+    seed_range,
+)
 from tests.sim.snapshotting import Snapshotting
 from tests.sim.workloads.crowd import Crowd
 from tests.sim.workloads.expiry import Expiring
@@ -410,16 +413,17 @@ async def _serve_while_target_lacks_space(world: World, rng: Random, work: Workl
         world.set_space(process, Space.ENOUGH)
 
 
-def run_seed(seed: int, auto: bool = False) -> Outcome:
+def run_seed(seed: int, auto: bool = False) -> Counter[str]:
     """Run one seed in a worker. Endless events and unbounded memory are failures too."""
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES, MEMORY_BYTES))
     signal.signal(signal.SIGVTALRM, Watchdog())
     signal.setitimer(signal.ITIMER_VIRTUAL, WATCHDOG_CPU_SECONDS, WATCHDOG_CPU_SECONDS)
     try:
         with loop.logging_disabled():
-            return loop.run(scenario(seed, auto=auto), limit=LIMIT_SECONDS)
+            outcome = loop.run(scenario(seed, auto=auto), limit=LIMIT_SECONDS)
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+    return outcome.counts + Counter({"virtual seconds": round(outcome.virtual_seconds)})
 
 
 class TookTooLong(KeyboardInterrupt):
@@ -448,42 +452,8 @@ class Watchdog:
         self._last_time = running.world_time()
 
 
-def soak(seeds: Iterable[int], workers: int, auto: bool = False) -> int:
-    """Run the seeds in parallel. Returns the exit status."""
-    began, totals, virtual, count = time.monotonic(), Counter[str](), 0.0, 0
-    with ProcessPoolExecutor(workers) as pool:
-        futures = {pool.submit(run_seed, seed, auto): seed for seed in seeds}
-        for future in as_completed(futures):
-            error, seed = future.exception(), futures[future]
-            if error is not None:
-                pool.shutdown(cancel_futures=True)
-                print(f"\nseed {seed} failed: {type(error).__name__}: {str(error)[:3000]}")
-                print(f"replay it: .venv/bin/python -m tests.sim.soak --seed {seed}{' --auto' * auto} --trace")
-                return 1
-            count += 1
-            totals += future.result().counts
-            virtual += future.result().virtual_seconds
-            _show_progress(count, len(futures), time.monotonic() - began)
-    print(f"\n{count} seeds, 0 failures, {time.monotonic() - began:.0f} s, {virtual:.0f} virtual seconds")
-    for name, number in totals.most_common():
-        print(f"{number:>10,}  {name}")
-    return 0
-
-
-def _show_progress(count: int, total: int, seconds: float) -> None:
-    left = seconds / count * (total - count)
-    bar = "#" * (40 * count // total)
-    line = f"[{bar:<40}] {count}/{total} seeds, {left:.0f} s left "
-    if sys.stdout.isatty():
-        print(f"\r{line}", end="", flush=True)
-    elif count % max(1, total // 20) == 0:
-        print(line, flush=True)
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--first", type=int, default=0)
+    parser = seed_parser(default_seeds=200)
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--seed", type=int, help="run this one only")
     parser.add_argument("--auto", action="store_true", help="shards also split, merge and move by themselves")
@@ -494,7 +464,9 @@ def main() -> None:
         with loop.logging_disabled():
             print(loop.run(scenario(options.seed, printing=printing, auto=options.auto), limit=LIMIT_SECONDS))
         return
-    sys.exit(soak(range(options.first, options.first + options.seeds), options.workers, options.auto))
+    replay = "--seed {seed} --auto --trace" if options.auto else "--seed {seed} --trace"
+    run = partial(run_seed, auto=options.auto)
+    sys.exit(run_seeds(run, seed_range(options), replay=replay, workers=options.workers))
 
 
 if __name__ == "__main__":

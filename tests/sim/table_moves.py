@@ -5,7 +5,7 @@ and forth, and the nth move has its crash after step n. So a replica also replay
 group owned the shard before. Whenever a replica has started or applied an entry, its state must be exactly the
 one that any other replica had at that index.
 
-`python -m tests.sim.table_moves N` runs N seeds for each kind of crash.
+`python -m tests.sim.table_moves N [FIRST_SEED]` runs N seeds for each kind of crash.
 """
 
 from __future__ import annotations
@@ -23,6 +23,11 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.machine import ShardMachine
 from tests.sim import loop
 from tests.sim.processes import Process, Settings
+from tests.sim.seeds import (
+    command_parser,
+    run_seeds,
+    seed_range,
+)
 from tests.sim.world import World
 
 SHARD = 1
@@ -191,7 +196,23 @@ def run_seed(seed: int, crash: str, replicas: int = 3) -> Counter[str]:
         return loop.run(scenario(seed, crash, replicas), limit=3000.0)
 
 
+def run_each_crash(seed: int) -> Counter[str]:
+    counts = Counter[str]()
+    for crash in CRASHES:
+        try:
+            counts += run_seed(seed, crash)
+        except Exception as error:
+            error.add_note(f"The kind of crash was {crash!r}.")
+            raise
+    return counts
+
+
+def main() -> None:
+    parser = command_parser()
+    parser.add_argument("seeds", type=int, metavar="N")
+    parser.add_argument("first", type=int, metavar="FIRST_SEED", nargs="?", default=0)
+    sys.exit(run_seeds(run_each_crash, seed_range(parser.parse_args()), replay="1 {seed}"))
+
+
 if __name__ == "__main__":
-    for each in range(int(sys.argv[1])):
-        for kind in CRASHES:
-            print(each, kind, dict(run_seed(each, kind)), flush=True)
+    main()

@@ -8,12 +8,17 @@ serializability.
 
 from __future__ import annotations
 
-import argparse
-import time
+import sys
+from collections import Counter
 from random import Random
 
 from tests.check.serializability import check_appends
 from tests.sim.models.two_phase_commit import KEYS, TTL_MS, Clerk, LeaderTasks, Shard, World
+from tests.sim.seeds import (
+    command_parser,
+    run_seeds,
+    seed_range,
+)
 
 STEPS = 700
 REST_STEPS = 8000
@@ -118,18 +123,15 @@ def run_seed(seed: int) -> int:
     return Walk(seed).run()
 
 
+def count_calls(seed: int) -> Counter[str]:
+    return Counter({"calls checked": run_seed(seed)})
+
+
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--walks", type=int, default=1000)
+    parser = command_parser()
+    parser.add_argument("--walks", dest="seeds", type=int, default=1000)
     parser.add_argument("--first", type=int, default=0)
-    options = parser.parse_args()
-    began, checked = time.monotonic(), 0
-    for seed in range(options.first, options.first + options.walks):
-        try:
-            checked += run_seed(seed)
-        except AssertionError as error:
-            raise SystemExit(f"walk {seed}: {error}") from error
-    print(f"{options.walks} walks, {checked} calls checked, {time.monotonic() - began:.0f} s")
+    sys.exit(run_seeds(count_calls, seed_range(parser.parse_args()), replay="--first {seed} --walks 1"))
 
 
 if __name__ == "__main__":

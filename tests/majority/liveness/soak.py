@@ -9,9 +9,8 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import time
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -30,6 +29,11 @@ from tests.majority.liveness.situation import CLIENT, Situation, applied_entries
 from tests.sim import loop
 from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Process, Settings
+from tests.sim.seeds import (
+    run_seeds,
+    seed_parser,
+    seed_range,
+)
 from tests.sim.workloads.console import Console
 from tests.sim.world import World
 
@@ -264,27 +268,10 @@ def run_seed(
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=200)
-    parser.add_argument("--first", type=int, default=0)
+    parser = seed_parser(default_seeds=200)
     parser.add_argument("--only", type=int, nargs="+", help="run these seeds instead")
     options = parser.parse_args()
-    totals, failed = Counter[str](), 0
-    seeds = options.only or range(options.first, options.first + options.seeds)
-    for seed in seeds:
-        try:
-            totals += run_seed(seed)
-            print(f"seed {seed} passed, after {time.process_time():.0f} s of CPU", flush=True)
-        except Exception as error:
-            if len(seeds) == 1:
-                raise
-            failed += 1
-            print(f"seed {seed} failed: {type(error).__name__}: {error}")
-            print(f"replay it: python -m tests.majority.liveness.soak --only {seed}", flush=True)
-    print(f"{len(seeds)} seeds, {failed} failures")
-    for name, number in totals.most_common():
-        print(f"{number:>10,}  {name}")
-    raise SystemExit(bool(failed))
+    sys.exit(run_seeds(run_seed, options.only or seed_range(options), replay="--only {seed}"))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 Most tests that use a simulated cluster are with their subject, as in `tests/cluster/`. Begin with
 `test_simulation.py`, which runs the main simulations, and checks that a seed is repeatable.
 
-    the simulator         test_layout, test_loop, test_uplinks
+    the simulator         test_layout, test_loop, test_seeds, test_uplinks
     the history checkers  test_checker, test_serializability
     seeds of a command    test_backups, test_large, test_lock_order, test_read_snapshots, test_tables,
                           test_versions
