@@ -20,6 +20,10 @@ from tests import nursery, ordering
 
 pytest_plugins = ["tests.cpu_timeouts", "tests.tiers"]
 
+# pytest shows the values in a failed assertion only for test modules, and for the helpers in these folders.
+FOLDERS_WITH_HELPERS = ("cli", "cluster", "node", "raft", "server", "state", "wire")
+pytest.register_assert_rewrite(*(f"tests.{folder}" for folder in FOLDERS_WITH_HELPERS))
+
 ignore_callers_variables()
 nursery.install()
 

@@ -56,3 +56,8 @@ def admin_session(**controller_members):
     session = Session(("controller:1",), double_of(Dialer))
     session.controller = controller_double(**controller_members)
     return session
+
+
+async def inline(work, *arguments):
+    """Stands in for `asyncio.to_thread`, and does the work in the calling thread."""
+    return work(*arguments)

@@ -17,7 +17,7 @@ from shardkv.backup.retention import catalog
 from shardkv.shardctrler.client import AdminRefused, ControllerClient
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
-from tests.server.test_versions import inline
+from tests.doubles import inline
 from tests.sim.cluster.engine import unpack_table
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import world_time

@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
+from shardkv.backup.manifest import GroupBackup, Manifest, manifest_name
 from shardkv.backup.restoring.restore import HeldRange, Restore
+from shardkv.backup.stores.store import chunk_name
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import layout
 from shardkv.wire.calls import Dialer
@@ -71,3 +73,14 @@ async def interrupted_restore(world: World, after: float, pairs: Pairs = OLD) ->
     await asyncio.wait([task], timeout=after)
     task.cancel()
     await asyncio.wait([task])
+
+
+def add_backup(store, time_ms, groups, name="c", config_num=1, state=None):
+    """Store a backup without keys. `groups` maps numbers to incarnations."""
+    parts = {gid: GroupBackup(1, 1, f"{incarnation:016x}") for gid, incarnation in groups.items()}
+    manifest = Manifest(f"b{time_ms}", name, config_num, time_ms, groups=parts)
+    if state is not None:
+        manifest.controllers, stored = store.pack(state.SerializeToString())
+        store.objects[chunk_name(manifest.controllers)] = stored
+    store.objects[manifest_name(manifest.id)] = manifest.encode()
+    return manifest

@@ -21,7 +21,7 @@ from shardkv.shardctrler.client import AccessDenied, AdminRefused
 from shardkv.shardctrler.rejections import AdminRejection
 from tests.backup.archived_logs import START, Cluster, single_group_log
 from tests.backup.in_memory import InMemory
-from tests.shardctrler.test_revocations import request
+from tests.shardctrler.sample_messages import request
 from tests.sim.world import World, in_world
 
 

@@ -9,7 +9,7 @@ from shardkv.admin.archive_job import backups_to_spare
 from shardkv.cli.commands import archive
 from shardkv.cli.common import Seconds
 from shardkv.cli.main import main
-from tests.backup.test_schedule import World
+from tests.backup.scheduled_cluster import World
 
 
 @pytest.mark.parametrize(

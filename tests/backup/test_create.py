@@ -14,7 +14,7 @@ from shardkv.server.migration import tasks
 from shardkv.state import commands
 from shardkv.wire.kv.packed_pairs import PackedPairs
 from tests.backup.in_memory import InMemory
-from tests.server.test_versions import inline
+from tests.doubles import inline
 from tests.sim.world import in_world
 
 with_one_group = in_world(groups=(1,), replicas=1, controllers=1, shards=1)

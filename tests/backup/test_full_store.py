@@ -9,7 +9,7 @@ import pytest
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.stores import store
 from tests.backup.object_servers import NAMES, serving
-from tests.backup.test_s3 import patient, store_at  # noqa: F401
+from tests.backup.s3_stores import patient, store_at  # noqa: F401
 
 
 @pytest.mark.parametrize("error", [(507, "Full"), (403, "QuotaExceeded"), (403, "AccessDenied")])

@@ -16,8 +16,8 @@ from shardkv.raft.recover import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from tests.backup.archived_logs import puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
-from tests.backup.test_schedule import DAY, World
-from tests.server.test_versions import inline
+from tests.backup.scheduled_cluster import DAY, World
+from tests.doubles import inline
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 

@@ -12,7 +12,7 @@ from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
 from shardkv.wire.util.text import format_time
 from tests.backup.in_memory import InMemory
-from tests.server.test_versions import inline
+from tests.doubles import inline
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 

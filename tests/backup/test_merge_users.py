@@ -15,7 +15,7 @@ from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
 from shardkv.shardctrler.access.quotas import Quota
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.security.secrets import Verifier
-from tests.shardctrler.test_revocations import request
+from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

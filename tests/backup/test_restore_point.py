@@ -8,24 +8,13 @@ from dataclasses import replace
 import pytest
 
 from shardkv.backup.history.archive import watermark_name
-from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
+from shardkv.backup.manifest import BackupError, manifest_name
 from shardkv.backup.restoring.restore_point import LATEST, MAX_ROUND_MS, choose_restore_point
 from shardkv.backup.stores.clusters import cluster_labels
-from shardkv.backup.stores.store import chunk_name
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from tests.backup.archived_logs import CLUSTER, Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
-
-
-def add_backup(store, time_ms, groups, name="c", config_num=1, state=None):
-    """Store a backup without keys. `groups` maps numbers to incarnations."""
-    parts = {gid: GroupBackup(1, 1, f"{incarnation:016x}") for gid, incarnation in groups.items()}
-    manifest = Manifest(f"b{time_ms}", name, config_num, time_ms, groups=parts)
-    if state is not None:
-        manifest.controllers, stored = store.pack(state.SerializeToString())
-        store.objects[chunk_name(manifest.controllers)] = stored
-    store.objects[manifest_name(manifest.id)] = manifest.encode()
-    return manifest
+from tests.backup.restoring import add_backup
 
 
 def chosen(store, id="", at=None, **options):

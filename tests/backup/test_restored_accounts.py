@@ -17,7 +17,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.wire.security.secrets import Verifier
 from tests.backup.in_memory import InMemory
-from tests.backup.test_restore_point import add_backup
+from tests.backup.restoring import add_backup
 
 
 def app(*prefixes, role="read-write", token="old"):

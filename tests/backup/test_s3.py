@@ -13,27 +13,18 @@ from pathlib import Path
 import pytest
 
 from shardkv.backup.manifest import BackupError, Missing
-from shardkv.backup.stores import object_store
 from shardkv.backup.stores.object_store import find_credentials
 from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import Store
 from shardkv.process.certificates import Authority
 from shardkv.wire.security.auth import NodeName
 from tests.backup.object_servers import NAMES, serving
+from tests.backup.s3_stores import (
+    patient,  # noqa: F401
+    store_at,
+)
 
 pytestmark = pytest.mark.versions
-
-
-@pytest.fixture(autouse=True)
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY"):
-        monkeypatch.setenv(f"AWS_{name}", "test")
-    monkeypatch.setattr(object_store, "RETRIES", {"max_retries": 0})
-    monkeypatch.setattr(object_store, "RETRY_SECONDS", 0.01)
-
-
-def store_at(port: int, scheme: str = "http") -> Store:
-    return open_store("s3://bucket/place", f"{scheme}://127.0.0.1:{port}", "us-east-1")
 
 
 def test_a_store_without_bulk_deletes_is_enough() -> None:

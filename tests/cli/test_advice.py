@@ -44,7 +44,7 @@ from shardkv.wire.util.address import host_of
 from tests.backup.restoring import interrupted_restore
 from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
-from tests.server.test_versions import inline
+from tests.doubles import inline
 from tests.sim.environment.name_server import OUTAGE, NameServer
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import world_time

@@ -11,12 +11,12 @@ import pytest
 
 from shardkv.backup.source import open_view
 from shardkv.shardctrler.server import OPTIONS as CONTROLLER_OPTIONS
+from tests.cli.status_output import CAN_STOP
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 NEEDED = "group 2 has left, but is still needed for the migration of shard 2"
-CAN_STOP = "group 2 has left and is no longer needed: its processes can be stopped"
 
 
 @pytest.mark.costly

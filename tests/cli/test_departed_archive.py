@@ -13,7 +13,7 @@ from shardkv.server.backups import BackupService
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.status import ReplicaStatus
 from tests.backup.in_memory import InMemory
-from tests.cli.test_departed import CAN_STOP
+from tests.cli.status_output import CAN_STOP
 from tests.sim.backups.archiver import Reports
 from tests.sim.backups.writers import true_ms
 from tests.sim.cluster.hosts import service_of

@@ -8,24 +8,22 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
 import pytest
 from click.testing import CliRunner
 
 from shardkv.cli.main import main
 from shardkv.testing import ThrowawayCluster
 from tests.cli.commands import COMMANDS, forget
+from tests.cli.json_fields import NEEDS_NODES, described, fields
 from tests.compat.stored_clusters import unpack
 
 pytestmark = [pytest.mark.smoke, pytest.mark.timeout(180)]  # About 70 commands run one after the other.
 
-JSON = re.compile(r"JSON for scripts: (a list of )?((?:\w+, )*\w+)")
 # These run until they are stopped.
 PRINTS_NONE = {
     ("serve", "controller"),
@@ -36,8 +34,6 @@ PRINTS_NONE = {
     ("watch",),
     ("lock",),
 }
-# These need a cluster of nodes, on which `tests/node/test_loopback.py` checks them.
-NEEDS_NODES = {("init",), *(path for path in COMMANDS if path[:2] == ("admin", "node"))}
 
 # Each command once, with valid arguments. Each builds on the state that the previous ones left.
 SCENARIO = """
@@ -134,22 +130,6 @@ def cluster() -> Iterator[ThrowawayCluster]:
     with ThrowawayCluster(groups=2, shards=4, ephemeral=False, auto="off") as made:
         yield made
     signal.signal(signal.SIGTERM, on_sigterm)
-
-
-def fields(document: object) -> tuple[bool, set[str]]:
-    """Whether the value is a list, and the field names of the value or of its first item."""
-    is_list = isinstance(document, list)
-    item = document[0] if isinstance(document, list) and document else document
-    return is_list, set(item) if isinstance(item, dict) else set()
-
-
-def described(name: str) -> tuple[bool, set[str]]:
-    """Like `fields`, but according to the command's help."""
-    (option,) = [each for each in COMMANDS[tuple(name.split())].params if each.name == "output"]
-    assert isinstance(option, click.Option)
-    found = JSON.search(option.help or "")
-    assert found is not None, f"{name}: {option.help}"
-    return bool(found[1]), set(found[2].split(", "))
 
 
 def test_json_outputs_match_the_help(

@@ -12,7 +12,6 @@ from click.testing import CliRunner
 from shardkv.cli.commands.monitoring import FILES
 from shardkv.cli.main import main
 from tests.check.sources import ROOT
-from tests.cli.test_package import wheel  # noqa: F401
 
 
 def test_the_prometheus_configuration_names_the_given_nodes() -> None:
@@ -22,7 +21,7 @@ def test_the_prometheus_configuration_names_the_given_nodes() -> None:
 
 
 @pytest.mark.processes
-def test_a_wheel_prints_the_files(wheel, tmp_path) -> None:  # noqa: F811
+def test_a_wheel_prints_the_files(wheel, tmp_path) -> None:
     zipfile.ZipFile(wheel).extractall(tmp_path)
     for name, file in FILES.items():
         command = [sys.executable, "-m", "shardkv", "monitoring", name]

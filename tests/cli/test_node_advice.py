@@ -14,19 +14,11 @@ from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING, Plan
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.status import HostedReplica, NodeReport
 from shardkv.wire.util.address import host_of
+from tests.cli.status_output import problem_lines, status
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
 
 pytestmark = pytest.mark.costly
-
-
-async def status(world, *nodes, options=()):
-    addresses = ["--controllers", ",".join(node.address for node in nodes)] if nodes else []
-    return await Console(world).type("status", "--timeout", "5", *addresses, *options)
-
-
-def problem_lines(done):
-    return [line for line in done.output.splitlines() if line.startswith("! ")]
 
 
 @with_nodes()

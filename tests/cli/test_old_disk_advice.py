@@ -20,7 +20,7 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
 from tests.cases import cases
-from tests.cli.test_node_advice import problem_lines, status
+from tests.cli.status_output import problem_lines, status
 from tests.sim.nodes.machine import FIRST_PORT
 from tests.sim.nodes.node_world import NodeWorld, with_nodes
 from tests.sim.workloads.console import Console

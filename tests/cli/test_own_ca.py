@@ -18,7 +18,7 @@ from shardkv.wire.security.renewal_advice import certificate_advice
 from shardkv.wire.security.tls import Tls, TlsFiles
 from tests.check.shell_blocks import shell_blocks
 from tests.cli.commands import forget
-from tests.node.test_loopback import assert_fails, run
+from tests.node.command_line import assert_fails, run
 from tests.waiting import until
 
 NEW_CA = (

@@ -11,7 +11,7 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import HostedReplica, NodeReport
 from tests.observe.statuses import overview_of
-from tests.shardctrler.test_node_service import one_group
+from tests.shardctrler.node_scenes import one_group
 from tests.sim.nodes.node_world import with_nodes
 
 VOTERS = {"1": "a:4", "2": "b:4", "3": "c:4"}

@@ -2,7 +2,6 @@
 
 import json
 import re
-import time
 from unittest import mock
 
 import pytest
@@ -13,14 +12,9 @@ from shardkv.cli.main import main
 from shardkv.client.undo import plan
 from shardkv.testing import ThrowawayCluster
 from tests.cli.commands import forget
+from tests.timing import next_millisecond
 
 pytestmark = pytest.mark.processes
-
-
-def next_millisecond():
-    """A time after all earlier writes."""
-    time.sleep(0.002)
-    return time.time()
 
 
 def test_the_command_previews_writes_and_can_be_repeated():

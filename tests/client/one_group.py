@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict
@@ -28,7 +29,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames, lock_queue
-from shardkv.wire.kv.frames import Limits
+from shardkv.wire.kv.frames import HOLD, RELEASE, Limits
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import value_at
 
@@ -40,6 +41,7 @@ LOST = "lost"  # The frame never arrives.
 MUTE = "mute"  # The frame is executed, and its reply is lost.
 LATE = "late"  # The call times out, and the frame is executed when the test calls `arrive`.
 Fate = str | Code
+HOLDS, RELEASES = re.compile(bytes([HOLD])), re.compile(bytes([RELEASE]))
 
 
 class OneGroup:

@@ -34,7 +34,7 @@ from tests.client.interrupter import (
     unused_objects_allowed,
 )
 from tests.client.one_group import DONE, MUTE, OneGroup
-from tests.client.test_timeouts import CALLS
+from tests.client.timed_calls import CALLS
 from tests.sim.world import in_world
 from tests.waiting import until
 

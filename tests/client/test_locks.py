@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from random import Random
@@ -12,14 +11,11 @@ import pytest
 
 from shardkv.client import AsyncShardClerk, Holder, LockLost, LockTimeout
 from shardkv.client.coordination.leases import Lease, LeaseKeepAlive
-from shardkv.wire.kv.frames import HOLD, RELEASE, has_kind
+from shardkv.wire.kv.frames import has_kind
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
 from tests.client.one_clerk import against_one_group
-from tests.client.one_group import DONE, LOST, MUTE, OneGroup
+from tests.client.one_group import DONE, HOLDS, LOST, MUTE, RELEASES, OneGroup
 from tests.sim.world import World, in_world
-
-HOLDS, RELEASES = re.compile(bytes([HOLD])), re.compile(bytes([RELEASE]))
-
 
 # ---- The API
 

@@ -9,8 +9,7 @@ import pytest
 from shardkv.client import ANY_VERSION, AsyncShardClerk, LockLost
 from shardkv.wire.kv.frames import has_kind
 from tests.client.one_clerk import against_one_group
-from tests.client.one_group import DONE, MUTE, OneGroup
-from tests.client.test_locks import HOLDS
+from tests.client.one_group import DONE, HOLDS, MUTE, OneGroup
 from tests.sim.world import World, in_world
 
 TTL = 3

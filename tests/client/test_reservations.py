@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from random import Random
 
 import pytest
 
-from shardkv.client.transport.router import Router
 from shardkv.client.txn.covers import MAX_BYTES, MAX_COVERS, MAX_EXACT, cover, pack_footprint
 from shardkv.client.txn.reservations import (
     MAX_KEYS,
     RECHECK_SECONDS,
     Reservation,
-    ReservationClient,
     footprint_of,
 )
 from shardkv.shardctrler.shard_map import Config, Group, Shard
@@ -28,53 +25,11 @@ from shardkv.wire.kv.reservations import (
     Outcome,
     pack_checksums,
     pack_reply,
-    unpack_request,
     write_checksum,
 )
 from shardkv.wire.kv.transactions import Body, unpack
-from tests.doubles import controller_double
+from tests.client.reserving_leader import FREE, NARROW, WIDE, Leader, keys, writing
 from tests.sim.environment.virtual_time import in_virtual_time
-
-FREE = ok_reply(pack_reply(Outcome.FREE, 1))
-
-
-def keys(count, prefix=b"k"):
-    return [prefix + b"%04d" % number for number in range(count)]
-
-
-def writing(*written):
-    return Body(writes=tuple((PUT, key, b"") for key in written))
-
-
-NARROW, WIDE = writing(b"k"), writing(*keys(MAX_KEYS + 1))
-
-
-class Leader:
-    """The leader of the only group, and one clerk's `client` for it. While `reply` is None, it is silent."""
-
-    def __init__(self, replicas=("g:1",)):
-        self.reply, self.requests, self.unfinished_writes = FREE, [], set()
-        self.router = Router(controller_double(last_address="c:1"))
-        self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, replicas)])
-        self.router.learn_addresses(1, replicas)
-        self.client = ReservationClient(
-            self.receive, self.router, Random(1), lambda timeout: asyncio.sleep(0), self.unfinished_writes
-        )
-
-    def receive(self, address, method, payload, timeout, on_reply):
-        self.requests.append(unpack_request(payload))
-        if self.reply is not None:
-            on_reply(self.reply)
-
-    @property
-    def actions(self):
-        return [request.action for request in self.requests]
-
-    async def turn_for(self, body, guard=False, is_for_commit=False):
-        reservation = Reservation(self.client, is_for_commit)
-        await reservation.wait(footprint_of(body), 10, guard)
-        return reservation
-
 
 # ---- Footprints
 

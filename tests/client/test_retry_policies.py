@@ -10,7 +10,7 @@ import pytest
 from shardkv.client import DeadlineExceeded, SnapshotExpired
 from shardkv.client.snapshots.calls import SnapshotOptions
 from shardkv.wire.calls import Code, Unreachable, reject
-from tests.client.test_reservations import FREE, NARROW, Leader
+from tests.client.reserving_leader import FREE, NARROW, Leader
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 from tests.sim.world import in_world

@@ -13,7 +13,7 @@ from shardkv.client.transport import slow_calls
 from shardkv.raft.errors import Busy
 from shardkv.wire.calls import busy_text
 from tests.cluster.grpc_world import HERE, THERE
-from tests.server.test_overload import slow_down
+from tests.server.slow_leaders import slow_down
 from tests.sim.world import World, in_world
 
 WARNINGS: list[str] = []

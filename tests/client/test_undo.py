@@ -10,9 +10,9 @@ import pytest
 from shardkv import JSON, ChangesLost, ShardKVError, UndoConflict
 from shardkv.client.undo import plan, results
 from shardkv.state import change_log_reader, change_rows
-from tests.server.test_group_levels import request_level, supporting
-from tests.server.test_history_trail import begin, commit_and_abandon, three_groups
-from tests.server.test_retained_changes import retain
+from tests.server.feature_levels import request_level, supporting
+from tests.server.retained_changes import retain
+from tests.server.retained_transactions import begin, commit_and_abandon, three_groups
 from tests.sim.world import in_world
 
 one_group = in_world(groups=(1,), controllers=1, replicas=1, shards=1)

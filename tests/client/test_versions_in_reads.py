@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import JSON, Entry, LockLost, SnapshotExpired, TransactionConflict
 from shardkv.wire.kv.frames import Limits
-from tests.server.test_group_levels import request_level, supporting
+from tests.server.feature_levels import request_level, supporting
 from tests.sim.world import World, in_world
 
 LOW, HIGH = b"\x01 low", b"\xfe high"  # These keys are in different groups.

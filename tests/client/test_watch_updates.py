@@ -15,10 +15,10 @@ from shardkv.state import commands
 from shardkv.wire.calls import ok_reply, parse_reply
 from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_updates
 from tests.client.one_clerk import against_one_group
-from tests.server.test_retained_changes import synced_token
+from tests.server.retained_changes import synced_token
 from tests.sim.world import in_world
+from tests.state.logged_writes import RULE
 from tests.state.one_machine import learn
-from tests.state.test_change_log import RULE
 
 
 @against_one_group

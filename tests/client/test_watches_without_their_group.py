@@ -12,7 +12,7 @@ from shardkv import ChangesLost, Reset
 from shardkv.client.coordination.watches import OPTIONS, decode_token
 from shardkv.wire.kv.watches import pack_token
 from tests.client.one_clerk import against_one_group
-from tests.server.test_retained_changes import synced_token
+from tests.server.retained_changes import synced_token
 from tests.sim.loop import world_time
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import in_world

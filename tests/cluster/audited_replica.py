@@ -22,7 +22,7 @@ from shardkv.wire.rpc.listener import GrpcConnections, Listener
 from shardkv.wire.security.auth import Member, NodeName
 from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv.wire.security.tls import TlsFiles
-from tests.wire.test_proofs_tls import certified
+from tests.wire.certificates import certified
 
 MEMBER = Member("c", 1, 1)
 USERS = {

@@ -30,6 +30,7 @@ from tests.sim.world import World
 HERE, THERE = b"\x01", b"\xf0"  # One key is in group 1, and the other in group 2.
 SESSION = b"caller of gRPC.."
 MAX_ATTEMPTS = 5  # The attempts of the retry policy in examples/grpc_node/connect.js.
+Write = pb.TxnRequest.Write
 
 
 class RpcFailure(Exception):
@@ -158,3 +159,18 @@ async def failure(call: Awaitable[object]) -> tuple[str, str]:
     if isinstance(failed.value, RpcFailure):
         return failed.value.code, failed.value.reason
     return failed.value.status.name, failed.value.code.value
+
+
+def request(seq: int, *keys: bytes, acked_below: int = 0, **fields: object) -> pb.TxnRequest:
+    writes = [Write(key=key, add=1) for key in keys]
+    return pb.TxnRequest(write=writes, identity=identity(seq, acked_below) if seq else None, **fields)
+
+
+async def lock_keys(world: World, *keys: bytes) -> None:
+    """Leave these keys of both groups prepared, until the groups resolve the transaction themselves."""
+    dying = world.clerk()
+    dying._core._coordinator._resolve = lambda *_: None
+    steps = dying.atomic()
+    for key in keys:
+        steps.put(key, "1")
+    await steps.commit()

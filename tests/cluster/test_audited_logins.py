@@ -36,7 +36,7 @@ from shardkv.wire.security.tls import REVOKED, Tls
 from tests.audit_search import lines_with_serial
 from tests.cluster.audited_replica import HEALTH, MEMBER, USERS, WATCH, run_replica
 from tests.wire.acceptor_scene import RecordingAudit
-from tests.wire.test_proofs_tls import certified
+from tests.wire.certificates import certified
 
 SHOP = ("authorization", "Bearer shop:token")
 CALLER = Origin("10.0.0.9:1234", "2A")

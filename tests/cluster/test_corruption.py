@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,6 +15,14 @@ from shardkv.process.local_cluster import Process
 from tests import bad_sectors
 from tests.bad_sectors import BadSectors
 from tests.check.procedures import Procedure
+from tests.cluster.corrupted_replicas import (
+    corrupt_table,
+    corruption_of,
+    flip,
+    stop,
+    until_found,
+    until_repaired,
+)
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -41,60 +48,12 @@ def of_group(live: LiveCluster, gid: int, index: int) -> Process:
     return next(p for p in live.cluster().processes if p.role == "group" and (p.gid, p.index) == (gid, index))
 
 
-def flip(path: Path, offset: int, count: int = 16) -> None:
-    """Corrupt these bytes of a file on disk, bypassing the process."""
-    with path.open("r+b") as file:
-        file.seek(offset)
-        data = file.read(count)
-        file.seek(offset)
-        file.write(bytes(byte ^ 0x55 for byte in data))
-
-
-def corrupt_table(process: Process) -> Path:
-    """Flip bytes all over the largest table of a stopped replica."""
-    tables = list((Path(process.data) / "rocks").rglob("*.sst"))
-    table = max(tables, key=lambda path: path.stat().st_size)
-    for part in range(1, 20):
-        flip(table, part * table.stat().st_size // 20)
-    return table
-
-
-def stop(live: LiveCluster, *processes: Process) -> None:
-    cluster = live.cluster()
-    cluster.stop([p for p in cluster.processes if p.address in {stopped.address for stopped in processes}])
-
-
-def corruption_of(live: LiveCluster, process: Process) -> dict[str, Any]:
-    status = live.json("admin", "status")
-    replicas = status["groups"].get(str(process.gid), {}) if process.gid else status["controllers"]
-    replica_status = replicas.get(process.address)
-    return (replica_status or {}).get("damage") or {}
-
-
 def until_compacted(process: Process) -> None:
     """Wait until the log no longer begins with the first entry: then only a snapshot can restore the state."""
     deadline = time.monotonic() + 60
     while (Path(process.data) / "wal-0000000000000001.log").exists():
         assert time.monotonic() < deadline, "the log was not compacted"
         time.sleep(0.1)
-
-
-def until_found(live: LiveCluster, *processes: Process) -> None:
-    """Any read of a table detects its corruption. Here the read is a comparison of the replicas."""
-    deadline = time.monotonic() + 120
-    while not all(corruption_of(live, process).get("found") for process in processes):
-        live.run("admin", "check", check=False)
-        assert time.monotonic() < deadline, "16 flipped bytes were not found"
-
-
-def until_repaired(live: LiveCluster, *processes: Process) -> None:
-    deadline = time.monotonic() + 120
-    while True:
-        found = [corruption_of(live, process) for process in processes]
-        if all(damage.get("repaired") and not damage["state_lost"] for damage in found):
-            return
-        assert time.monotonic() < deadline, found
-        time.sleep(0.2)
 
 
 def test_corrupt_tables_are_repaired_under_load_and_nothing_is_lost() -> None:

@@ -21,7 +21,7 @@ import pytest
 from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv.client import Login, ShardClerk
 from shardkv.wire.util.key_text import escape_key
-from tests.cluster.test_corruption import corrupt_table, stop, until_found, until_repaired
+from tests.cluster.corrupted_replicas import corrupt_table, stop, until_found, until_repaired
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 KEYS = {bytes([0x21 + 3 * n]) + b"\0\xff/" + "键".encode(): f"value {n}" for n in range(30)}

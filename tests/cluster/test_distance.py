@@ -5,7 +5,7 @@ nearby, only later.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -24,6 +24,7 @@ from tests.sim.environment.network import NetworkFaults, three_sites
 from tests.sim.raft.group import RaftWorld
 from tests.sim.raft.group import in_world as in_group
 from tests.sim.world import World, in_world
+from tests.timing import seconds_of
 
 pytestmark = pytest.mark.costly
 
@@ -71,12 +72,6 @@ async def test_short_timeouts_are_extended_by_the_rtt(world: World) -> None:
     for process in (world.controllers[0], "g1-1:1"):
         method = "ctl.status" if process in world.controllers else "kv.status"
         assert await fetch_status(far._core._dialer, process, method, STATUS_TIMEOUT_SECONDS)
-
-
-async def seconds_of(call: Awaitable[object]) -> float:
-    began = asyncio.get_running_loop().time()
-    await call
-    return asyncio.get_running_loop().time() - began
 
 
 async def mean_seconds(clerk: AsyncShardClerk, pause: float) -> float:

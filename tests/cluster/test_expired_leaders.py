@@ -11,6 +11,7 @@ from shardkv.client import ShardKVError
 from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.reconfigure import transfer_before_stop, transfer_leadership
+from tests.cluster.expired_certificates import REPORT_SECONDS, expire
 from tests.sim.faults.slow_parts import hung_read, slow_syncs
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
@@ -18,19 +19,12 @@ from tests.sim.world import in_world
 from tests.waiting import eventually
 
 with_certificates = in_world(groups=[1], certificates=True)
-REPORT_SECONDS = 2.5  # A follower of an idle group has reported its certificate after this long.
 
 
 async def replicas_of(world, gid=1):
     """The leader, followed by the others in the order in which it would choose them."""
     leader = await world.leader(gid)
     return leader, *(process for process in world.of(gid) if process is not leader)
-
-
-async def expire(world, *processes):
-    for process in processes:
-        world.network.expire(process.address)
-    await asyncio.sleep(REPORT_SECONDS)
 
 
 async def write_forever(clerk):

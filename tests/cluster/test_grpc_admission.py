@@ -19,8 +19,7 @@ from shardkv.wire.kv.snapshots import Action, SnapshotRequest
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchSegment, pack_poll, unpack_poll
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier
-from tests.cluster.grpc_world import HERE, THERE, FrontEnd, RpcFailure, failure, leader, service_at
-from tests.cluster.test_grpc_transactions import lock_keys
+from tests.cluster.grpc_world import HERE, THERE, FrontEnd, RpcFailure, failure, leader, lock_keys, service_at
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
 

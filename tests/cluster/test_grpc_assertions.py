@@ -23,7 +23,7 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import ClientHandshake
 from shardkv.wire.security.auth import AssertedLogin, NodeName, certificate_id
 from shardkv.wire.security.tls import Tls
-from tests.cluster.test_grpc_certificates import SECONDS, trailers_of
+from tests.cluster.grpc_calls import SECONDS, trailers_of
 from tests.compat.releases import code_of
 from tests.waiting import until
 

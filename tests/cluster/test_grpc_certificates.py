@@ -5,12 +5,10 @@ token, which learns the right address from a trailer.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -23,19 +21,9 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.shardctrler_pb2_grpc import ControllerStub
 from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.wire.security.auth import NodeName
+from tests.cluster.grpc_calls import SECONDS, trailers_of
 
 pytestmark = pytest.mark.processes
-
-SECONDS = 30
-
-
-def trailers_of(call: Callable[[], Any]) -> dict[str, str]:
-    """The trailers of a call that fails, or none if it succeeds."""
-    try:
-        call()
-    except grpc.RpcError as error:
-        return dict(error.trailing_metadata())
-    return {}
 
 
 def for_groups(authority: Authority, gids: tuple[int, ...], to: Path) -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from tests.cluster.quiet_streams import KV_WATCH, listening
 from tests.cluster.silent_proxy import SilentProxy
-from tests.cluster.test_grpc_streams import KV_WATCH, listening
 from tests.waiting import eventually
 from tests.wire.streams import run_scenario
 

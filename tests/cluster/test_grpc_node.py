@@ -15,11 +15,10 @@ import pytest
 
 from bench.isolation import proxies_for_downloads
 from bench.live import LiveCluster
+from tests.cluster.grpc_example import EXAMPLE
 from tests.cluster.silent_proxy import SilentProxy
 
 pytestmark = pytest.mark.processes
-
-EXAMPLE = Path(__file__).parents[2] / "examples" / "grpc_node"
 
 
 @pytest.mark.skipif(not (shutil.which("node") and shutil.which("npm")), reason="node is not installed")

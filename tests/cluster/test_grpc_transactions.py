@@ -14,25 +14,20 @@ from shardkv.server.group import GroupServer
 from shardkv.wire.kv.features import RELEASE_LEVELS
 from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
-from tests.cluster.grpc_world import HERE, THERE, Context, failure, follower, identity, leader, service_at
+from tests.cluster.grpc_world import (
+    HERE,
+    THERE,
+    Context,
+    Write,
+    failure,
+    follower,
+    identity,
+    leader,
+    lock_keys,
+    request,
+    service_at,
+)
 from tests.sim.world import World, in_world
-
-Write = pb.TxnRequest.Write
-
-
-def request(seq: int, *keys: bytes, acked_below: int = 0, **fields: object) -> pb.TxnRequest:
-    writes = [Write(key=key, add=1) for key in keys]
-    return pb.TxnRequest(write=writes, identity=identity(seq, acked_below) if seq else None, **fields)
-
-
-async def lock_keys(world: World, *keys: bytes) -> None:
-    """Leave these keys of both groups prepared, until the groups resolve the transaction themselves."""
-    dying = world.clerk()
-    dying._core._coordinator._resolve = lambda *_: None
-    steps = dying.atomic()
-    for key in keys:
-        steps.put(key, "1")
-    await steps.commit()
 
 
 @pytest.mark.costly

@@ -33,9 +33,10 @@ from tests.cluster.grpc_world import (
     follower,
     identity,
     leader,
+    lock_keys,
+    request,
     service_at,
 )
-from tests.cluster.test_grpc_transactions import lock_keys, request
 from tests.sim import grpc_callers
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run

@@ -17,8 +17,8 @@ from shardkv.wire.calls import ok_reply
 from shardkv.wire.rpc.status import fetch_status
 from tests.backup.restoring import everything, restore
 from tests.dialling import Scripted
-from tests.server.test_retained_changes import retain, synced_token
-from tests.shardctrler.test_controller import far_group
+from tests.server.retained_changes import retain, synced_token
+from tests.shardctrler.sample_messages import far_group
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run, world_time
 from tests.sim.world import START_MS, World, in_world

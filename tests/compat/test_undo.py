@@ -6,9 +6,9 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv import ChangesLost
-from tests.cli.test_undo import next_millisecond
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import code_of, run_with
+from tests.timing import next_millisecond
 
 pytestmark = pytest.mark.processes
 

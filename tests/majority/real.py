@@ -21,7 +21,7 @@ from tests.check.sources import ROOT
 from tests.majority.cells import Condition
 from tests.majority.cluster import Cluster, CommandFailed
 from tests.majority.narrow_link import narrow_link
-from tests.wire.test_tls_files import signed_again
+from tests.wire.certificates import signed_again
 
 PORTS = 30  # A cluster uses at most this many ports on each host.
 # A process loads only a valid certificate, so the one that expires must last for a few of its polls.

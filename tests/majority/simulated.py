@@ -19,7 +19,7 @@ from shardkv.server.migration import tasks
 from shardkv.wire.kv.features import Feature
 from tests.majority.cells import LINK_BYTES_PER_SECOND, LOOKUP_SECONDS, Condition, Kind
 from tests.majority.cluster import Cluster
-from tests.shardctrler.test_absent_controllers import UNMARKED, founded_by_an_earlier_release
+from tests.shardctrler.older_controllers import UNMARKED, founded_by_an_earlier_release
 from tests.sim import loop
 from tests.sim.environment.name_server import NameServer
 from tests.sim.environment.network import SimDialer

@@ -25,7 +25,6 @@ from shardkv.storage import checkpoint
 from shardkv.storage.checkpoint import CheckpointSource
 from shardkv.storage.database import RocksOptions, open_database, rocks_options
 from shardkv.storage.tables import Throttle, no_throttle, read_applied
-from tests.raft import test_incarnations
 
 
 def received_blocks_are_not_verified(patch: pytest.MonkeyPatch) -> None:
@@ -65,7 +64,7 @@ def a_restart_may_name_other_members(patch: pytest.MonkeyPatch) -> None:
         is_new = "identity.json" not in directory.names()
         return await original(directory, wanted if is_new else replace(wanted, first={}), where)
 
-    patch.setattr(test_incarnations, "claim_directory", claim)
+    patch.setattr(identity, "claim_directory", claim)
 
 
 def a_dropped_log_names_the_members(patch: pytest.MonkeyPatch) -> None:

@@ -9,14 +9,13 @@ import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-import psutil
 import pytest
 import redis
 
 from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
-from tests.node.test_loopback import PORTS
+from tests.node.processes import PORTS, kill_with_children
 from tests.waiting import until
 
 pytestmark = [
@@ -112,10 +111,3 @@ def test_everything_works_behind_a_paused_node_and_one_without_a_cluster(tmp_pat
         resolve_to(1, 5, 2, 3, 4)  # The new node also finds itself before any member.
         start_node(5)
         until(lambda: len(document("admin node list")["nodes"]) == 4)
-
-
-def kill_with_children(pid):
-    process = psutil.Process(pid)
-    for each in [*process.children(recursive=True), process][::-1]:
-        with suppress(psutil.NoSuchProcess):
-            each.kill()

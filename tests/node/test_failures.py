@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from tests.check.shell_blocks import shell_blocks
 from tests.node import drill as drills
 from tests.node.drill import ADMIN, Drill
+from tests.node.manual import steps
 from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
@@ -72,11 +72,6 @@ class Operator:
     def hosts_of(self, name):
         """The machines of the "controller" or of "group 1", according to the last output."""
         return [self.drill.host_of(address) for address in re.findall(rf"(?m)^{name} +(\S+:\d+)", self.shown)]
-
-
-def steps(heading):
-    """The shell blocks of a procedure."""
-    return [each.text for each in shell_blocks("docs/failures.md") if each.heading == heading]
 
 
 # ---- Causes

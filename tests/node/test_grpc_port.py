@@ -3,14 +3,12 @@
 import asyncio
 import json
 import os
-import shutil
 import signal
 import socket
 import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from importlib.resources import files
 from pathlib import Path
 from threading import Event
 
@@ -19,7 +17,6 @@ import psutil
 import pytest
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from bench.isolation import proxies_for_downloads
 from shardkv import shardkv_pb2 as pb
 from shardkv.cli import probe
 from shardkv.node.grpc_port import GrpcPort
@@ -33,8 +30,9 @@ from shardkv.wire.rpc.handoff import HandoffReceiver
 from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.listener import is_grpc
 from shardkv.wire.util.platform import raise_open_file_limit
-from tests.cluster.test_grpc_node import EXAMPLE
-from tests.node.test_loopback import PORTS, run
+from tests.cluster.grpc_example import counted, install_node_client
+from tests.node.command_line import run
+from tests.node.processes import PORTS
 from tests.waiting import until
 
 RETRY = {"maxAttempts": 5, "initialBackoff": "0.1s", "maxBackoff": "1s", "backoffMultiplier": 2}
@@ -99,22 +97,6 @@ def test_a_burst_of_hellos_in_pieces_is_spread_over_the_usable_replicas():
 
     with ExitStack() as stack:
         asyncio.run(main(stack))
-
-
-def install_node_client(directory):
-    """Returns the command of the Node example, without its addresses and number of calls."""
-    shutil.copytree(EXAMPLE, directory, ignore=shutil.ignore_patterns("node_modules"))
-    install = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
-    environment = os.environ | proxies_for_downloads()
-    subprocess.run(install, cwd=directory, env=environment, check=True, capture_output=True, timeout=90)
-    return ["node", str(directory / "client.js"), str(files("shardkv") / "kv.proto")]
-
-
-def counted(path):
-    """The number of calls that the Node example has made. Each must have been applied once."""
-    numbers = path.read_text().split("\n")[:-1]
-    assert numbers == [str(number + 1) for number in range(len(numbers))]
-    return len(numbers)
 
 
 @pytest.mark.processes

@@ -3,22 +3,18 @@
 import asyncio
 import json
 import os
-import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
 
-import psutil
 import pytest
 
 from shardkv import AsyncShardClerk, Operator, ShardClerk, ShardKVError, Tls
-from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
-from shardkv.testing import SHARDKV
 from tests.compat.releases import code_of, run_with
-from tests.node.test_loopback import PORTS, has_exited, run
+from tests.node.command_line import run
+from tests.node.loopback_nodes import HOSTS, Nodes
 from tests.waiting import until
 
 pytestmark = [
@@ -27,7 +23,6 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback"),
 ]
 
-HOSTS = [f"127.0.64.{n}" for n in range(1, 5)]
 OTHER_CLUSTER = "this server belongs to cluster 'shardkv' with the founding id"
 # The parent uses its clerk, waits for a line, and then forks.
 FORKING = """
@@ -44,34 +39,6 @@ if not os.fork():
     os._exit(0)
 os.wait()
 """
-
-
-class Nodes(ExitStack):
-    def __init__(self, login):
-        super().__init__()
-        self.port, self.login, self.running = free_port_base(PORTS + 1), login, {}
-        self.addresses = [f"{host}:{self.port}" for host in HOSTS[:3]]
-        self.join = ",".join(self.addresses)
-
-    def spawn(self, command, **options):
-        process = self.enter_context(subprocess.Popen(command, text=True, **options))
-        self.callback(process.kill)
-        return process
-
-    def start(self, n, data="data", **variables):
-        line = f"node --address {HOSTS[n]} --port {self.port} --join {self.join} --slots 1 --no-metrics"
-        line += f" --data {data}-{n} {self.login(n)}"
-        self.running[n] = self.spawn([*SHARDKV, *line.split()], env=os.environ | variables)
-
-    def kill(self, *numbers):
-        for n in numbers:
-            children = psutil.Process(self.running[n].pid).children()
-            self.running[n].send_signal(signal.SIGKILL)
-            self.running[n].wait()
-            until(lambda children=children: all(map(has_exited, children)))
-
-    def run(self, line):
-        return run(f"{line} --controllers {self.join} {self.login(0)}")
 
 
 @pytest.fixture(autouse=True)

@@ -11,46 +11,32 @@ from pathlib import Path
 
 import psutil
 import pytest
-from click.testing import CliRunner
 
-from shardkv.cli.main import main
 from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login
-from tests.cli.commands import forget
-from tests.cli.test_documented_commands import NEEDS_NODES, described, fields
+from tests.cli.json_fields import NEEDS_NODES, described, fields
 from tests.compat.releases import code_of, run_with
+from tests.node.command_line import (
+    assert_fails,
+    elsewhere,  # noqa: F401
+    run,
+)
+from tests.node.processes import PORTS, has_exited
 from tests.nursery import REAL_POPEN
 from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
-PORTS = 23  # A node with one slot has this many.
 OLD_CLERK = """
 import sys
 from shardkv import Login, ShardClerk
 with ShardClerk([sys.argv[1]], timeout=30.0, login=Login("root", sys.argv[2])) as clerk:
     clerk.put("old", "clerk")
 """
-
-
-@pytest.fixture(autouse=True)
-def elsewhere(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("shardkv.cli.commands.node.configure", lambda *_: None)
-
-
-def run(line):
-    forget()
-    return CliRunner().invoke(main, line.split())
-
-
-def assert_fails(line, cause):
-    result = run(line)
-    assert result.exit_code and cause in result.stderr, result.output
 
 
 async def codes(address, login):
@@ -60,13 +46,6 @@ async def codes(address, login):
         return {parse_reply(await dialer.call(address, method, b"", 10.0))[0] for method in methods}
     finally:
         await dialer.close()
-
-
-def has_exited(process):
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 @pytest.mark.timeout(240)

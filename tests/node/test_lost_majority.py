@@ -7,8 +7,8 @@ import pytest
 
 from tests.node import drill as drills
 from tests.node.drill import ADMIN, DATA, Drill
-from tests.node.test_failures import steps
-from tests.node.test_guide import WHEEL
+from tests.node.machines import WHEEL
+from tests.node.manual import steps
 from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]

@@ -15,8 +15,7 @@ import redis
 from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
-from tests.node.test_common_name import kill_with_children
-from tests.node.test_loopback import PORTS
+from tests.node.processes import PORTS, kill_with_children
 from tests.waiting import until
 
 pytestmark = [

@@ -12,9 +12,11 @@ from shardkv import ShardClerk, ShardKVError
 from shardkv.client.internal import dialer_of
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
-from tests.node.test_common_name import kill_with_children
-from tests.node.test_loopback import PORTS, assert_fails, elsewhere, run  # noqa: F401
-from tests.node.test_revocation import files, succeed, tls
+from tests.node.command_line import assert_fails, elsewhere, files, run, succeed, tls  # noqa: F401
+from tests.node.processes import (
+    PORTS,
+    kill_with_children,
+)
 from tests.waiting import until
 
 pytestmark = [

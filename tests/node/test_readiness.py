@@ -17,7 +17,8 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
-from tests.node.test_loopback import PORTS, run
+from tests.node.command_line import run
+from tests.node.processes import PORTS
 from tests.refusals import assert_refused
 from tests.waiting import until
 

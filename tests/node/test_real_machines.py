@@ -1,6 +1,5 @@
 """Nodes in network namespaces, whose names, mounts and certificates change while they run."""
 
-import datetime
 import json
 import shlex
 import signal
@@ -9,16 +8,15 @@ import sys
 from contextlib import ExitStack
 
 import psutil
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
 
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts, ip
 from tests.cluster.hosts import pytestmark as needs_namespaces
-from tests.node.test_guide import ADMIN, Machines
-from tests.node.test_loopback import has_exited
+from tests.node.machines import ADMIN, Machines
+from tests.node.processes import has_exited
 from tests.node.workload import KEYS
 from tests.waiting import until
+from tests.wire.certificates import expire
 
 pytestmark = needs_namespaces
 
@@ -28,15 +26,6 @@ EXPORTS = (
     f"export SHARDKV_CONTROLLERS={JOIN} SHARDKV_TLS_CERT=pki/root.pem "
     "SHARDKV_TLS_KEY=pki/root.key SHARDKV_TLS_CA=pki/ca.pem\n"
 )
-
-
-def expire(file, pki):
-    """Sign a certificate again, so that it has expired yesterday."""
-    key = serialization.load_pem_private_key((pki / "ca.key").read_bytes(), None)
-    old, now = x509.load_pem_x509_certificate(file.read_bytes()), datetime.datetime.now(datetime.UTC)
-    dates = now - datetime.timedelta(days=2), now - datetime.timedelta(days=1)
-    new = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1, *dates, list(old.extensions))
-    file.write_bytes(new.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
 def test_a_cluster_outlives_its_ip_addresses_mounts_and_certificates(tmp_path):

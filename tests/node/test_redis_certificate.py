@@ -4,6 +4,7 @@ serves a gRPC admin who has only a certificate at each node's port.
 
 import os
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -16,8 +17,14 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.shardctrler_pb2_grpc import ControllerStub
 from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
-from tests.node.test_identity import HOSTS, Nodes, pytestmark  # noqa: F401
-from tests.node.test_loopback import run
+from tests.node.command_line import run
+from tests.node.loopback_nodes import HOSTS, Nodes
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.timeout(240),
+    pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback"),
+]
 
 
 def files(name):

@@ -19,9 +19,10 @@ import pytest
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
-from tests.node.test_guide import ADMIN, Machines, blocks
-from tests.node.test_real_machines import expire
+from tests.node.machines import ADMIN, Machines
+from tests.node.manual import blocks
 from tests.waiting import until
+from tests.wire.certificates import expire
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), needs_namespaces[-1]]
 

@@ -22,10 +22,9 @@ from shardkv.testing import SHARDKV
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login
-from shardkv.wire.security.tls import Tls
 from tests.cli.commands import forget
-from tests.node.test_common_name import kill_with_children
-from tests.node.test_loopback import PORTS, assert_fails, run
+from tests.node.command_line import assert_fails, files, run, succeed, tls
+from tests.node.processes import PORTS, kill_with_children
 from tests.waiting import until
 
 pytestmark = [
@@ -35,20 +34,6 @@ pytestmark = [
 
 *FOUNDERS, RETIRED = [f"127.0.66.{n}" for n in range(1, 5)]
 FIRST = FOUNDERS[0]
-
-
-def files(name):
-    return f"--tls-cert {name}.pem --tls-key {name}.key --tls-ca pki/ca.pem"
-
-
-def tls(name):
-    return Tls(f"{name}.pem", f"{name}.key", "pki/ca.pem")
-
-
-def succeed(line):
-    result = run(line)
-    assert result.exit_code == 0, result.output
-    return result.stdout
 
 
 def connects(address, name, login=None):

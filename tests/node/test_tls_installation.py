@@ -18,7 +18,8 @@ from shardkv.wire.security.auth import certificate_id
 from shardkv.wire.security.tls import summarize
 from shardkv.wire.status import NodeReport
 from tests.cli.commands import forget
-from tests.node.test_loopback import PORTS, run
+from tests.node.command_line import run
+from tests.node.processes import PORTS
 from tests.wire.own_ca import CLIENT, SERVER, new_ca, new_leaf, revocation_list, write_files
 
 ROOT, OTHER = new_ca("root"), new_ca("other")

@@ -1,15 +1,22 @@
-"""Builds overviews from status documents, as replicas send them."""
+"""Builds overviews from status documents, as replicas send them, such as that of a small healthy cluster."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from shardkv.observe.collecting.overview import Overview
-from shardkv.shardctrler.shard_map import Config
+from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import ReplicaStatus, Statuses
 from shardkv.wire.util.document import Json
 
 Documents = Mapping[str, Json | None]
+CONFIG = Config.of(
+    2,
+    [Shard(1, b"", b"m", 1, 1, 1), Shard(2, b"m", b"", 2, 2, 2)],
+    [Group(1, ("a:1", "d:1")), Group(2, ("b:1",))],
+)
+FOLLOWER = {"role": "follower", "config_num": 2}
 
 
 def parsed(replicas: Documents) -> Statuses:
@@ -18,3 +25,15 @@ def parsed(replicas: Documents) -> Statuses:
 
 def overview_of(config: Config, controllers: Documents, groups: Mapping[int, Documents] = {}) -> Overview:
     return Overview(config, parsed(controllers), {gid: parsed(group) for gid, group in groups.items()})
+
+
+def leader(shards: dict[int, dict[str, Any]]) -> dict[str, Any]:
+    rows = {str(shard): {"state": "SERVING", "epoch": shard} | row for shard, row in shards.items()}
+    return {"role": "leader", "config_num": 2, "shards": rows}
+
+
+def cluster(**replicas: dict[str, Any] | None) -> Overview:
+    """A healthy cluster, except for the given statuses of the replicas a1, a2 and b1."""
+    each = {"a1": leader({1: {}}), "a2": FOLLOWER, "b1": leader({2: {}})} | replicas
+    groups = {1: {"a:1": each["a1"], "d:1": each["a2"]}, 2: {"b:1": each["b1"]}}
+    return overview_of(CONFIG, {"c:1": leader({})}, groups)

@@ -11,7 +11,6 @@ import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -19,10 +18,7 @@ from shardkv.access.audit import BURST, KEPT_FILES, KNOWN_USE_SECONDS, MAX_TEXT,
 from shardkv.observe.exporting import log_output
 from shardkv.observe.exporting.log_output import JsonFormatter, TextFormatter, _RateLimitedQueueHandler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-
-
-def lines(path: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in path.read_text().splitlines()]
+from tests.observe.audit_files import lines
 
 
 def test_untrusted_text_can_neither_forge_a_line_nor_make_one_long(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
 from tests.doubles import replica_double
-from tests.observe.test_web_health import cluster
+from tests.observe.statuses import cluster
 from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.world import in_world

@@ -17,34 +17,14 @@ from shardkv.observe.exporting.metrics import problem_metrics
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import NodeList, NodeStatus
-from shardkv.shardctrler.shard_map import Config, Group, Shard
+from shardkv.shardctrler.shard_map import Config
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web import server
 from shardkv.web.assets import bundle
 from shardkv.web.history import History, HistoryOptions
 from shardkv.web.verdict import is_map_known
 from shardkv.wire.status import NodeReport
-from tests.observe.statuses import overview_of
-
-CONFIG = Config.of(
-    2,
-    [Shard(1, b"", b"m", 1, 1, 1), Shard(2, b"m", b"", 2, 2, 2)],
-    [Group(1, ("a:1", "d:1")), Group(2, ("b:1",))],
-)
-FOLLOWER = {"role": "follower", "config_num": 2}
-
-
-def leader(shards: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    rows = {str(shard): {"state": "SERVING", "epoch": shard} | row for shard, row in shards.items()}
-    return {"role": "leader", "config_num": 2, "shards": rows}
-
-
-def cluster(**replicas: dict[str, Any] | None) -> Overview:
-    """A healthy cluster, except for the given statuses of the replicas a1, a2 and b1."""
-    each = {"a1": leader({1: {}}), "a2": FOLLOWER, "b1": leader({2: {}})} | replicas
-    groups = {1: {"a:1": each["a1"], "d:1": each["a2"]}, 2: {"b:1": each["b1"]}}
-    return overview_of(CONFIG, {"c:1": leader({})}, groups)
-
+from tests.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
 
 PULLING = leader({2: {"state": "PULLING", "peer": 1}})
 STUCK = leader({2: {"state": "PULLING", "peer": 1, "stuck_seconds": 30.0, "why": "no reply"}})

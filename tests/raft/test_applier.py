@@ -11,15 +11,9 @@ from shardkv.raft.applier import Applier, ApplyCost
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import Replica
 from shardkv.wire.util.time_slice import SLICE_MS
+from tests.raft.held_entries import hold_next_entries
 from tests.sim.loop import run
 from tests.sim.raft.group import RaftWorld, in_world
-
-
-def hold_next_entries(replica: Replica) -> asyncio.Future[None]:
-    """Make the next committed entries wait until the returned future is done."""
-    release = asyncio.get_running_loop().create_future()
-    replica.applier.prepare = lambda entries: (len(entries), None if release.done() else release)
-    return release
 
 
 async def with_waiting_entry(world: RaftWorld) -> tuple[Replica, asyncio.Future[None]]:

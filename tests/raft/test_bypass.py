@@ -30,7 +30,7 @@ from shardkv.wire.security.auth import Member
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
-from tests.wire.test_keepalive import Cable, End
+from tests.wire.cable import Cable, End
 
 RATE, TERM = 200_000, 5
 LARGE = AppendEntries(0, 0, (Entry(1, TERM, EntryKind.COMMAND, bytes(10 * RATE)),), 0, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raft.protocol.clock import EstimatedClock
-from tests.raft.test_clocks import START_MS, Clocks
+from tests.raft.manual_clocks import START_MS, Clocks
 
 
 @pytest.mark.parametrize(("wall_ahead_ms", "correction_ms"), [(5000, 100), (30, 30), (-5000, -100)])

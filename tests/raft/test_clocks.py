@@ -7,27 +7,17 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv.observe.diagnosing.diagnosis import problems
-from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
+from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from tests.cases import cases, examples
+from tests.raft.manual_clocks import START_MS, Clocks
 from tests.sim.world import World, in_world
 
 YEAR_MS = 365 * 24 * 3600 * 1000
-START_MS = 1_700_000_000_000
 TTL_MS = 4000
 
 # ---- A leader's clock
-
-
-class Clocks:
-    def __init__(self) -> None:
-        self.wall, self.passed = START_MS, 0.0
-        self.clock = ReplicatedClock(lambda: self.wall, lambda: self.passed)
-
-    def pass_time(self, seconds: float) -> None:
-        self.passed += seconds
-        self.wall += int(seconds * 1000)
 
 
 @pytest.mark.parametrize("wrong_ms", [900_000, 24 * 3600 * 1000, YEAR_MS, -900_000, -YEAR_MS])

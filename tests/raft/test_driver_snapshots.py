@@ -17,6 +17,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import status
 from shardkv.raft.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOptions
 from shardkv.raft.wal import Wal
+from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (
     MEMBERS,
     WALL_MS,
@@ -28,7 +29,6 @@ from tests.raft.scripted_replica import (
     snapshot_chunk,
     without_leader,
 )
-from tests.raft.test_applier import hold_next_entries
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time
 

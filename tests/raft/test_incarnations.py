@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from shardkv.process.directory.identity import Identity, claim_directory
+from shardkv.process.directory import identity
+from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import IDENTITY
 from shardkv.raft.errors import Busy, NotLeader, PeerFault, Stopped, WrongDirectory, WrongMembers
 from shardkv.raft.incarnations import RECORD_DELAY_TICKS, IncarnationTracker, tick
@@ -216,7 +217,7 @@ def claimed(disk: SimDisk, replica: int = 1, first: dict[int, str] | None = None
     found: list[Identity] = []
 
     async def scenario() -> None:
-        found.append(await claim_directory(disk.open(), wanted, "/data"))
+        found.append(await identity.claim_directory(disk.open(), wanted, "/data"))
 
     run(scenario())
     return found[0]

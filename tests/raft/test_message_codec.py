@@ -28,13 +28,13 @@ from shardkv.raft.protocol.messages import (
 from shardkv.raft.transport import (
     HEAD,
     MAGIC,
-    PROTOCOL_VERSION,
     MalformedBatch,
     TcpTransport,
     decode_batch,
     encode_batch,
 )
 from shardkv.wire.security.auth import UNAUTHENTICATED_CALLER
+from tests.raft.packets import packed, sealed
 
 pytestmark = pytest.mark.versions
 
@@ -57,15 +57,6 @@ MESSAGES: tuple[Message, ...] = (
     ReadIndexReply(10, 11),
     TimeoutNow(),
 )
-
-
-def packed(*messages: Message) -> bytes:
-    return encode_batch("c", 1, "h:1", [Envelope(2, 1, 5, message) for message in messages], 22, 11)
-
-
-def sealed(body: bytes) -> bytes:
-    """Return a packet with this content and a correct checksum."""
-    return HEAD.pack(MAGIC, PROTOCOL_VERSION, google_crc32c.value(body)) + body
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)

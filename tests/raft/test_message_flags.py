@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, InstallSnapshot
 from shardkv.raft.transport import HEAD, MIN_DELAY_SECONDS, MalformedBatch, decode_batch
-from tests.raft.test_message_codec import packed, sealed
+from tests.raft.packets import packed, sealed
 
 
 def round_trip(message):

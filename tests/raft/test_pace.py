@@ -14,54 +14,10 @@ from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.bulk import MIN_BULK_BYTES, BulkTraffic
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVote, RequestVoteReply, TimeoutNow
-from shardkv.raft.protocol.pace import Pace, PaceOptions
-from shardkv.raft.protocol.replica_waits import ReplicaWaits
 from shardkv.raft.protocol.state import Candidate
 from shardkv.raft.protocol.waits import RoundTrips, Wait
 from tests.raft.bare import TICK, Core
-
-
-def record(wait, seconds, now):
-    wait.begin(now - seconds)
-    wait.end(now)
-
-
-class Judged:
-    """The leader of three replicas. A test dictates what it measures, and what its followers report."""
-
-    def __init__(self, **options):
-        self.core = Core()
-        self.waits = ReplicaWaits(self.core)
-        self.pace = Pace(self.core, PaceOptions(**options), TICK, self.waits)
-        self.now = self.cpu_seconds = 0.0
-        self.lead()
-
-    def lead(self, rtt=0.0):
-        self.core.win()
-        self.peers = self.core.role.progress
-        for peer in self.peers.values():
-            peer.read_seq, peer.rtt.min_seconds = 1, rtt
-
-    def followers(self, *nodes, **state):
-        for node in nodes or self.peers:
-            for name, value in state.items():
-                setattr(self.peers[node], name, value)
-        return self
-
-    def run(self, seconds=60.0, sync=0.0, apply=0.0, late=0.0, cpu=0.0, hangs=False, is_unreplicated=False):
-        """Return after how many seconds the leader gave way, or `inf`."""
-        for tick in range(1, round(seconds / TICK) + 1):
-            self.now += TICK
-            self.cpu_seconds += cpu * TICK
-            for wait, value in (self.waits.sync, sync), (self.waits.apply, apply), (self.waits.timers, late):
-                record(wait, value, self.now)
-            self.core.disk.stalled_ticks = tick if hangs else 0
-            self.waits.measure(self.core.log.last_index - is_unreplicated, self.now)
-            if self.pace.tick(1, self.now, self.cpu_seconds) is not None:
-                assert not self.core.is_leader
-                self.core.disk.stalled_ticks = 0
-                return tick * TICK
-        return inf
+from tests.raft.judged_leader import Judged, count_probes, record
 
 
 @pytest.mark.costly
@@ -221,19 +177,6 @@ def test_a_disk_hangs_only_in_comparison_with_a_follower(delay, seconds):
 
 def test_a_hung_leader_ignores_remembered_waits():
     assert Judged().followers(delay=60.0, delay_is_remembered=True).run(hangs=True) == pytest.approx(1.2)
-
-
-def count_probes(leader, seconds, storing):
-    """Let the leader hang. The followers in `storing` store each entry at once."""
-    log = leader.core.log
-    before = log.last_index
-    for tick in range(1, round(seconds / TICK) + 1):
-        for node in storing:
-            leader.peers[node].match_index = log.last_index
-        leader.now += TICK
-        leader.core.disk.stalled_ticks = tick
-        leader.pace.tick(1, leader.now, 0.0)
-    return log.last_index - before
 
 
 @pytest.mark.parametrize(

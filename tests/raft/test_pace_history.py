@@ -9,8 +9,8 @@ import pytest
 from shardkv.raft.protocol.bulk import HEALTHY_BYTES_PER_SECOND
 from shardkv.raft.protocol.handover import Reason
 from tests.raft.bare import TICK
+from tests.raft.judged_leader import Judged, count_probes
 from tests.raft.roles import acknowledge_all
-from tests.raft.test_pace import Judged, count_probes
 
 
 def impatient(**options):

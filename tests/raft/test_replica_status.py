@@ -26,6 +26,7 @@ from shardkv.raft.replica import (
     status,
 )
 from tests.raft.bare import TICK
+from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (
     ADDRESSES,
     MEMBERS,
@@ -36,7 +37,6 @@ from tests.raft.scripted_replica import (
     started,
     without_leader,
 )
-from tests.raft.test_applier import hold_next_entries
 from tests.sim.environment.virtual_time import in_virtual_time
 
 RESERVE_BYTES = 1000

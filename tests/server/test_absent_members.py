@@ -16,7 +16,7 @@ from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler import oldest_member
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.oldest_member import OldestMember
-from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.features import (
     LEVEL,
     RELEASE_LEVELS,
@@ -25,27 +25,14 @@ from shardkv.wire.kv.features import (
     new_incarnation,
 )
 from shardkv.wire.kv.history import HistoryRequest
-from shardkv.wire.status import ReplicaStatus
-from tests.server.test_group_levels import request_level
-from tests.server.test_retained_changes import retain
+from tests.server.feature_levels import SILENT, report_level, request_level
+from tests.server.retained_changes import retain
 from tests.sim import loop
 from tests.sim.cluster.hosts import group_handler
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import Process, World, in_world
 
-SILENT = None
 MARK_OF_0_8 = 0x5D1E37
-
-
-async def report_level(levels: dict[str, int | None], on_status, server, payload: bytes) -> bytes:
-    """Make the replicas at these addresses report these levels, or reject their status call if SILENT."""
-    address = server.replica.core.membership.addresses.get(server.replica.id)
-    if address not in levels:
-        return await on_status(payload)
-    if levels[address] is SILENT:
-        return reject(Code.STOPPED, "")
-    status = server.status() | ReplicaStatus(knows_level=levels[address], oldest_member_level=None)
-    return ok_reply(status.encode())
 
 
 def replicas_reporting(levels: dict[str, int | None]):

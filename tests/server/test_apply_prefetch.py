@@ -29,6 +29,7 @@ from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.transactions import MAX_RANGE_PAIRS, MAX_RANGES_BYTES, Body, ParticipantList, Prepare
 from shardkv.wire.kv.ttl import pack_ttl, pack_with_ttl
 from shardkv.wire.util.time_slice import SLICE_MS
+from tests.server.slow_cache import SLOW, Cache, attach_cache
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 from tests.state.one_machine import CREATED, entry, learn, member
@@ -37,29 +38,6 @@ ENTRIES = 60
 KEYS = [b"", b"\0", b"a", b"b", b"c", b"\xff"]
 KINDS = [*frames.OPERATIONS, 0, 25, transactions.PUT_KEEP_TTL, frames.FIRST_BUSY, frames.FORBIDDEN]
 SESSION = b"s" * 16
-SLOW = 0.001  # The seconds of a slow read.
-
-
-class Cache:
-    """A block cache without any key, whose reads each take `seconds`."""
-
-    def __init__(self, seconds):
-        self.now, self.seconds, self.loads = 0.0, seconds, 0
-        self.timed, self.loaded = [], []
-
-    def cached_bytes(self, key):
-        return None
-
-    def load_now(self, key):
-        self.now += self.seconds
-        self.timed.append(key)
-        return 0
-
-    def load(self, keys, max_bytes, is_urgent):
-        assert is_urgent, "all later entries wait for these keys"
-        self.loads += 1
-        self.loaded += keys
-        return asyncio.ensure_future(asyncio.sleep(0))
 
 
 def new_machine(level=LEVEL):
@@ -179,16 +157,6 @@ def prefetch(machine, *log):
         return ready, loading is not None
 
     return loop.run(scenario())
-
-
-def attach_cache(machine, seconds, is_known_slow=False):
-    cache = Cache(seconds)
-    prefetcher = machine.engine.prefetcher = Prefetcher(cache, lambda: cache.now)
-    if is_known_slow:
-        prefetcher.observe(seconds, [b""])
-        assert prefetcher.cold_keys([b"one", b"two"])
-        cache.timed.clear()
-    return cache
 
 
 PUT, TICK = frame_of((frames.PUT, b"a", b"1")), commands.tick(1000, 100)

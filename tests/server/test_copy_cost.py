@@ -25,7 +25,7 @@ from shardkv.wire.kv.frames import (
 from shardkv.wire.kv.transactions import Body, pack
 from shardkv.wire.kv.ttl import pack_with_ttl
 from tests.state.one_machine import write
-from tests.state.test_journal import Source
+from tests.state.source_group import Source
 
 ITEM = ITEM_BYTES + len(b"a")
 OLD = len(b"old")

@@ -3,46 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
-from unittest import mock
 
 import pytest
 
-from shardkv.server.group import GroupServer
-from shardkv.server.migration import tasks
-from shardkv.wire.calls import Code, parse_reply
+from shardkv.wire.calls import Code
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
-from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
-from tests.sim.world import Process, World, in_world
-
-
-@contextmanager
-def supporting(level: int) -> Iterator[None]:
-    """Make every replica report this level as its highest."""
-    status = GroupServer.status
-    with mock.patch.object(
-        GroupServer, "status", lambda *args: status(*args) | ReplicaStatus(knows_level=level)
-    ):
-        yield
-
-
-async def settled_levels(world: World) -> set[int]:
-    await asyncio.sleep(15)
-    return {process.group.machine.level for process in world.of(1)}
-
-
-async def join_as_old_group(world: World, level: int) -> None:
-    """Create group 1 at this level, and restart its replicas as in an upgrade."""
-    with supporting(level), mock.patch.object(tasks, "new_incarnation", return_value=1 << 63):
-        await world.join(1)
-        if level:  # That release would have raised its new group.
-            await request_level(await world.leader(1), level)
-        assert await settled_levels(world) == {level}
-        for process in world.of(1):
-            await world.restart(process)
-        await world.converge(30)  # Until it has replayed its log, a replica does not know its level.
+from tests.server.feature_levels import join_as_old_group, request_level, settled_levels, supporting
+from tests.sim.world import World, in_world
 
 
 @pytest.mark.costly
@@ -105,11 +73,6 @@ def test_replicas_on_new_disks_do_not_take_an_existing_group_for_a_new_one(same_
         assert await settled_levels(world) == {0}
 
     scenario()
-
-
-async def request_level(process: Process, level: int = LEVEL) -> tuple[Code, str]:
-    code, body = parse_reply(await process.group.handle("kv.raise_level", b"%d" % level))
-    return code, body.decode()
 
 
 @in_world(groups=(), controllers=1, shards=1)

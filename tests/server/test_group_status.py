@@ -22,7 +22,7 @@ from shardkv.state.ownership import RestoreLock, ShardDescriptor, State
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
 from shardkv.wire.status import ReplicaStatus, ShardStatus
 from tests.server.one_replica import OneReplica
-from tests.server.test_retained_changes import retain
+from tests.server.retained_changes import retain
 from tests.sim.loop import world_time
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world

@@ -20,9 +20,9 @@ from shardkv.wire.upgrades import NO_VERSIONS_REASON
 from tests.server.one_replica import OneReplica
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import run
+from tests.state.history_reads import REPLICA, history, restarted_after
+from tests.state.logged_writes import BEGINNING, PUT_ONE, RETAINED, entries, new_machine, writes
 from tests.state.one_machine import TWO
-from tests.state.test_change_log import BEGINNING, entries, new_machine, writes
-from tests.state.test_change_log_limits import PUT_ONE, REPLICA, RETAINED, history, restarted_after
 
 DEPARTED = Group(3, ("c:1",), 1)  # The callers of `history` read only the groups 1 and 2.
 OUTSIDE = b"b", b"c"

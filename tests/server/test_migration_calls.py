@@ -20,12 +20,12 @@ from shardkv.state.ownership import DATA, JOURNAL, Cursor, RestoreLock, State
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import Feature
 from tests.doubles import replica_double
+from tests.server.migration_sources import request_from
 from tests.server.scripted_migration import Target, changes, not_ready
-from tests.server.test_migration_source import request_from
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.expiring_group import Group
 from tests.state.one_machine import LOST, ONE, TWO, learn
-from tests.state.test_journal import Source
+from tests.state.source_group import Source
 
 EPOCH = LOST.num
 RETURNED = Change(3, moves=(Move(1, b"", b"", TWO, ONE),))

@@ -16,13 +16,13 @@ from shardkv.state.ownership import DATA, JOURNAL, START, Cursor, ShardDescripto
 from shardkv.state.values import HEADER_BYTES
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import DELETE, PUT
-from tests.server.test_migration_source import ITEMS, request_from, with_changes
+from tests.server.migration_sources import ITEMS, request_from, with_changes
 from tests.sim import loop
 from tests.sim.cluster.engine import SimTableWriter, unpack_table
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.expiring_group import Group
 from tests.state.one_machine import LOST, learn, write
-from tests.state.test_journal import Source
+from tests.state.source_group import Source
 
 # ---- Pages
 

@@ -15,7 +15,7 @@ from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions
 from shardkv.server.migration.service import MigrationService
 from shardkv.state import journal
-from shardkv.state.codec import cursor_from_pb, cursor_to_pb, items_of
+from shardkv.state.codec import cursor_from_pb, items_of
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
 from shardkv.wire.calls import parse_reply
 from shardkv.wire.kv import frames
@@ -23,26 +23,14 @@ from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.util.time_slice import LONG_SLICE_MS
 from tests.doubles import replica_double
-from tests.server.test_apply_prefetch import SLOW, attach_cache
+from tests.server.migration_sources import ITEMS, request_from, with_changes
+from tests.server.slow_cache import SLOW, attach_cache
 from tests.sim import loop
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.state.one_machine import write
-from tests.state.test_journal import Source
+from tests.state.source_group import Source
 
-ITEMS = [b"da", b"db", b"dc", b"dd", b"de", b"df"]
 ITEM_BYTES = len(b"da") + len(b"old")
-
-
-def request_from(cursor, **fields):
-    fields = {"shard": 1, "epoch": 2, "gid": 1, "joined": 1, "can_finish": True, **fields}
-    return pb.PullRequest(**fields, **{"from": cursor_to_pb(cursor)})
-
-
-def with_changes(*keys, level=0):
-    """The machine of a source that had `ITEMS` when the migration began, and has written these keys since."""
-    group = Source(len(ITEMS), level)
-    group.apply([write(seq, frames.PUT, key, b"new") for seq, key in enumerate(keys, 100)])
-    return group.machine
 
 
 def data_page(machine, **options):

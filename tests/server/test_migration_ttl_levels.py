@@ -14,7 +14,7 @@ from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import PUT, WITH_TTL
 from shardkv.wire.kv.transactions import Body
 from shardkv.wire.kv.ttl import COARSE_MIN_MS, pack_with_ttl
-from tests.server.test_migration_source import request_from
+from tests.server.migration_sources import request_from
 from tests.state.expiring_group import Group, TimedGroup, votes_yes
 from tests.state.one_machine import LOST, learn
 

@@ -5,7 +5,6 @@ done eventually.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -16,7 +15,6 @@ from shardkv.client import AsyncShardClerk, core
 from shardkv.client.errors import Busy, DeadlineExceeded, OutcomeUnknown
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.raft import errors
-from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.server.reads.operations import FrameRead, ReadOperations
@@ -24,16 +22,14 @@ from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBackl
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import count_operations
 from tests.cases import cases
+from tests.server.slow_leaders import CAPACITY, slow_down, work_slowly
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import Host, world_time
-from tests.sim.processes import Process
 from tests.sim.workloads.mixed import offer
 from tests.sim.world import World, in_world
 
 KEYS = frames.SLICE_PAIRS + 100
-CAPACITY = 100  # The writes per second that a slow leader can do.
 
 
 @pytest.mark.costly
@@ -118,12 +114,6 @@ async def test_the_queue_of_a_clerk_is_bounded(world: World) -> None:
     await clerk.put(b"k", b"v")
 
 
-def slow_down(world: World, address: str) -> None:
-    world.network.work_seconds[address] = lambda method, payload: (
-        count_operations(payload) / CAPACITY if method == "kv.write" else 0.0
-    )
-
-
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("times", "number_of_clerks", "frame_bytes"),
@@ -156,18 +146,6 @@ def test_an_overloaded_cluster_keeps_its_goodput(
         assert sum(answered[5:]) > 0.8 * 3.0 * CAPACITY / 2, "the goodput recovers within 5 s"
 
     scenario()
-
-
-def work_slowly(leader: Process, capacity: float) -> None:
-    """Limit the leader to `capacity` writes per second."""
-    machine, apply = leader.server.machine, leader.server.machine.apply
-
-    def apply_slowly(entries: Sequence[Entry]) -> list[bytes]:
-        before, replies = machine.operations, apply(entries)
-        leader.host.work((machine.operations - before) / capacity)
-        return replies
-
-    machine.apply = apply_slowly  # type: ignore[method-assign]
 
 
 @pytest.mark.costly

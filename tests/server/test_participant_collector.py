@@ -16,7 +16,7 @@ from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.transactions import only_queries_status
-from tests.server.test_abandoned_transactions import Leader, prepared_in_two_shards
+from tests.server.resolving_leader import Leader, prepared_in_two_shards
 from tests.sim.loop import run
 from tests.state.moving_group import CLOSE_RIGHT, MIGRATE_RIGHT, SPLIT, Group
 from tests.state.one_machine import ONE, TWO

@@ -20,10 +20,9 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv.history import HistoryPage
 from shardkv.wire.kv.watches import Packer
 from shardkv.wire.upgrades import with_upgrade_hint
-from tests.server.test_retained_changes import listed, machines, passed_time, retain
+from tests.server.retained_changes import listed, machines, passed_time, retain
 from tests.sim.world import FREE_BYTES, World, in_world
-from tests.state.test_change_log import BEGINNING, entries
-from tests.state.test_change_log_limits import PUT_ONE
+from tests.state.logged_writes import BEGINNING, PUT_ONE, entries
 from tests.waiting import until
 
 

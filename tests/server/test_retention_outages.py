@@ -11,8 +11,8 @@ from shardkv.admin.levels import raise_levels
 from shardkv.admin.retention import describe_change_logs
 from shardkv.admin.session import Session
 from shardkv.client.coordination.watches import OPTIONS
-from tests.server.test_group_levels import supporting
-from tests.server.test_retained_changes import machines, restart_without_buffers, retain, synced_token
+from tests.server.feature_levels import supporting
+from tests.server.retained_changes import machines, restart_without_buffers, retain, synced_token
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

@@ -22,7 +22,7 @@ from shardkv.wire.rpc.fairness import CONNECTION
 from tests.cases import cases
 from tests.cluster.grpc_world import Context, leader, service_at
 from tests.resp.simulated import SimulatedProxy
-from tests.server.test_turns import crowd, in_small_world, request
+from tests.server.contention import crowd, in_small_world, request
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, accounts_in, run_wide
 from tests.sim.loop import world_time
 

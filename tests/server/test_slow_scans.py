@@ -26,8 +26,8 @@ from shardkv.wire.kv.frames import PUT, WRITE, pack_frame, pack_section
 from shardkv.wire.kv.transactions import Body, pack, pack_as_expected, pack_comparison
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, SLICE_MS
 from tests.sim.world import World, in_world
-from tests.state.one_machine import entry
-from tests.state.test_journal import Source, write
+from tests.state.one_machine import entry, write
+from tests.state.source_group import Source
 
 PAIRS = {b"!%03d" % n: b"%d" % n for n in range(300)}
 

@@ -15,7 +15,7 @@ from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.wire.kv import frames
 from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, service_at
-from tests.server.test_overload import work_slowly
+from tests.server.slow_leaders import work_slowly
 from tests.sim.loop import world_time
 from tests.sim.processes import Process
 from tests.sim.workloads.mixed import offer

@@ -8,14 +8,11 @@ import weakref
 import pytest
 
 from shardkv.server.writes import turn_fairness, turn_line, turns
-from shardkv.server.writes.reservations import KEY_OVERHEAD_BYTES, MIN_RESERVATION_SECONDS, Waiters
+from shardkv.server.writes.reservations import KEY_OVERHEAD_BYTES, MIN_RESERVATION_SECONDS
 from shardkv.server.writes.turn_contender import Needs
 from shardkv.server.writes.turn_fairness import FREE_SECONDS, PROBATION_SECONDS, QUANTUM_SECONDS, TICKET_GAP
-from shardkv.server.writes.turns import Turns
 from shardkv.state import commands
-from shardkv.wire.kv import frames
-from shardkv.wire.kv.features import LEVEL
-from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, GET, PREPARE, PUT, RENEW, TRANSACT, WRITE, Limits
+from shardkv.wire.kv.frames import ABANDON, FORBIDDEN, GET, PUT, RENEW, TRANSACT, Limits
 from shardkv.wire.kv.reservations import (
     MAX_TICKET,
     POLL_SECONDS,
@@ -24,86 +21,32 @@ from shardkv.wire.kv.reservations import (
     WIDE_TURN_SECONDS,
     WRITE_COVER,
     Action,
-    Outcome,
     Request,
-    pack_checksums,
 )
-from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, pack, pack_prepare
+from shardkv.wire.kv.transactions import pack
 from shardkv.wire.rpc.fairness import CONNECTION
 from tests.server.one_replica import read_frame, read_section
-from tests.server.test_versions import frame_of
+from tests.server.turn_leader import (
+    DROPPED,
+    FREE,
+    GUARD,
+    JOIN,
+    LEAVE,
+    TURN,
+    WAIT,
+    WAITING,
+    Leader,
+    body,
+)
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
-from tests.state.versioned_groups import Groups
 
-JOIN, WAIT, GUARD, COMMIT, LEAVE = Action
-WAITING, TURN, FREE, DROPPED = Outcome
 LONG_TURN = QUANTUM_SECONDS + FREE_SECONDS  # This is the shortest turn that uses up a quantum.
 KEY_BYTES = 1 + KEY_OVERHEAD_BYTES
 
 
-def body(writes="", reads="", ranges=(), value=b""):
-    """A transaction. Each letter of `writes` and `reads` is a key."""
-    expected = tuple((key.encode(), None) for key in reads)
-    return Body(expected, tuple(ranges), tuple((PUT, key.encode(), value) for key in writes))
-
-
 def cover(tag):
     return body(ranges=[(b"a", b"c", tag)])
-
-
-class Leader:
-    """In the name of a waiter, such as "slow 1", the first word is its client."""
-
-    waiting_proposals = 0
-
-    def __init__(self):
-        self.groups, self.waiters = Groups(LEVEL), Waiters(lambda payload: None)
-        self.turns = Turns(self, self.groups.machine(1), self.waiters)
-        self._footprints = {}
-
-    def check_leader(self): ...
-
-    async def send(self, name, action=JOIN, ticket=0, needs=None):
-        """Without `needs`, a waiter needs the same keys as before, or at first the key "a"."""
-        if needs is not None:
-            self._footprints[name] = pack(needs)
-        footprint = self._footprints.setdefault(name, pack(body("a")))
-        CONNECTION.set(name.split()[0] if " " in name else None)
-        return await self.turns.serve(Request(action, name.encode(), ticket, footprint))
-
-    async def join(self, *names):
-        for name in names:
-            await self.send(name)
-
-    async def start(self, *arguments, **named):
-        """Begin a long poll."""
-        poll = asyncio.ensure_future(self.send(*arguments, **named))
-        await asyncio.sleep(0)
-        return poll
-
-    async def commit(self, name, writes=None):
-        checksums = b"" if writes is None else pack_checksums(writes.writes)
-        return await self.turns.serve(Request(COMMIT, name.encode(), 1, checksums))
-
-    async def ticket(self, name):
-        return (await self.send(name))[1]
-
-    async def was_moved(self, name):
-        return await self.ticket(name) > TICKET_GAP
-
-    async def hold(self, kind, key, value=b""):
-        """Let a write arrive. The task ends when the guards let it pass."""
-        write = asyncio.ensure_future(self.turns.wait_for_guards(frame_of(WRITE, [(kind, key, value)])))
-        await asyncio.sleep(0)
-        return write
-
-    def aborts(self, prepared):
-        """Whether the guards abort this prepare of a clerk that has committed before."""
-        prepare = pack_prepare(Prepare(1000, ParticipantList(1, ((b"", b""),)), pack(prepared)))
-        section = frames.pack_section(1, b"s" * 16, 2, bytes([PREPARE]), [2], [prepared.primary_key], [prepare])
-        frame = frames.pack_frame(WRITE, 0, 1000, [section], version=frames.VERSION)
-        return bool(self.waiters.abort_conflicts(frame, frames.check_frame(frame, WRITE, Limits()))[1])
 
 
 @in_virtual_time

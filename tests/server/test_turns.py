@@ -12,35 +12,16 @@ from shardkv.client import DeadlineExceeded, TransactionConflict
 from shardkv.server.writes import turn_line
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import reservations
-from shardkv.wire.kv.frames import PUT, MalformedFrame
-from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
-from shardkv.wire.kv.transactions import Body, pack
+from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome
 from tests.cases import cases
 from tests.cluster.grpc_world import Context, identity, leader, service_at
 from tests.resp.simulated import SimulatedProxy
+from tests.server.contention import WORKERS, crowd, in_small_world, request
 from tests.sim import contention, loop
 from tests.sim.cluster.hosts import group_handler
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, started_world
 from tests.sim.loop import world_time
-from tests.sim.world import in_world
-
-WORKERS = 12
-in_small_world = in_world(controllers=1, replicas=1, shards=2)
-
-
-async def crowd(call, workers=WORKERS, commits=4 * WORKERS):
-    """Repeat `call(worker)` in all workers. Returns the rate, and the most commits that overtook a call."""
-    done, max_overtakes, began = 0, 0, world_time()
-
-    async def work(worker):
-        nonlocal done, max_overtakes
-        while done < commits:
-            before = done
-            await call(worker)
-            done, max_overtakes = done + 1, max(max_overtakes, done - before)
-
-    await asyncio.gather(*map(work, range(workers)))
-    return done / (world_time() - began), max_overtakes
 
 
 @pytest.mark.costly
@@ -321,11 +302,6 @@ def test_servers_without_reservations_are_not_asked_again():
 
 
 # ---- The protocol
-
-
-def request(name, action=Action.JOIN, ticket=0, writes=(b"a",), reads=(), ranges=()):
-    body = Body(tuple((key, None) for key in reads), ranges, tuple((PUT, key, b"") for key in writes))
-    return Request(action, name.ljust(16), ticket, pack(body))
 
 
 @in_small_world

@@ -23,15 +23,10 @@ from shardkv.wire.kv.transactions import Body
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
 from tests.backup.in_memory import InMemory
-from tests.server.test_group_levels import join_as_old_group, settled_levels, supporting
+from tests.doubles import inline
+from tests.server.feature_levels import join_as_old_group, settled_levels, supporting
+from tests.server.sample_frames import frame_of
 from tests.sim.world import World, in_world
-
-
-def frame_of(kind: int, operations: list[tuple[int, bytes, bytes]], issued_ms: int = 0) -> bytes:
-    kinds, keys, values = zip(*operations, strict=True)
-    seqs = range(1, len(keys) + 1) if kind == frames.WRITE else ()
-    section = frames.pack_section(1, frames.NO_SESSION, 0, bytes(kinds), seqs, keys, values)
-    return frames.pack_frame(kind, 0, issued_ms, [section], version=frames.VERSION)
 
 
 def is_admitted(argument: bytes, has_space: bool = True) -> bool:
@@ -79,10 +74,6 @@ def test_below_level_6_only_the_conditions_of_a_frame_are_rejected(level: int) -
         assert list((await send(world, frames.WRITE, *writes)).statuses) == [Status.OK, Status.OK]
 
     scenario()
-
-
-async def inline(work, *arguments):
-    return work(*arguments)
 
 
 @pytest.mark.costly

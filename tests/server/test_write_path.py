@@ -30,7 +30,7 @@ from shardkv.wire.kv.transactions import MAX_PARTS, Body
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
 from tests.server.one_replica import OneReplica, sections_in
-from tests.server.test_versions import frame_of
+from tests.server.sample_frames import frame_of
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 

@@ -130,3 +130,9 @@ class Scene:
         """For each voter that the next round begins to replace, the node of its successor."""
         begun = (each for each in self.change(**options).replicas if each.state == State.JOINING)
         return {each.replaces: each.node for each in begun}
+
+
+def one_group(**settings):
+    scene = Scene(1, 1, 1, 1, **settings)
+    scene.add_group(1, 1, 2, 3)
+    return scene

@@ -28,17 +28,16 @@ from shardkv.shardctrler.machine import (
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.kv.features import new_incarnation
 from shardkv.wire.security.tls import Tls
-from tests.server.test_absent_members import SILENT, report_level
-from tests.shardctrler.test_history import fresh
-from tests.shardctrler.test_levels import once_old
-from tests.shardctrler.test_revocations import request
+from tests.server.feature_levels import SILENT, report_level
+from tests.shardctrler.machines import fresh
+from tests.shardctrler.older_controllers import UNMARKED, founded_by_an_earlier_release, once_old
+from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 LAST = "ctl-3:1"
 OLDER = POLICY_LEVEL - 1
-UNMARKED = 1 << 63
 FIRST_USES = {
     "revoke": ({"revoke": request(1).SerializeToString()}, POLICY_LEVEL),
     "retain": ({"retain": pb.Retention(prefixes=[b"a"], minutes=60, max_bytes=1 << 30)}, POLICY_LEVEL),
@@ -53,12 +52,6 @@ def controllers_reporting(levels: dict[str, int | None]):
         return await report_level(levels, partial(on_status, server), server, payload)
 
     return mock.patch.dict(ControllerServer.HANDLERS, {"ctl.status": handler})
-
-
-def founded_by_an_earlier_release():
-    """That release has left its new cluster at the automatic level."""
-    never = property(lambda _: False, lambda *_: None)
-    return mock.patch.object(ControllerServer, "_is_founder", never, create=True)
 
 
 async def levels(world: World, seconds: float = 3.0) -> set[int]:

@@ -10,15 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shardkv import shardkv_pb2 as kv
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.shardctrler import history, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.codec import change_from_pb, change_to_pb, config_from_pb, config_to_pb
 from shardkv.shardctrler.history import PAGE_BYTES
-from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.planner import plan
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
@@ -27,7 +24,8 @@ from shardkv.wire.calls import Unreachable, ok_reply
 from tests.cases import examples
 from tests.dialling import Scripted, gone
 from tests.doubles import dialer_double
-from tests.sim.environment.disk import SimDisk
+from tests.shardctrler.machines import AppliedRequests
+from tests.shardctrler.sample_messages import LONG_ADDRESSES, far_group
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
@@ -256,33 +254,6 @@ def test_ranges_cover_all_keys_after_any_history(steps: list[tuple[str, int, byt
 
 
 # ---- Changes of any size
-
-
-LONG_ADDRESSES = [f"{'a' * 240}-{n}.example:7400" for n in range(8)]
-
-
-def far_group(gid: int) -> pb.Group:
-    return pb.Group(gid=gid, addresses=[f"{gid}-{address}" for address in LONG_ADDRESSES])
-
-
-class AppliedRequests:
-    """A controller's machine, which applies requests as its log would."""
-
-    def __init__(self, shards: int) -> None:
-        self.machine = ControllerMachine(SimDisk(Random(1)).open())
-        self._index = 0
-        self.ask(pb.AdminRequest(initialize=pb.Initialize(shards=shards)))
-
-    def ask(self, request: pb.AdminRequest) -> pb.AdminReply:
-        request.session, request.seq, request.issued_ms = bytes(16), self._index + 1, 1
-        self._last = request.SerializeToString()
-        return self.ask_again(clock_ms=1)
-
-    def ask_again(self, clock_ms: int) -> pb.AdminReply:
-        """Apply the same request again at that time."""
-        self._index += 1
-        entry = Entry(self._index, 1, EntryKind.COMMAND, STAMP.pack(clock_ms, 0) + self._last)
-        return pb.AdminReply.FromString(self.machine.apply([entry])[0])
 
 
 def test_a_late_retry_gets_the_outcome_of_its_request() -> None:

@@ -34,6 +34,7 @@ from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, key_id
 from tests.dialling import Scripted
 from tests.doubles import replica_double
+from tests.shardctrler.machines import fresh
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 from tests.sim.processes import CONTROLLER
@@ -42,10 +43,6 @@ from tests.sim.world import World, in_world
 SESSION = b"s" * 16
 NOW_MS = 1_800_000_000_000
 ROLES = {"root": Role.ADMIN, "writer": Role.READ_WRITE, "reader": Role.READ_ONLY}
-
-
-def fresh() -> ControllerMachine:
-    return ControllerMachine(SimDisk(Random(1)).open())
 
 
 def entry(index: int, request: pb.AdminRequest) -> Entry:

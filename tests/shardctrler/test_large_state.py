@@ -17,32 +17,12 @@ from shardkv.raft.protocol.messages import Entry
 from shardkv.shardctrler import codec, nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.history import MapHistory
-from shardkv.shardctrler.machine import LEVEL, ControllerMachine
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
 from shardkv.wire.util.proto_fields import pack_field, unpack_field
 from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, map_batches, run_at_once
-from tests.sim.environment.disk import SimDisk
+from tests.shardctrler.machines import SHARDS, fresh, large_machine, split
 from tests.sim.loop import run
 from tests.sim.world import in_world
-
-SHARDS = ITEMS_PER_STEP + 1
-
-
-def empty_machine():
-    return ControllerMachine(SimDisk(Random(1)).open())
-
-
-def large_machine(shards=SHARDS):
-    machine = empty_machine()
-    apply(machine, initialize=pb.Initialize(shards=shards, level=LEVEL))
-    apply(machine, join=join_of(range(1, 4)))
-    apply(machine, retain=pb.Retention(prefixes=[b"a", b"b"], minutes=1, max_bytes=10**6))
-    return machine
-
-
-def split(machine):
-    """Split the first shard, whose end is a printable key at first, and then lower with each call."""
-    apply(machine, split=pb.SplitShard(shard=1, key=(5000 - machine.config.num).to_bytes(2)))
 
 
 def pauses(steps):
@@ -124,14 +104,14 @@ def test_a_snapshot_has_the_state_of_its_index_although_entries_are_applied_mean
 
 def test_an_installation_takes_over_the_whole_state_that_the_verification_has_loaded():
     async def scenario():
-        leader, follower, checked = large_machine(), empty_machine(), []
+        leader, follower, checked = large_machine(), fresh(), []
         leader.membership, leader.in_doubt = b"members", True
         follower.on_checked = checked.append
         source = await leader.open_snapshot()
         sink = follower.open_sink(source.meta)
         await sink.write(await source.read(0, source.size))
         await sink.finish()
-        assert follower.dump() == empty_machine().dump()
+        assert follower.dump() == fresh().dump()
         follower.install(source.meta, sink)
         assert follower.dump() == leader.dump()
         differing = {name for name, value in vars(checked[0]).items() if getattr(follower, name) is not value}

@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from random import Random
-from unittest import mock
 
 import pytest
 
@@ -17,6 +16,7 @@ from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, MOVE_RATE_LEVEL
 from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
+from tests.shardctrler.older_controllers import once_old
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
@@ -31,22 +31,6 @@ async def split_again_and_again(world: World, rng: Random) -> None:
             request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=key), user="ada")
             await world.controller.admin(request, 20.0)
         await asyncio.sleep(rng.random())
-
-
-@contextlib.contextmanager
-def once_old(patched_status):
-    """Controllers that began with level 0, as an older version had it, and that `patched_status` describes."""
-    begin = server.ControllerServer.__init__
-
-    def old(self, *arguments, **options):
-        begin(self, *arguments, **options)
-        self._initial_settings.level = 0
-
-    with (
-        mock.patch.object(server.ControllerServer, "__init__", old),
-        mock.patch.object(server.ControllerServer, "status", patched_status),
-    ):
-        yield
 
 
 @pytest.mark.costly

@@ -10,8 +10,7 @@ from shardkv.shardctrler.nodes.monitor import Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config
-from tests.shardctrler.test_node_monitor import abandon
-from tests.shardctrler.test_node_planner import fix_groups, joining, loads, running, settled
+from tests.shardctrler.node_models import abandon, fix_groups, joining, loads, running, settled
 
 INTERVAL = OPTIONS.unreachable_seconds
 ENOUGH = int(OPTIONS.fast_copy_bytes_per_second * INTERVAL)

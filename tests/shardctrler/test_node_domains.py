@@ -13,7 +13,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.placement import Targets, make_sites
 from shardkv.shardctrler.nodes.survey import Survey
-from tests.shardctrler.test_node_planner import running, settled
+from tests.shardctrler.node_models import running, settled
 
 
 def problems(model):

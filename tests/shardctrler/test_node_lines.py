@@ -13,8 +13,8 @@ from shardkv.shardctrler.nodes import executor, lines, planner, retention
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines, doing_of, parse_legacy_line, waits_of
 from shardkv.shardctrler.nodes.retention import retention_reason
 from shardkv.wire.calls import Code, reject
+from tests.shardctrler.node_leader import with_leader
 from tests.shardctrler.node_scenes import DEAD, Scene, State
-from tests.shardctrler.test_node_service import with_leader
 
 ADDING, DECOMMISSIONING = pb.LineFields.ADDING, pb.LineFields.DECOMMISSIONING
 

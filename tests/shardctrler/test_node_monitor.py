@@ -11,9 +11,7 @@ from shardkv.shardctrler.nodes.retention import UNARCHIVED, ArchiverRecord
 from shardkv.shardctrler.nodes.state import NodeTable, changed
 from shardkv.shardctrler.nodes.survey import Survey
 from shardkv.shardctrler.shard_map import Config
-from tests.shardctrler.test_node_planner import DEAD, joining, running, settled
-
-State = pb.Assignment
+from tests.shardctrler.node_models import DEAD, State, abandon, joining, running, settled
 
 
 def is_stalled(progress):
@@ -63,15 +61,6 @@ def test_a_silent_disk_is_dead_at_once_only_if_it_is_empty_and_an_older_one_has_
     model.down[node] = OPTIONS.unreachable_seconds
     model.step()
     assert model.table.nodes[node].state == (pb.Node.DEAD if node == 4 else pb.Node.ACTIVE)
-
-
-def abandon(model, node, **fields):
-    """Add a replica of group 1 that was given up on this node."""
-    number = model.table.settings.next_replica
-    kept = State(gid=1, replica=number, node=node, address=f"n{node}:7499", state=State.KEPT, **fields)
-    settings = changed(model.table.settings, next_replica=number + 1)
-    model.table.apply(pb.NodeChange(replicas=[kept], settings=settings), 0)
-    return kept
 
 
 @pytest.mark.parametrize("abandoned", [0, 2])

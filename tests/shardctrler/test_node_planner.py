@@ -8,40 +8,15 @@ from random import Random
 
 import pytest
 
-from bench.node_planner import Model
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes import planner
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
 from shardkv.shardctrler.nodes.monitor import Monitor
-from shardkv.shardctrler.nodes.options import OPTIONS, REPLACE_AFTER_SECONDS, SKIPPED_NUMBERS
-from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, changed
+from shardkv.shardctrler.nodes.options import OPTIONS, SKIPPED_NUMBERS
+from shardkv.shardctrler.nodes.state import NodeTable, changed
 from shardkv.shardctrler.shard_map import Config, Group
 from tests.cases import cases
-
-DEAD = REPLACE_AFTER_SECONDS
-
-
-def settled(slots, zones=()):
-    model = Model(slots, zones)
-    model.settle()
-    return model
-
-
-def running(model):
-    return [each for each in model.table.replicas.values() if each.state in RUNNING]
-
-
-def loads(model):
-    counts = Counter(each.node for each in running(model) if each.gid)
-    return [counts[id] for id in model.nodes]
-
-
-def joining(model):
-    return [each for each in running(model) if each.state == pb.Assignment.JOINING]
-
-
-def fix_groups(model, count):
-    model.table.settings = changed(model.table.settings, groups=count)
+from tests.shardctrler.node_models import DEAD, fix_groups, joining, loads, running, settled
 
 
 @pytest.mark.parametrize(

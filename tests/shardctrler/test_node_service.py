@@ -2,91 +2,20 @@
 
 import asyncio
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
-from shardkv.raft.errors import Stopped
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import node_admin
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.planner import PAUSED
-from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.nodes.state import checksum_of
 from shardkv.wire.calls import NEW_LEADER, Code, ok_reply, parse_reply, reject
 from tests.dialling import Scripted
-from tests.shardctrler.node_scenes import Scene, State
+from tests.shardctrler.node_leader import with_leader
+from tests.shardctrler.node_scenes import State, one_group
 from tests.sim.loop import run
-
-
-class Leader:
-    """The replica and the state machine of a controller that leads the cluster of a scene."""
-
-    is_leader, term, leader_address, lost_groups, level = True, 1, "c:1", (), 0
-    core = SimpleNamespace(membership=SimpleNamespace(voters={1}, addresses={1: "c:1"}))
-
-    def __init__(self, scene):
-        self.scene, self.nodes = scene, scene.table
-        self.config, self.known_groups = scene.config, scene.known_groups
-        self.proposals, self.rejections = 0, 0
-        self.failures = []
-        self.node = SimpleNamespace(fail=self.failures.append)
-        self.on_call_back = lambda address: ok_reply(b"")
-        self.dialer = Scripted(self._reply)
-        self.service = NodeService(self, self, "test", self.dialer, lambda event: None)
-
-    def check_leader(self): ...
-
-    def check_running(self):
-        raise Stopped("the controllers give no report of their own")
-
-    async def read_barrier(self): ...
-
-    async def propose(self, payload):
-        self.proposals += 1
-        if self.proposals <= self.rejections:
-            return ctl.AdminReply(refusal="Outdated", message="another change came first").SerializeToString()
-        self.nodes.apply(pb.NodeChange.FromString(ctl.AdminRequest.FromString(payload).nodes), 0)
-        return b""
-
-    def _reply(self, address, method, payload):
-        if method == "raft.report":
-            return ok_reply(self.scene.seen.reports[1].SerializeToString())
-        return self.on_call_back(address)
-
-    async def heartbeat(self, node, **fields):
-        heartbeat = self.scene.seen.heartbeats[node]
-        heartbeat.MergeFrom(pb.Heartbeat(founding=1, **fields))
-        return pb.Orders.FromString(parse_reply(await self.service.heartbeat(heartbeat.SerializeToString()))[1])
-
-    async def start(self):
-        """Run the first round, after the heartbeats of all nodes that run."""
-        for node in self.scene.seen.heartbeats:
-            await self.heartbeat(node)
-        self.service.executor.start_if_due()
-        await asyncio.sleep(0.1)
-
-
-def one_group(**settings):
-    scene = Scene(1, 1, 1, 1, **settings)
-    scene.add_group(1, 1, 2, 3)
-    return scene
-
-
-def with_leader(scene, scenario):
-    """Run `scenario(leader)` in virtual time, and return its result."""
-
-    async def main():
-        leader = Leader(scene)
-        try:
-            return await scenario(leader)
-        finally:
-            await leader.service.executor.stop()
-
-    return run(main())
-
 
 # ---- Replies
 

@@ -13,8 +13,8 @@ from shardkv.shardctrler.machine import NODES_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import Config, Retention, summarize_change
 from shardkv.wire.util.steps import run_at_once
-from tests.shardctrler.test_controller import AppliedRequests
-from tests.shardctrler.test_revocations import request
+from tests.shardctrler.machines import AppliedRequests
+from tests.shardctrler.sample_messages import request
 from tests.sim.faults.lost_data import rebuild_map
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world

@@ -17,7 +17,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.status import Certificates, ReplicaStatus
 from tests.doubles import dialer_double
-from tests.shardctrler.test_revocations import request
+from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

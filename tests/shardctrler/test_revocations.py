@@ -17,12 +17,9 @@ from shardkv.wire.calls import ok_reply
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.steps import run_at_once
 from tests.doubles import dialer_double
+from tests.shardctrler.sample_messages import request
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
-
-
-def request(*numbers, user="", **fields):
-    return pb.Revoke(certificates=[pb.Revocation(id=n.to_bytes(16), user=user) for n in numbers], **fields)
 
 
 def test_the_list_is_bounded_and_only_grows() -> None:

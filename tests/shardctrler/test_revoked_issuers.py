@@ -10,7 +10,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.security.tls import MAX_REPORTED_AUTHORITIES, TlsFiles
-from tests.shardctrler.test_revocations import request
+from tests.shardctrler.sample_messages import request
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, write_files
 
 ROOT, NEW, STAGING, NAMESAKE = new_ca("root"), new_ca("new"), new_ca("staging"), new_ca("root")

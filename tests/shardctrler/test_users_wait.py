@@ -17,7 +17,7 @@ from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.status import ReplicaStatus
 from tests.cases import cases
 from tests.doubles import dialer_double
-from tests.shardctrler.test_revocations import request as revocation_of
+from tests.shardctrler.sample_messages import request as revocation_of
 from tests.sim.cluster.hosts import SimGroupHost, group_handler
 from tests.sim.loop import world_time
 from tests.sim.processes import CONTROLLER

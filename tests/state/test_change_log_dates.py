@@ -11,7 +11,8 @@ from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.features import Feature
 from tests.sim.checks.change_log_rules import check_change_log
-from tests.state.test_change_log_format import NOTHING, NOW_MS, RETAINED, START_MS, Group
+from tests.state.logged_writes import RETAINED
+from tests.state.retaining_group import NOTHING, NOW_MS, START_MS, Group
 
 LEVEL = Feature.SLICE_DATES.level
 FULL_SLICE = 10_000  # A value of this size ends its slice.

@@ -10,42 +10,24 @@ import pytest
 
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.server.history import change_log_status, read_history
+from shardkv.server.history import change_log_status
 from shardkv.server.watching import WatchService
 from shardkv.shardctrler.shard_map import Change, Group, Move, Shard
 from shardkv.state import commands
 from shardkv.state import writes as write_limits
 from shardkv.state.change_log_reader import PAGE_BYTES
-from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import parse_reply
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT
-from shardkv.wire.kv.history import HistoryPage, HistoryRequest
 from shardkv.wire.kv.watches import WATCHER_BYTES, Poll, WatchCursor, WatchSegment, pack_poll, unpack_updates
-from tests.doubles import replica_double
+from tests.state.history_reads import REPLICA, history, restarted_after
+from tests.state.logged_writes import BEGINNING, PUT_ONE, RETAINED, RULE, entries, new_machine, rows, writes
 from tests.state.one_machine import CREATED, LOST, ONE, TWO, learn
-from tests.state.test_change_log import BEGINNING, RULE, entries, new_machine, rows, writes
-
-RETAINED = b"a/", b"a0"
-PUT_ONE = writes((PUT, b"a/1", b"1"))
-REPLICA = replica_double(wall_ms=lambda: 99_000)
-
-
-def restarted_after(*steps):
-    """A machine that has applied one step per second, and has an empty change buffer."""
-    machine = new_machine()
-    machine.apply(entries((1000 * index, step) for index, step in enumerate(steps, 1)))
-    return ShardMachine(1, machine.engine)
 
 
 def resume(machine, index, term=1):
     segment = WatchSegment((RETAINED,), WatchCursor(machine.incarnation, index, term))
     poll = pack_poll(Poll(bytes(WATCHER_BYTES), 0, [segment]))
     return unpack_updates(parse_reply(asyncio.run(WatchService(REPLICA, machine).poll(poll)))[1])[0]
-
-
-def history(machine, span=RETAINED, since_ms=0, **position):
-    request = HistoryRequest(span, since_ms, 0, [(1, 1), (2, 1)], **position).pack()
-    return HistoryPage.unpack(parse_reply(asyncio.run(read_history(REPLICA, machine, request, None)))[1])
 
 
 def test_previous_values_count_towards_the_size_of_a_batch(monkeypatch):

@@ -11,7 +11,7 @@ from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.state import layout
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.wire.kv.features import Feature
-from tests.state.test_change_log_format import NOTHING, START_MS, Group, row_bytes
+from tests.state.retaining_group import NOTHING, START_MS, Group, row_bytes
 
 DATED = Feature.SLICE_DATES.level
 FULL_SLICE_BYTES = 10_000  # A value of this size ends its slice.

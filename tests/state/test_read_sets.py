@@ -17,7 +17,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, GET, INCR, PUT, RANGE, TRANSACT, TRANSACT_FULL, TTL, WITH_TTL
 from shardkv.wire.kv.transactions import Body, pack
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.state.test_change_log import frame
+from tests.state.logged_writes import frame
 
 
 def sections_of_gets(*counts):

@@ -15,30 +15,15 @@ from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring import cluster_writer
 from shardkv.shardctrler.shard_map import Change, Merge, Move, Split
 from shardkv.state import commands, layout
-from shardkv.state.machine import ShardMachine
 from shardkv.state.restore_steps import CHUNK_WINDOW
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
-from tests.backup.restoring import NEW, OTHER, Pairs, everything, restore
+from tests.backup.restoring import NEW, OTHER, everything, restore
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.state.one_machine import CREATED, ONE, TWO, entry, learn, member, write
-
-
-def step(kind: pb.RestoreStep.Kind, run: str = "a", **fields: object) -> bytes:
-    message = pb.RestoreStep(kind=kind, shard=1, run=run, **fields)  # type: ignore[arg-type]
-    return commands.restore(message.SerializeToString())
-
-
-def chunk(number: int, pairs: Pairs, run: str = "a", page: bytes | None = None) -> bytes:
-    if page is None:
-        page = frames.pack_page(True, b"", [(layout.data_key(key), value) for key, value in pairs])
-    message = pb.RestoreChunk(shard=1, run=run, number=number, page=page)
-    return commands.restore_chunk(message.SerializeToString())
-
-
-BEGIN, BEAT, SEAL, END = pb.RestoreStep.BEGIN, pb.RestoreStep.BEAT, pb.RestoreStep.SEAL, pb.RestoreStep.END
+from tests.state.restore_steps import BEAT, BEGIN, END, SEAL, chunk, outcome, step
 
 
 def test_replicas_agree_on_a_restore_however_entries_are_batched() -> None:
@@ -84,12 +69,6 @@ def test_replicas_agree_on_a_restore_however_entries_are_batched() -> None:
 def shuffled(numbers: list[int], rng: Random) -> list[int]:
     """Shuffle locally: each number stays near its position, as with retries and concurrent calls."""
     return sorted(numbers, key=lambda n: n + rng.uniform(0, 8))
-
-
-def outcome(machine: ShardMachine, index: list[int], command: bytes) -> int:
-    index[0] += 1
-    reply = machine.apply([entry(index[0], command)])[0]
-    return pb.RestoreReply.FromString(reply).outcome
 
 
 def test_a_rejected_step_changes_nothing() -> None:

@@ -20,10 +20,11 @@ from shardkv.storage.rocks import RocksEngine
 from tests.backup.restoring import NEW, everything, interrupted_restore, restore
 from tests.dialling import Scripted
 from tests.live_files import copy_open_database
-from tests.server.test_group_levels import join_as_old_group
+from tests.server.feature_levels import join_as_old_group
 from tests.sim.world import in_world
+from tests.state.ingested_tables import accept_tables
 from tests.state.one_machine import CREATED, entry, learn, member
-from tests.state.test_restore_at_a_group import BEGIN, END, SEAL, chunk, outcome, step
+from tests.state.restore_steps import BEGIN, END, SEAL, chunk, outcome, step
 
 Reply = pb.RestoreReply
 
@@ -119,24 +120,6 @@ def test_a_restart_keeps_the_pages_of_a_restore(tmp_path, level):
 def small_tables(monkeypatch):
     monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_pairs", 20)
     monkeypatch.setitem(vars(cluster_writer.OPTIONS), "table_pairs", 40)
-
-
-def accept_tables(world):
-    """Let group 1 check and ingest real SST files. Returns a list that receives each ingested table."""
-    ingested = []
-
-    async def check_table(table):
-        return b"hash" if await sst.is_valid(table) else None
-
-    for process in world.of(1):
-        engine = process.raft.machine.engine
-
-        def ingest(table, end, durable_index, engine=engine):
-            ingested.append(table)
-            engine.write([], dict(sst.read_pairs(table)), engine.applied)
-
-        engine.has_tables, engine.check_table, engine.ingest = True, check_table, ingest
-    return ingested
 
 
 @pytest.mark.costly

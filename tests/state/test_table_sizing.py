@@ -14,7 +14,7 @@ from tests.sim import loop
 from tests.sim.cluster.engine import SimTableWriter
 from tests.sim.table_moves import SHARD, SMALL_TABLES, owner
 from tests.sim.world import in_world
-from tests.state.test_restored_tables import accept_tables
+from tests.state.ingested_tables import accept_tables
 
 MAX_PAGES = 8
 

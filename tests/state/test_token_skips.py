@@ -8,8 +8,8 @@ from shardkv.shardctrler.shard_map import Change, Move, Shard
 from shardkv.state import commands
 from shardkv.state.locks import HOUR_US, MIN_SKIP, MIN_SKIP_WITH_VERSIONS, MONTH_US, token_above, token_ceiling
 from shardkv.wire.kv.features import Feature
+from tests.state.logged_writes import entries, new_machine
 from tests.state.one_machine import ONE, learn
-from tests.state.test_change_log import entries, new_machine
 
 WALL_MS = 1_790_000_000_000
 CEILING = token_ceiling(WALL_MS)

@@ -31,21 +31,12 @@ from shardkv.storage.engine import ViewGone
 from shardkv.storage.reclaim import rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.util import scratch
+from tests.storage.logged_options import options_in_use
 from tests.storage.rocks_files import META, filled, stream_into, table_of
 from tests.waiting import until
 
 TEMPORARY = {"target_file_size_base": "1234567", "max_compaction_bytes": "7654321"}
 SMALL_CACHE = RocksOptions(block_cache_bytes=24 << 20)
-
-
-def options_in_use(engine: RocksEngine) -> dict[str, str]:
-    """Close the engine, and return the options with which it was opened, without memory addresses."""
-    engine.close()
-    text = (engine._path / "LOG").read_text()
-    text = text[text.index("Options.error_if_exists") : text.index("Options.blob_file_starting_level")]
-    found = dict(re.findall(r"(?m)(?:Options\.|^ +)([\w.\[\]]+) ?: (.*)$", text))
-    del found["create_if_missing"]
-    return {name: re.sub(r"0x[0-9a-f]+", "", value) for name, value in found.items()}
 
 
 def filter_bytes(engine: RocksEngine) -> int:

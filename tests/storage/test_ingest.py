@@ -23,28 +23,13 @@ from shardkv.storage.engine import Table
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.reclaim import STEP_BYTES, CompactionLimit, rewrite
 from shardkv.storage.rocks import RocksEngine
-from shardkv.storage.sst import SstWriter
 from shardkv.storage.tables import live_tables
 from tests.live_files import copy_open_database
 from tests.sim.environment.disk import SimDisk
 from tests.storage.rocks_files import check_all, filled, flip, stream_into
+from tests.storage.sample_tables import END, EVERYTHING, START, pairs_of, table_of
 
 pytestmark = pytest.mark.versions
-
-START, END, EVERYTHING = b"dk", b"dl", (b"b", b"\xff")
-
-
-def pairs_of(prefix: bytes, count: int = 100) -> dict[bytes, bytes]:
-    rng = Random(prefix)
-    return {prefix + b"%05d\0\xff" % n: rng.randbytes(100 if n % 9 else 0) for n in range(count)}
-
-
-def table_of(pairs: dict[bytes, bytes], deleted: bytes = b"") -> Table:
-    with closing(SstWriter(rocks_options(RocksOptions(), None))) as writer:
-        writer.add(pairs)
-        if deleted:
-            del writer._writer[deleted]
-        return writer.finish()._replace(last=deleted or max(pairs))
 
 
 def receive(engine: RocksEngine, pairs: dict[bytes, bytes], durable_index: int = 0) -> None:

@@ -11,7 +11,7 @@ from shardkv.storage import ingest, small_tables
 from shardkv.storage.database import RocksOptions, open_database, rocks_options
 from shardkv.storage.reclaim import CompactionLimit, DeadBytes
 from shardkv.storage.tables import live_tables
-from tests.storage.test_ingest import END, pairs_of, table_of
+from tests.storage.sample_tables import END, pairs_of, table_of
 
 
 class Receiver:

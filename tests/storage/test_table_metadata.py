@@ -15,8 +15,8 @@ from shardkv.storage.database import RocksOptions, rocks_options
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.table_metadata import MIN_OPEN_WHOLE_TABLES, PARTITIONED_FILTER, fit_options
 from shardkv.storage.tables import overlap_fraction
+from tests.storage.logged_options import options_in_use
 from tests.storage.rocks_files import META, check_all, filled, stream_into, table_of
-from tests.storage.test_database import options_in_use
 
 TINY_CACHE = RocksOptions(block_cache_bytes=16 << 10, open_files=1000)
 WHOLE = RocksOptions(partitioned=False)

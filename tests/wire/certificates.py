@@ -13,6 +13,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 
 from bench.live import SHARDKV
 from shardkv.client import Tls
+from shardkv.process.certificates import Authority
+from shardkv.wire.security.auth import NodeName
 
 
 def certify(directory: Path, name: str, *hosts: str, options: Sequence[str] = ()) -> Tls:
@@ -49,3 +51,43 @@ def write_revocations(path: Path, directory: Path, *serials: int, days: float = 
 
 def serial_of(certificate: Path) -> int:
     return x509.load_pem_x509_certificate(certificate.read_bytes()).serial_number
+
+
+def certified(authority: Authority, name: NodeName | str) -> Tls:
+    if isinstance(name, str):
+        path = authority.directory / name
+        authority.ensure()
+        authority.for_user(name, path)
+    else:
+        path = authority.directory / f"{name.cluster}-{name.group}-{name.replica}"
+        authority.ensure()
+        authority.for_process(name, ["127.0.0.1"], path)
+    return Tls(Path(f"{path}.pem"), Path(f"{path}.key"), authority.certificate)
+
+
+def signed_again(tls: Tls, days: float) -> bytes:
+    """The same certificate, with the same key and CA, but another serial number and end."""
+    ca, key = authority(tls.ca.parent)
+    old = x509.load_pem_x509_certificate(tls.cert.read_bytes())
+    now = datetime.datetime.now(datetime.UTC)
+    builder = (
+        x509.CertificateBuilder()
+        .subject_name(old.subject)
+        .issuer_name(ca.subject)
+        .public_key(old.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - datetime.timedelta(days=300))
+        .not_valid_after(now + datetime.timedelta(days=days))
+    )
+    for extension in old.extensions:
+        builder = builder.add_extension(extension.value, extension.critical)
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def expire(file, pki):
+    """Sign a certificate again, so that it has expired yesterday."""
+    key = serialization.load_pem_private_key((pki / "ca.key").read_bytes(), None)
+    old, now = x509.load_pem_x509_certificate(file.read_bytes()), datetime.datetime.now(datetime.UTC)
+    dates = now - datetime.timedelta(days=2), now - datetime.timedelta(days=1)
+    new = x509.CertificateBuilder(old.issuer, old.subject, old.public_key(), 1, *dates, list(old.extensions))
+    file.write_bytes(new.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))

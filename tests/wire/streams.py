@@ -11,6 +11,7 @@ from typing import Any
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.handshake import Authenticator, ClientHandshake, Hello
 from shardkv.wire.rpc.server_stream import ServerStream
+from shardkv.wire.rpc.stream import MalformedStream, Parser
 from shardkv.wire.security.auth import Authorizer, Caller, Credentials, Login, Member, NodeLogin, Operator
 from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv.wire.security.tls import Tls
@@ -182,3 +183,12 @@ EVERYBODY: list[Credentials] = [node(), Login("app", TOKEN), Operator(SECRET)]
 
 def node_hello() -> Hello:
     return ClientHandshake(node(), "c", "127.0.0.1:1", None)._hello
+
+
+def cut(data: bytes) -> tuple[int, bytes]:
+    parser = Parser()
+    parser.feed(data)
+    found = parser.hello()
+    if found is None:
+        raise MalformedStream("cut short")
+    return found

@@ -9,8 +9,8 @@ from shardkv.wire.rpc.abandoned_replicas import PREFIX, AbandonedReplicas, annou
 from shardkv.wire.rpc.dialer import Connection, TcpDialer
 from shardkv.wire.security.auth import Member
 from tests.waiting import eventually
+from tests.wire.founded_controllers import call, dialer_and_servers
 from tests.wire.streams import A, node, run_scenario
-from tests.wire.test_founding_id import call, dialer_and_servers
 
 
 def recover(survivor):

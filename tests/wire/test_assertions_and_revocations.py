@@ -20,9 +20,8 @@ from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, TlsFiles
 from tests.waiting import eventually
 from tests.wire import acceptor_scene
-from tests.wire.streams import A, Memory, Server, dialled, run_scenario
-from tests.wire.test_handshake import cut
-from tests.wire.test_proofs_tls import certified
+from tests.wire.certificates import certified
+from tests.wire.streams import A, Memory, Server, cut, dialled, run_scenario
 
 ID = bytes(range(16))
 

@@ -20,7 +20,7 @@ from shardkv.wire.security.auth import Member
 from shardkv.wire.util.address import LeaderTracker
 from tests.dialling import Scripted
 from tests.sim.loop import run
-from tests.wire.test_keepalive import Cable
+from tests.wire.cable import Cable
 
 A, B, C, D = (f"127.0.0.1:{port}" for port in (1, 2, 3, 4))
 RATE = 1 << 18  # The bytes per second of a narrow cable.

@@ -10,7 +10,6 @@ import sys
 import threading
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from functools import wraps
 from pathlib import Path
 
 import pytest
@@ -25,6 +24,7 @@ from shardkv.wire.security.client_contexts import ClientContexts
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, revocation_list, write_files
+from tests.wire.real_loop import on_a_real_loop
 from tests.wire.streams import A, Server
 
 ROOT, SECOND, UNKNOWN = new_ca("root"), new_ca("second"), new_ca("unknown")
@@ -74,14 +74,6 @@ def serving(tmp_path, monkeypatch):
             await asyncio.sleep(0)
 
     return serve
-
-
-def on_a_real_loop(test):
-    @wraps(test)
-    def run(**fixtures):
-        asyncio.run(test(**fixtures))
-
-    return run
 
 
 def set_options(monkeypatch, module, **options):

@@ -17,20 +17,14 @@ from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
 from shardkv.wire.rpc import dialer
 from shardkv.wire.rpc.candidates import GRACE_SECONDS, STAGGER_SECONDS, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS, LOOKUP_SECONDS, RETRY_SECONDS, Connection, TcpDialer
-from shardkv.wire.rpc.handshake import Authenticator, Channel, FoundingId
 from shardkv.wire.rpc.stream import DENIED, RECORD, REJECTED, REPLY, pack_hello
 from shardkv.wire.security.auth import Login
 from tests.sim.loop import run
-from tests.wire.streams import A, Memory
-from tests.wire.test_handshake import cut
+from tests.wire.scripted_sockets import Socket, now
 
 ADDRESS = "nodes.invalid:1"
 FIRST, SECOND, THIRD = (f"127.0.0.{number}" for number in (1, 2, 3))
 LOOKUP_DELAY = 0.001
-
-
-def now() -> float:
-    return asyncio.get_running_loop().time()
 
 
 # ---- The race alone
@@ -83,22 +77,6 @@ def test_a_failed_handshake_is_reported_once_if_the_other_addresses_stay_silent(
 
 
 # ---- A dialer's races
-
-
-class Socket(Memory):
-    """A connection whose server says only what the test tells it to."""
-
-    def __init__(self, protocol: asyncio.Protocol, ip: str) -> None:
-        self.ip, self.receive = ip, protocol.data_received
-        super().__init__(protocol)
-
-    def welcome(self, founding: int = 0) -> None:
-        server = Authenticator(A, founding=FoundingId(founding))
-        self.receive(server.greet(*cut(self.written), Channel()).reply)
-
-    @property
-    def has_call(self) -> bool:
-        return b"echo" in self.written
 
 
 class Name:

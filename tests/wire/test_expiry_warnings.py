@@ -18,8 +18,8 @@ from shardkv.wire.security.validity import validities_in
 from shardkv.wire.status import Certificates
 from tests.waiting import eventually
 from tests.wire.own_ca import new_ca, new_leaf, new_user, revocation_list, write_files
-from tests.wire.test_client_reloading import on_a_real_loop
-from tests.wire.test_server_defects import ROOT, Process
+from tests.wire.real_loop import on_a_real_loop
+from tests.wire.tls_process import ROOT, Process
 
 DAY = 86_400
 # Each case has a lifetime and what is left of it, in days, and whether that causes a warning.

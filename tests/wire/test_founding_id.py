@@ -1,6 +1,5 @@
 """A client keeps to the founding of the controllers that first gave it a current reply."""
 
-from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
 
 import pytest
@@ -8,41 +7,9 @@ import pytest
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import HandshakeFailed, Unreachable
-from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake, FoundingId
-from shardkv.wire.rpc.server_stream import ServerStream
-from shardkv.wire.security.auth import Operator
-from shardkv.wire.security.secrets import Secrets
-from tests.wire.streams import SECRET, A, Server, run_scenario
-from tests.wire.test_handshake import cut
-
-
-class Controller(Server):
-    def __init__(self, founding):
-        super().__init__()
-        self.greeter = Authenticator(A, Secrets([SECRET]), founding=FoundingId(founding))
-        self.reply = pb.ChangesReply(num=1)
-
-    def _stream(self):
-        async def handle(method, payload):
-            return b"\0" + self.reply.SerializeToString()
-
-        self.streams.append(ServerStream(self.greeter, handle, lambda *_: None))
-        return self.streams[-1]
-
-
-@asynccontextmanager
-async def dialer_and_servers(*foundings):
-    async with AsyncExitStack() as stack:
-        servers = [await Controller(founding).open() for founding in foundings]
-        for server in servers:
-            stack.callback(server.close)
-        stack.push_async_callback((dialer := TcpDialer(login=Operator(SECRET))).close)
-        yield dialer, *servers
-
-
-def call(dialer, server):
-    return dialer.call(server.address, "echo", b"", 10.0)
+from tests.wire.founded_controllers import call, dialer_and_servers
+from tests.wire.streams import A, cut, run_scenario
 
 
 def test_a_client_and_its_clones_reject_another_founding_and_accept_servers_without_one():

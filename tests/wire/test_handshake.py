@@ -22,7 +22,7 @@ from shardkv.wire.rpc.handshake import (
     Welcome,
     transcript,
 )
-from shardkv.wire.rpc.stream import PROTOCOL_VERSION, MalformedStream, Parser
+from shardkv.wire.rpc.stream import PROTOCOL_VERSION, MalformedStream
 from shardkv.wire.security.auth import (
     UNAUTHENTICATED_CALLER,
     Caller,
@@ -37,7 +37,7 @@ from shardkv.wire.security.auth import (
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, client_proof
 from tests.cases import examples
-from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, B
+from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, B, cut
 
 
 @pytest.mark.parametrize(
@@ -95,15 +95,6 @@ def meet(
     greeting: Greeting = greeter.greet(*cut(hello), Channel(own="127.0.0.1:1"))
     proof = damage(2, dialling.verify_welcome(*cut(damage(1, greeting.reply)), Channel(peer="127.0.0.1:1")))
     return greeting.verify_proof(proof)
-
-
-def cut(data: bytes) -> tuple[int, bytes]:
-    parser = Parser()
-    parser.feed(data)
-    found = parser.hello()
-    if found is None:
-        raise MalformedStream("cut short")
-    return found
 
 
 @pytest.mark.costly

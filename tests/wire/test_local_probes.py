@@ -20,7 +20,7 @@ from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util import ready_probe
 from tests.cli.commands import forget
-from tests.node.test_loopback import run
+from tests.node.command_line import run
 from tests.refusals import assert_refused
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, write_files
 

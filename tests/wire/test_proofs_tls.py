@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from shardkv.process.certificates import Authority
@@ -15,8 +13,8 @@ from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake
 from shardkv.wire.rpc.stream import HELLO
 from shardkv.wire.security.auth import Login, Member, NodeLogin, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
-from shardkv.wire.security.tls import Tls
 from tests.waiting import eventually
+from tests.wire.certificates import certified
 from tests.wire.streams import SECRET, TOKEN, USERS, A, B, Server, Wire, dialled, node, run_scenario
 
 # ---- Under TLS
@@ -25,18 +23,6 @@ from tests.wire.streams import SECRET, TOKEN, USERS, A, B, Server, Wire, dialled
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("ca"))
-
-
-def certified(authority: Authority, name: NodeName | str) -> Tls:
-    if isinstance(name, str):
-        path = authority.directory / name
-        authority.ensure()
-        authority.for_user(name, path)
-    else:
-        path = authority.directory / f"{name.cluster}-{name.group}-{name.replica}"
-        authority.ensure()
-        authority.for_process(name, ["127.0.0.1"], path)
-    return Tls(Path(f"{path}.pem"), Path(f"{path}.key"), authority.certificate)
 
 
 @pytest.mark.costly

@@ -22,7 +22,7 @@ from shardkv.wire.rpc.resolver import OPTIONS
 from shardkv.wire.util import daemon_calls
 from tests.sim.environment.name_server import NO_SUCH_NAME, OUTAGE, NameServer
 from tests.sim.loop import run
-from tests.wire.test_dial_races import Socket, now
+from tests.wire.scripted_sockets import Socket, now
 
 HOST, OLD, NEW = "kv", "127.0.0.1", "127.0.0.2"
 

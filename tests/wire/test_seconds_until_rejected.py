@@ -6,7 +6,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.wire.own_ca import new_leaf, revocation_list
-from tests.wire.test_server_defects import ROOT, Process, under
+from tests.wire.tls_process import ROOT, Process, under
 
 DAY = 86_400
 

@@ -5,7 +5,6 @@ warned about before they expire.
 from __future__ import annotations
 
 import asyncio
-import datetime
 import json
 import os
 import signal
@@ -20,35 +19,15 @@ from typing import Any
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
 
 from bench.live import LiveCluster, attempt, free_port_base
 from shardkv.client import ShardClerk, ShardKVError, Tls
 from shardkv.process.local_cluster import Process
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from tests.waiting import until
-from tests.wire.certificates import authority, certify, flags, serial_of, write_revocations
+from tests.wire.certificates import certify, flags, serial_of, signed_again, write_revocations
 
 pytestmark = pytest.mark.processes
-
-
-def signed_again(tls: Tls, days: float) -> bytes:
-    """The same certificate, with the same key and CA, but another serial number and end."""
-    ca, key = authority(tls.ca.parent)
-    old = x509.load_pem_x509_certificate(tls.cert.read_bytes())
-    now = datetime.datetime.now(datetime.UTC)
-    builder = (
-        x509.CertificateBuilder()
-        .subject_name(old.subject)
-        .issuer_name(ca.subject)
-        .public_key(old.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - datetime.timedelta(days=300))
-        .not_valid_after(now + datetime.timedelta(days=days))
-    )
-    for extension in old.extensions:
-        builder = builder.add_extension(extension.value, extension.critical)
-    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
 @pytest.fixture(scope="module")

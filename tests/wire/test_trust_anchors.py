@@ -8,7 +8,7 @@ from shardkv.admin.issuers import Issuers, Trust
 from shardkv.wire.security.certificate_checks import DefectKind, client_defect, server_defect
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, revocation_list, write_files
-from tests.wire.test_server_defects import REPLICA, Process
+from tests.wire.tls_process import REPLICA, Process
 
 pytestmark = pytest.mark.versions
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
 from tests.containers.kubernetes.sandbox import IMAGE_NAME
-from tests.node.test_guide import is_settled
+from tests.node.placement import is_settled
 from tests.waiting import until
 
 DOMAIN = "shardkv.default.svc"

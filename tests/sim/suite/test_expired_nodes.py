@@ -8,8 +8,8 @@ from shardkv.admin.errors import Failed
 from shardkv.admin.membership import _check_quorum
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import ReplicaStatus
-from tests.cli.test_node_advice import problem_lines, status
-from tests.cluster.test_expired_leaders import REPORT_SECONDS, expire
+from tests.cli.status_output import problem_lines, status
+from tests.cluster.expired_certificates import REPORT_SECONDS, expire
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world

@@ -13,7 +13,7 @@ from shardkv.shardctrler.nodes import service
 from tests.cases import cases
 from tests.sim.faults.lost_data import give_up
 from tests.sim.nodes.node_world import with_nodes
-from tests.sim.suite.test_nodes import refusal
+from tests.sim.nodes.refusals import refusal
 from tests.sim.workloads.console import Console
 
 pytestmark = pytest.mark.costly

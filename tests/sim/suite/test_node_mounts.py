@@ -9,8 +9,8 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.wire.security.secret_rotation import RotationFailed
 from tests.sim import loop
 from tests.sim.nodes.node_world import NodeWorld, with_nodes
+from tests.sim.nodes.refusals import refusal
 from tests.sim.processes import CONTROLLER
-from tests.sim.suite.test_nodes import refusal
 
 
 @pytest.mark.costly

@@ -33,6 +33,7 @@ from tests.sim.environment.disk import SimDisk
 from tests.sim.faults.lost_data import give_up
 from tests.sim.node_soak import run_seed
 from tests.sim.nodes.node_world import OTHER_FOUNDING, REPLACE_AFTER, NodeWorld, with_nodes
+from tests.sim.nodes.refusals import refusal
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import CLUSTER, in_world
 
@@ -155,12 +156,6 @@ def test_a_group_of_another_cluster_at_a_reused_address_is_not_mistaken_for_ours
 
 
 # ---- Growing, shrinking and repairing
-
-
-async def refusal(world, **operation):
-    with pytest.raises(AdminRefused) as caught:
-        await world.admin(**operation)
-    return str(caught.value)
 
 
 @with_nodes(slots=(2, 1, 1))

@@ -13,7 +13,7 @@ from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.secrets import Verifier
 from tests.cases import cases
-from tests.cli.test_node_advice import problem_lines, status
+from tests.cli.status_output import problem_lines, status
 from tests.sim import loop
 from tests.sim.node_soak import run_seed
 from tests.sim.nodes import old_machines

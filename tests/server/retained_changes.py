@@ -1,0 +1,46 @@
+"""Makes a simulated cluster retain changes, and reads them from its change logs."""
+
+from __future__ import annotations
+
+import asyncio
+
+from shardkv import Synced
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+
+
+async def retain(world, *prefixes, minutes=60, max_bytes=1 << 30):
+    rule = ctl.Retention(prefixes=prefixes, minutes=minutes, max_bytes=max_bytes)
+    await world.controller.admin(ctl.AdminRequest(retain=rule), 60)
+    await asyncio.sleep(2)
+
+
+def machines(world, gid=1):
+    return [process.server.machine for process in world.of(gid)]
+
+
+async def synced_token(clerk, prefix):
+    async with clerk.watch(prefix, synced=True) as events:
+        while not isinstance(event := await events.next(60), Synced):
+            pass
+        return event.token
+
+
+async def restart_without_buffers(world):
+    await world.settle()
+    for gid in (await world.config()).groups:
+        for machine in machines(world, gid):
+            await machine.flush()
+    await world.crash_all()
+    await world.start_all()
+    await world.settle()
+
+
+async def listed(clerk, prefix, since=0, **options):
+    return [(c.key, c.previous, c.value) async for c in clerk.history(prefix, since=since, **options)]
+
+
+async def passed_time(world):
+    """A wall time that is after all earlier changes and before all later ones, although the clocks differ."""
+    clocks = [p.server.replica.wall_ms() for gid in (await world.config()).groups for p in world.of(gid)]
+    await asyncio.sleep((max(clocks) - min(clocks)) / 1000 + 1)
+    return (max(clocks) + 500) / 1000

@@ -1,0 +1,13 @@
+"""Returns the reason for which a simulated cluster of nodes rejects an admin's request."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardkv.shardctrler.client import AdminRefused
+
+
+async def refusal(world, **operation):
+    with pytest.raises(AdminRefused) as caught:
+        await world.admin(**operation)
+    return str(caught.value)
