@@ -18,7 +18,8 @@ The API. Begin with `clerk.py`:
     errors.py           the exceptions
 
 The blocking API is generated from the first seven by `scripts/unasync.py`: `blocking.py` has `ShardClerk`, and
-the rest is in `blocking_transactions.py` and `_sync/`. Do not edit those files.
+the rest is in `blocking_transactions.py` and `_sync/`. A file is generated if and only if its docstring says
+so. That notice names the file to edit instead. All others, including `_sync/driver.py`, are written by hand.
 
 The layers below the API, in the order in which a call passes them:
 
@@ -28,6 +29,8 @@ The layers below the API, in the order in which a call passes them:
     transport/          batches operations into frames, sends them, and handles the replies
 
 The protocols of transactions are in `txn/`, and those of locks and watches in `coordination/`.
+
+The `.pyi` files have no code. They show type checkers the former paths of modules (`shardkv/_former_paths.py`).
 """
 
 import sys

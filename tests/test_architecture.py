@@ -163,6 +163,11 @@ def test_a_planted_import_cycle_is_detected() -> None:
     assert found and found[0] == found[-1] and "raft/errors.py" in found
 
 
+def test_exactly_the_generated_files_of_the_client_say_that_they_are() -> None:
+    marked = {name for name in FILES if name.startswith("client/") and "GENERATED from" in FILES[name].text}
+    assert marked == set(unasync.MADE.values())
+
+
 @pytest.mark.processes
 def test_the_blocking_client_is_the_async_one_without_await() -> None:
     assert not unasync.stale(), "run `python -m scripts.unasync`"
