@@ -70,6 +70,7 @@ MOVED = {
     "client._async.snapshots": "client.snapshots.api",
     "client._async.transactions": "client.transactions",
     "client._async.undo": "client.undo.api",
+    "client._former_paths": "_former_paths",
     "client._sync.clerk": "client.blocking",
     "client._sync.transactions": "client.blocking_transactions",
     "client.coordination.locks": "client.locks",

@@ -45,6 +45,8 @@ FORMER_PATHS = {
     "wire.frames": "Limits",
     "wire.tls": "BadCertificate Tls",
 }
+# The functions of this internal module of 0.10 exist nowhere any more, so it has no present path.
+REMOVED = {"shardkv.celery.pools"}
 WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py")
 
 
@@ -118,14 +120,25 @@ def test_the_client_imports_no_module_for_the_sake_of_a_former_path():
 
 
 @pytest.mark.processes
-def test_every_module_of_0_10_in_a_divided_package_still_imports(tmp_path_factory):
+def test_every_module_of_0_10_still_imports(tmp_path_factory):
     code = code_of("0.10", tmp_path_factory)
-    folders = ("shardkv/backup", "shardkv/observe", "shardkv/process", "client", "wire")
-    files = [file.relative_to(code) for folder in folders for file in (code / folder).glob("*.py")]
-    # A name that begins with an underscore was private.
-    names = [".".join(file.with_suffix("").parts) for file in files if not file.name.startswith("_")]
-    assert "shardkv.backup.restore_run" in names
-    run_python("\n".join(f"import shardkv.{name.removeprefix('shardkv.')}" for name in names))
+    names = set()
+    for file in code.rglob("*.py"):
+        path = file.relative_to(code).with_suffix("").as_posix()
+        relative_name = path.removeprefix("shardkv/").replace("/", ".")
+        names.add(f"shardkv.{relative_name}".removesuffix(".__init__"))
+    assert {"shardkv.backup.restore_run", "shardkv.wire.auth"} < names
+    run_python("\n".join(f"import {name}" for name in sorted(names - REMOVED)))
+
+
+@pytest.mark.processes
+def test_the_watchdog_still_runs_under_the_name_that_0_10_starts(tmp_path):
+    dismissal = tmp_path / "dismissal"
+    dismissal.write_text("A file that is not empty makes the watchdog exit.")
+    command = [sys.executable, "-m", "shardkv.process.watchdog", str(tmp_path), "keep"]
+    with dismissal.open("r+") as stdin:
+        ran = subprocess.run(command, cwd=ROOT, stdin=stdin, capture_output=True, text=True, timeout=60)
+    assert (ran.returncode, ran.stderr) == (0, "")
 
 
 def test_a_pickle_finds_its_class_under_the_former_path():
@@ -161,6 +174,8 @@ def test_our_own_code_uses_no_former_path():
     former = {f"shardkv.{path}" for path in MOVED}
     # The targets of mocks are strings. A string that has only the module's name may be the name of a logger.
     in_string = re.compile(r"[\"'](shardkv\.\w+\.\w+)\.\w")
+    # Tests also pass programs to other interpreters as strings.
+    in_program = re.compile(r"(?:from|import) (shardkv[\w.]*)(?: import (\w+))?")
     uses = []
     for folder in (*PACKAGES, "docs", "examples", "scripts", "tests"):
         for path in (ROOT / folder).rglob("*.py"):
@@ -168,6 +183,8 @@ def test_our_own_code_uses_no_former_path():
             if source.name.startswith(WRITTEN_FOR_EARLIER_RELEASES):
                 continue
             names = set(in_string.findall(source.text))
+            for module, name in in_program.findall(source.text):
+                names |= {module, f"{module}.{name}"}
             for found in source.imports:
                 module = f"shardkv.{found.module}" if found.top in MOUNTED else found.module
                 names |= {module, f"{module}.{found.name}"}

@@ -17,7 +17,7 @@ These files concern a cluster of nodes:
     old_disks.py        whether the disk of a node may start again
     recovery_advice.py  the commands of last resort
 
-These files answer the questions of single commands:
+These files serve particular commands and checks:
 
     capacity.py         whether a group's disks can hold more shards
     departed.py         when the processes of a group that has left can be stopped
