@@ -553,7 +553,15 @@ class LineFields(_message.Message):
     def __init__(self, kind: _Optional[_Union[LineFields.Kind, str]] = ..., gids: _Optional[_Iterable[int]] = ..., short_text: _Optional[str] = ...) -> None: ...
 
 class NodeStatus(_message.Message):
-    __slots__ = ("node", "is_reachable", "silent_ms", "replicas", "used_slots", "leaders", "spare_bytes", "problems")
+    __slots__ = ("node", "is_reachable", "silent_ms", "replicas", "used_slots", "leaders", "spare_bytes", "problems", "problem_kinds")
+    class ProblemKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        OTHER: _ClassVar[NodeStatus.ProblemKind]
+        NO_REPLY_TO_CALLS: _ClassVar[NodeStatus.ProblemKind]
+        NEW_DISK: _ClassVar[NodeStatus.ProblemKind]
+    OTHER: NodeStatus.ProblemKind
+    NO_REPLY_TO_CALLS: NodeStatus.ProblemKind
+    NEW_DISK: NodeStatus.ProblemKind
     NODE_FIELD_NUMBER: _ClassVar[int]
     IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     SILENT_MS_FIELD_NUMBER: _ClassVar[int]
@@ -562,6 +570,7 @@ class NodeStatus(_message.Message):
     LEADERS_FIELD_NUMBER: _ClassVar[int]
     SPARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_KINDS_FIELD_NUMBER: _ClassVar[int]
     node: Node
     is_reachable: bool
     silent_ms: int
@@ -570,4 +579,5 @@ class NodeStatus(_message.Message):
     leaders: int
     spare_bytes: int
     problems: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node: _Optional[_Union[Node, _Mapping]] = ..., is_reachable: bool = ..., silent_ms: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., used_slots: _Optional[int] = ..., leaders: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+    problem_kinds: _containers.RepeatedScalarFieldContainer[NodeStatus.ProblemKind]
+    def __init__(self, node: _Optional[_Union[Node, _Mapping]] = ..., is_reachable: bool = ..., silent_ms: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., used_slots: _Optional[int] = ..., leaders: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., problem_kinds: _Optional[_Iterable[_Union[NodeStatus.ProblemKind, str]]] = ...) -> None: ...

@@ -17,7 +17,6 @@ from shardkv.shardctrler.nodes.options import NodeOptions
 MAX_EXPLAINED_NODES = 3  # If no node can take a replica, the text gives the reasons of this many.
 UNREACHABLE = "is unreachable"
 NEW_DISK = "has a new disk, and its old one is neither dead nor decommissioned yet"
-NO_REPLY_TO_CALLS = "does not reply to calls"
 REMOVED_ADVICE = (
     "is decommissioned, but still runs, and gets no replicas: stop it. To add it again, give it another --data "
     "or, in Kubernetes, delete its claim and its pod"

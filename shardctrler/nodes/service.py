@@ -24,8 +24,9 @@ from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
 from shardkv.shardctrler.nodes.options import CONTROLLERS
-from shardkv.shardctrler.nodes.placement import Site
+from shardkv.shardctrler.nodes.placement import NEW_DISK, Site
 from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING
+from shardkv.shardctrler.nodes.problems import NodeProblem
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey, is_dependable, renewal_needed
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
@@ -173,6 +174,7 @@ class NodeService:
         for id, site in sorted(survey.sites.items(), key=lambda item: item[1].address):
             replicas = table.replicas_on(id)
             in_slots = [each for each in replicas if each.gid != CONTROLLERS and each.state in RUNNING]
+            problems = _problems_of(survey, site)
             reply.nodes.add(
                 node=site.node,
                 is_reachable=site.heartbeat is not None,
@@ -181,7 +183,8 @@ class NodeService:
                 used_slots=len(in_slots),
                 leaders=site.leaders,
                 spare_bytes=site.heartbeat.spare_bytes if site.heartbeat else 0,
-                problems=_problems_of(survey, site),
+                problems=problems,
+                problem_kinds=[each.kind for each in problems],
             )
         return reply
 
@@ -375,13 +378,27 @@ def _old_machine_problems(survey: Survey, heartbeat: pb.Heartbeat) -> list[str]:
     ]
 
 
-def _problems_of(survey: Survey, site: Site) -> list[str]:
+def _problems_of(survey: Survey, site: Site) -> list[NodeProblem]:
     """What is wrong with a node and with its replicas, as far as its heartbeat tells."""
+    others = [NodeProblem(text) for text in _reported_problems(survey, site)]
+    obstacle = _obstacle_of(survey, site)
+    if not obstacle or site.heartbeat is None or site.node.state != pb.Node.ACTIVE:
+        return others
+    return [NodeProblem(f"node {site.address} {obstacle}", obstacle.kind), *others]
+
+
+def _obstacle_of(survey: Survey, site: Site) -> NodeProblem | None:
+    """Why a node gets no replicas, as a phrase that follows its address. It is empty or None if it does."""
+    if site.is_unusable:
+        return survey.closed_ports.get(site.node.id)
+    kind = pb.NodeStatus.NEW_DISK if site.obstacle == NEW_DISK else pb.NodeStatus.OTHER
+    return NodeProblem(site.obstacle, kind)
+
+
+def _reported_problems(survey: Survey, site: Site) -> list[str]:
+    """The faults that a node has reported itself."""
     problems = []
     if site.heartbeat is not None:
-        obstacle = survey.closed_ports.get(site.node.id) if site.is_unusable else site.obstacle
-        if obstacle and site.node.state == pb.Node.ACTIVE:
-            problems.append(f"node {site.address} {obstacle}")
         if site.heartbeat.failure:
             problems.append(f"node {site.address} cannot carry out its orders: {site.heartbeat.failure}")
         problems += [f"node {site.address} {text}" for text in site.heartbeat.tls_problems]

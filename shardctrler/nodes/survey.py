@@ -24,7 +24,8 @@ from math import inf
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.monitor import OWN_PORT, Observations
 from shardkv.shardctrler.nodes.options import CONTROLLERS, REPLICAS, NodeOptions
-from shardkv.shardctrler.nodes.placement import NO_REPLY_TO_CALLS, Site, Targets, make_sites
+from shardkv.shardctrler.nodes.placement import Site, Targets, make_sites
+from shardkv.shardctrler.nodes.problems import NodeProblem
 from shardkv.shardctrler.nodes.state import RUNNING, NodeTable, is_probe, name_of
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.wire.security.renewal_advice import INVALID_CERTIFICATE_ADVICE, describe_invalid_certificate
@@ -145,7 +146,8 @@ class Survey:
         self.groups = self._make_groups()
         for group in self.groups.values():
             self._count(group)
-        self.closed_ports: dict[int, str] = {}  # For each node that calls do not reach: which, and what to do.
+        # For each node that calls do not reach: which, and what to do.
+        self.closed_ports: dict[int, NodeProblem] = {}
         for site in self.sites.values():
             if not site.obstacle:
                 self._exclude_if_unusable(site)
@@ -191,7 +193,7 @@ class Survey:
         fault = self.seen.certificate_faults.get(node.id)
         if fault:
             site.obstacle = describe_invalid_certificate(fault)
-            self.closed_ports[node.id] = f"{site.obstacle}. {INVALID_CERTIFICATE_ADVICE}"
+            self.closed_ports[node.id] = NodeProblem(f"{site.obstacle}. {INVALID_CERTIFICATE_ADVICE}")
             return
         _, own_port = split_address(node.address)
         advice = f"open its ports {own_port} and {node.first_port} to {node.last_port} for the other nodes"
@@ -206,10 +208,11 @@ class Survey:
             else:
                 advice += ", unless its new replicas are only slow to start"
         noun = "ports" if len(ports) > 1 else "port"
-        site.obstacle = f"{NO_REPLY_TO_CALLS} at {noun} {', '.join(map(str, ports))}"
+        site.obstacle = f"does not reply to calls at {noun} {', '.join(map(str, ports))}"
         # A node is excluded from before its first call, but it is reported only once a call had time to fail.
         if silent or (own_port_seconds or 0.0) >= self.options.call_seconds:
-            self.closed_ports[node.id] = f"{site.obstacle}, so it gets no replicas: {advice}"
+            text = f"{site.obstacle}, so it gets no replicas: {advice}"
+            self.closed_ports[node.id] = NodeProblem(text, pb.NodeStatus.NO_REPLY_TO_CALLS)
 
     def _exclude_closed_nodes(self) -> None:
         """A new replica would use the same TLS files as a closed one, even if its node still replies to us."""

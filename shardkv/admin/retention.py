@@ -18,6 +18,7 @@ from collections.abc import Collection
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature
@@ -145,15 +146,17 @@ def describe_change_logs(overview: Overview) -> list[str]:
     rule = overview.config.retention
     if rule is None or not rule.prefixes:
         return []
-    lines = []
+    lines: list[str] = []
     for gid in sorted(overview.config.groups):
         status = _newest(overview, gid)
         log = status.change_log
         if log is not None:
             since = format_time(log.since_ms) if log.since_ms else "it joined"
-            lines.append(f"group {gid} retains {format_size(log.size_bytes, 'MB')} of changes, since {since}")
+            text = f"group {gid} retains {format_size(log.size_bytes, 'MB')} of changes, since {since}"
+            lines.append(Phrase(text, ["retains", bool(log.since_ms)]))
         elif status.config_num >= overview.config.num:
-            lines.append(f"! group {gid} retains no changes: upgrade it, and run `shardkv admin raise-level`")
+            text = f"! group {gid} retains no changes: upgrade it, and run `shardkv admin raise-level`"
+            lines.append(Phrase(text, ["no_change_log"]))
     return lines
 
 

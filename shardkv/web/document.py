@@ -112,6 +112,7 @@ def page_steps(
         "serving": serving,
         "outage": headline(overview) if overview.failure is not None else "",
         "problems": found,
+        "problem_addresses": _named_addresses(found),
         "health": health,
         "automatic": balancer_notes(overview),
         "nodes": node_rows(overview.nodes) or _reported_nodes(overview.reports),
@@ -143,6 +144,13 @@ def _moves(overview: Overview, assigned: Mapping[int, Shard]) -> Steps[list[Json
             if row.state != "SERVING" or (shard in assigned and assigned[shard].gid != gid)
         ]
     return moves
+
+
+def _named_addresses(found: list[Problem]) -> list[str]:
+    """The processes that the problems are about, which the page highlights."""
+    return sorted(
+        {address for problem in found for part in problem.parts() for address in part.addresses if address}
+    )
 
 
 def _folded(overview: Overview, found: list[Problem]) -> Json:

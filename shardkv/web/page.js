@@ -38,7 +38,7 @@ function annotate(data) {
   const {shards, seconds} = data.isSummary ? list : data;
   data.shards = shards;
   data.prefix = commonPrefix(shards.slice(1).map(shard => shard.start));
-  data.named = new Set(data.problems.flatMap(problem => problem.split(/[:,.]? /)));  // This includes their addresses.
+  data.named = new Set(data.problem_addresses);
   data.receivedAt = Date.now();
   data.hasMap = data.total !== null;
   data.moves = data.moves.filter(move => move.state !== "RESTORING");  // The verdict reports a restore.

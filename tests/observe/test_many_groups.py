@@ -16,6 +16,7 @@ from shardkv.observe.collecting.fan_out import BURST_CALLS, FanOut
 from shardkv.observe.diagnosing.diagnosis import problems, status_json
 from shardkv.observe.diagnosing.folding import fold_lines, fold_problems
 from shardkv.observe.diagnosing.recovery_advice import recovery_problems
+from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.web.document import page_json
 from shardkv.wire.rpc.dialer import TcpDialer
 from tests.observe.large_cluster import LargeCluster
@@ -58,7 +59,7 @@ def test_only_more_than_three_similar_lines_are_folded(count, shown):
     cluster, gids = LargeCluster(9, 9), range(1, count + 1)
     cluster.extra = {gid: {"read_only": True} for gid in gids}
     assert len(folded(cluster)) == shown
-    lines = [f"shard {gid} has {9.5**gid:,.1f} MB" for gid in gids]
+    lines = [Phrase(f"shard {gid} has {9.5**gid:,.1f} MB", ["size"]) for gid in gids]
     expected = lines if shown == count else [f"{lines[0]} (and 3 similar)"]
     assert fold_lines(cluster.overview(), [*lines, "other"]) == [*expected, "other"]
     assert fold_lines(LargeCluster(8, 8).overview(), lines) == lines

@@ -65,7 +65,9 @@ def test_a_running_node_that_gets_no_replicas_has_a_problem_unless_it_is_decommi
 
     async def scenario(leader):
         await leader.start()
-        return {each.node.id: each.problems for each in leader.service.node_list().nodes if each.problems}
+        statuses = leader.service.node_list().nodes
+        assert [kind for each in statuses for kind in each.problem_kinds] == [pb.NodeStatus.NEW_DISK]
+        return {each.node.id: each.problems for each in statuses if each.problems}
 
     assert with_leader(scene, scenario) == {
         new_disk: ["node n4:7400 has a new disk, and its old one is neither dead nor decommissioned yet"]

@@ -35,6 +35,7 @@ def test_a_node_is_no_target_before_it_replies_and_is_reported_once_a_call_has_t
         assert not is_target(scene) and not scene.survey().closed_ports
     scene.close_port(4, OPTIONS.call_seconds)
     assert scene.survey().closed_ports == {4: f"does not reply to calls at port 7400, {OPEN_PORTS}"}
+    assert scene.survey().closed_ports[4].kind == pb.NodeStatus.NO_REPLY_TO_CALLS
 
 
 def test_a_node_that_is_being_decommissioned_needs_no_open_ports():

@@ -40,6 +40,7 @@ from shardkv.observe.diagnosing.diagnosis import (
 from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
 from shardkv.observe.diagnosing.migrations import describe_migrations
 from shardkv.observe.diagnosing.throttling import describe_throttling, throttled_users
+from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.wire.status import Statuses
 from shardkv.wire.util.text import format_size, plural
 
@@ -122,7 +123,11 @@ def _print_status(
     for line in fold_lines(overview, describe_migrations(overview), is_piped):
         print_line(line)
     print_departed(departed, controllers)
-    snapshots = [f"{name}: {line}" for name, replicas in groups if (line := _describe_read_snapshots(replicas))]
+    snapshots = [
+        Phrase(f"{name}: {line}", ["snapshots"])
+        for name, replicas in groups
+        if (line := _describe_read_snapshots(replicas))
+    ]
     for line in fold_lines(overview, snapshots, is_piped):
         print_line(line)
     for entry in throttled_users(overview):

@@ -30,6 +30,7 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import headline, problems, status_json
 from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
 from shardkv.observe.diagnosing.node_summary import node_rows, planner_lines
+from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.wire.status import ReplicaStatus
 
 # These columns are left-aligned. All others hold numbers.
@@ -100,7 +101,7 @@ class Screen:
             # The first line stands for the similar ones, so it must be the oldest.
             moves.sort(key=lambda move: move[1])
         return [
-            f"shard {shard}: {state.lower()} at group {gid} for {now - since:.0f} s"
+            Phrase(f"shard {shard}: {state.lower()} at group {gid} for {now - since:.0f} s", [state])
             for (shard, gid, state), since in moves
         ]
 

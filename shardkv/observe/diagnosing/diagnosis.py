@@ -33,6 +33,7 @@ from shardkv.observe.diagnosing.old_disks import abandoned_replicas
 from shardkv.observe.diagnosing.recovery_advice import rebuild_problems, recovery_problems
 from shardkv.observe.symptoms.backup_problems import backup_problems
 from shardkv.observe.symptoms.login_problems import has_expired_certificate, has_invalid_certificate
+from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.replica_problems import (
     FREE_SPACE,
     NO_USERS,
@@ -129,7 +130,8 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
         found += _unassigned_shards(overview)
     yield
     found += [
-        Problem(ProblemKind.CANNOT_MOVE, str(blocked)) for blocked in blocked_migrations(overview).values()
+        Problem(ProblemKind.CANNOT_MOVE, blocked.describe())
+        for blocked in blocked_migrations(overview).values()
     ]
     yield
     leaderless = {gid for gid, _, _ in groups if overview.leader(gid) is None}
@@ -251,10 +253,10 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
         found.append(no_leader_problem(name, gid, replicas))
     blocker = commit_blocker(name, replicas)
     if blocker:
-        found.append(Problem(ProblemKind.NO_WRITES, f"{blocker}. {FREE_SPACE}"))
+        found.append(Problem(ProblemKind.NO_WRITES, f"{blocker}. {FREE_SPACE}", facts=[blocker]))
     elif any(status.read_only for status in statuses.values()):
         text = f"is READ-ONLY except for deletes: the disks of a majority are nearly full. {FREE_SPACE}"
-        found.append(Problem(ProblemKind.READ_ONLY, f"{name} {text}"))
+        found.append(Problem(ProblemKind.READ_ONLY, text).with_prefix(f"{name} "))
     found += missing_voters(overview, gid, name) if has_nodes else single_voter_problems(name, gid, leader)
     found += clock_problems(name, statuses)
     found += slow_problems(name, replicas, has_nodes)
@@ -265,7 +267,7 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
             own = [Problem(ProblemKind.LOGIN, f" {_login_problem(overview, address, logins[address])}")]
         else:
             own = _member_problems(overview, gid, address, has_nodes)
-        found += [Problem(problem.kind, f"{name}: {address}{problem}", address) for problem in own]
+        found += [problem.with_prefix(f"{name}: {address}", address) for problem in own]
     for problem in found:
         problem.gid = gid
     return found
@@ -282,10 +284,11 @@ def _member_problems(overview: Overview, gid: Gid, address: str, has_nodes: bool
             return []  # It may be well, and `lookup_problems` names it.
         if has_nodes:
             return voter_problems(overview, gid, address, status)
-        return [Problem(ProblemKind.SILENT, f" does not answer: {restart_advice(address, leader)}")]
+        return [Problem(ProblemKind.SILENT, restart_advice(address, leader)).with_prefix(" does not answer: ")]
     found = replica_problems(status, replicas, has_nodes)
     if has_nodes and leader and status.space == "FULL":  # `replica_problems` names the space first.
-        found[0] = Problem(found[0].kind, f"{found[0]}. {planner_text(overview, gid)}")
+        space, planner = found[0], planner_text(overview, gid)
+        found[0] = Problem(space.kind, f"{space}. {planner}", facts=[space, planner])
     found += stale_users_problems(status, overview.leader(0))
     if has_nodes:
         found += voter_problems(overview, gid, address, status)
@@ -312,11 +315,12 @@ def _exposed_processes(overview: Overview) -> list[Problem]:
                 if protection == "access control" and not gid and awaits_rebuild:
                     continue  # `rebuild-map` brings back the users, so nobody should create an admin now.
                 lacking.setdefault(protection, []).append(address)
-    return [
-        EXPOSURES[protection].with_prefix(f"{first} (and {len(others)} more) " if others else f"{first} ")
-        for protection, (first, *others) in sorted(lacking.items())
-        if protection in EXPOSURES
-    ]
+    found = []
+    for protection, (first, *others) in sorted(lacking.items()):
+        if exposure := EXPOSURES.get(protection):
+            names = f"{first} (and {len(others)} more)" if others else first
+            found.append(Problem(exposure.kind, f"{names} {exposure}", addresses=[first]))
+    return found
 
 
 def restore_problems(overview: Overview) -> list[Problem]:
@@ -343,6 +347,7 @@ def _undecided_transactions(overview: Overview, gid: Gid) -> list[Problem]:
         Problem(
             ProblemKind.UNDECIDED,
             f"group {gid}: {what} {held}. It is decided when all groups reply: start any that have stopped",
+            facts=[oldest.count > 1, Quotation(oldest.key), Quotation(oldest.why)],
         )
     ]
 
@@ -385,12 +390,13 @@ def notes(overview: Overview) -> list[str]:
     repeated = _repeated_planner_notes(overview)
     lines = [line for line in node_notes(overview.nodes) if line not in repeated]
     groups = _named_groups(overview)
-    for _, name, replicas in groups:
-        lines += [f"{name}: {line}" for line in slow_notes(replicas)]
-    lines += [f"auto: {line}" for line in balancer_notes(overview)]
-    for _, name, replicas in groups:
+    for gid, name, replicas in groups:
+        lines += [with_prefix(f"{name}: ", line, [gid == 0]) for line in slow_notes(replicas)]
+    lines += [with_prefix("auto: ", line) for line in balancer_notes(overview)]
+    for gid, name, replicas in groups:
         for address, status in reachable(replicas).items():
-            lines += [f"{name}: {address}: {line}" for line in replica_notes(status, overview.has_nodes)]
+            own = replica_notes(status, overview.has_nodes)
+            lines += [with_prefix(f"{name}: {address}: ", line, [gid == 0], [address]) for line in own]
     return lines
 
 
@@ -402,8 +408,8 @@ def _repeated_planner_notes(overview: Overview) -> set[str]:
     if overview.nodes.is_recovering:
         # The planner waits for `rebuild-map`, and a problem names that command with its login.
         return {note for note, _ in planner}
-    shown = "\n".join(problems(overview))
-    return {note for note, line in planner if line.short_text in shown}
+    quoted = {part for problem in problems(overview) for part in problem.parts() if isinstance(part, Quotation)}
+    return {note for note, line in planner if line.short_text in quoted}
 
 
 def balancer_notes(overview: Overview) -> list[str]:
@@ -412,14 +418,15 @@ def balancer_notes(overview: Overview) -> list[str]:
     if not leader or not leader.auto:
         return []
     balancer = leader.auto
-    lines = []
+    lines: list[str] = []
     for shard in balancer.pinned:
         size = _shard_bytes(overview, shard)
         if size >= OPTIONS.split_bytes:
-            lines.append(
+            text = (
                 f"shard {shard} is pinned and has about {format_mib(size)}, so the cluster does not split it. "
                 f"`shardkv admin unpin {shard}` allows that"
             )
+            lines.append(Phrase(text, ["pinned"]))
     lines += [
         f"configuration {change.num}: {change.kind} of shard {change.shard}: {change.reason}"
         for change in balancer.done[-MAX_BALANCER_CHANGES:]
@@ -427,7 +434,7 @@ def balancer_notes(overview: Overview) -> list[str]:
     ]
     if balancer.would:
         lines.append(f"dry run: would {balancer.would} (`shardkv admin auto on` allows such changes)")
-    return [*lines, *balancer.notes]
+    return [*lines, *map(Quotation, balancer.notes)]
 
 
 def _shard_bytes(overview: Overview, shard: ShardId) -> int:

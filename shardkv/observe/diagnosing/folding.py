@@ -1,29 +1,29 @@
 """Folds the repeated messages of a cluster with many groups, as Alertmanager groups its alerts.
 
-One fault of a machine affects all of its replicas, so their messages differ only in numbers. People get one of
-them, with a count of the others. Messages with other words, or about other hosts, are never folded together, so
-no cause and no kind of advice is hidden. JSON and the metrics have every message. In a pipe, where a script may
-look for any group or address, only the replicas of a dead node are folded, and all of them are named.
+One fault of a machine affects all of its replicas, so their messages have the same topic
+(`symptoms/phrases.py`). People get one of them, with a count of the others. Messages with other causes, other
+advice or other hosts have other topics, so none of those is hidden. JSON and the metrics have every message. In
+a pipe, where a script may look for any group or address, only the replicas of a dead node are folded, and all
+of them are named.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from typing import TypeVar
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.node_advice import planner_text
-from shardkv.observe.diagnosing.recovery_advice import recovery_problems
+from shardkv.observe.symptoms.phrases import topic_of
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.nodes.state import name_of
 from shardkv.wire.util.text import format_ranges, plural
 
 MAX_UNFOLDED_GROUPS = 8  # A cluster with no more groups is shown in full.
 MAX_SIMILAR = 3  # Up to this many similar messages are all shown.
-# This matches a host with its port, or else a number.
-_ADDRESS_OR_NUMBER = re.compile(r"(?<!\S)(\S+:)\d+|\d+(?:[.,]\d+)*")
 
+_Text = TypeVar("_Text", bound=str)
 _Naming = Callable[[Iterable[Problem]], str]  # This names the subjects of some problems.
 
 
@@ -35,11 +35,8 @@ def fold_lines(overview: Overview, lines: Sequence[str], is_piped: bool = False)
     """Fold lines that need no action, such as notes."""
     if is_piped or not has_many_groups(overview):
         return list(lines)
-    by_pattern: dict[str, list[str]] = {}
-    for line in lines:
-        by_pattern.setdefault(_pattern(line), []).append(line)
     folded = []
-    for similar in by_pattern.values():
+    for similar in _by_topic(lines):
         if len(similar) <= MAX_SIMILAR:
             folded += similar
         else:
@@ -53,13 +50,8 @@ def fold_problems(overview: Overview, problems: Sequence[Problem], is_piped: boo
         return list(problems)
     if is_piped:
         return _fold_into_nodes(overview, problems, _name_replicas)
-    # Each recovery has its own command, and the operator needs all of them.
-    recoveries = set(recovery_problems(overview)) if overview.has_nodes else set()
-    by_pattern: dict[str, list[Problem]] = {}
-    for problem in _fold_into_nodes(overview, problems, _name_groups):
-        by_pattern.setdefault(problem if problem in recoveries else _pattern(problem), []).append(problem)
     folded = []
-    for similar in by_pattern.values():
+    for similar in _by_topic(_fold_into_nodes(overview, problems, _name_groups)):
         if len(similar) <= MAX_SIMILAR:
             folded += similar
             continue
@@ -70,9 +62,12 @@ def fold_problems(overview: Overview, problems: Sequence[Problem], is_piped: boo
     return folded
 
 
-def _pattern(text: str) -> str:
-    """The text without its numbers, except for those in the names of hosts."""
-    return "".join(filter(None, _ADDRESS_OR_NUMBER.split(text)))
+def _by_topic(texts: Iterable[_Text]) -> Iterable[list[_Text]]:
+    """Group the texts, in the order in which each topic first appears."""
+    grouped: dict[Hashable, list[_Text]] = {}
+    for text in texts:
+        grouped.setdefault(topic_of(text), []).append(text)
+    return grouped.values()
 
 
 def _fold_into_nodes(overview: Overview, problems: Sequence[Problem], name: _Naming) -> list[Problem]:
@@ -101,7 +96,7 @@ def _with_replicas(overview: Overview, problem: Problem, replicas: Sequence[Prob
     effect = f"{plural(len(replicas), 'replica does', 'replicas do')} not answer there ({name(replicas)})"
     # The planner treats the replicas of a node alike, so one group serves as the example.
     example = planner_text(overview, replicas[-1].gid or 0)
-    return Problem(problem.kind, f"{problem}. {effect}. {example}")
+    return Problem(problem.kind, f"{problem}. {effect}. {example}", problem.address)
 
 
 def _name_replicas(problems: Iterable[Problem]) -> str:

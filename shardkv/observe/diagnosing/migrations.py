@@ -8,6 +8,7 @@ from math import inf
 
 from shardkv.observe.collecting.overview import AwaitedShards, Overview
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
+from shardkv.observe.symptoms.phrases import Phrase, Quotation
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, lost_group_advice, no_leader_problem
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import REJECTS_LOGIN
@@ -86,7 +87,7 @@ def describe_migrations(overview: Overview, copies: Mapping[ShardId, ObservedCop
 
     A caller that polls passes the `copies` of its `MoveProgress`, so that no percentage falls.
     """
-    lines = []
+    lines: list[str] = []
     for gid, shard, status in overview.all_shards():
         if status.state == "PULLING":
             source = f" from group {status.peer}" if status.peer else ""
@@ -96,11 +97,11 @@ def describe_migrations(overview: Overview, copies: Mapping[ShardId, ObservedCop
                 copy = ObservedCopy(status.epoch)
                 copy.update(status, at_source)
             progress = _progress(copy, status, at_source)
-            lines.append(f"shard {shard} is moving to group {gid}{source}: {progress}")
+            text = f"shard {shard} is moving to group {gid}{source}: {progress}"
+            lines.append(Phrase(text, [status.state, bool(source), progress]))
         elif status.state == "FROZEN":
-            lines.append(
-                f"group {gid} keeps its copy of shard {shard} until group {status.peer} serves the shard"
-            )
+            text = f"group {gid} keeps its copy of shard {shard} until group {status.peer} serves the shard"
+            lines.append(Phrase(text, [status.state]))
     return lines
 
 
@@ -111,13 +112,15 @@ def _progress(copy: ObservedCopy, target: ShardStatus, source: ShardStatus | Non
         return text
     remaining = _remaining_bytes(target, source)
     if not remaining:  # A percentage would stand still without an estimate, so the bytes show the progress.
-        return f"{text}, {format_size(copy.copied_bytes, 'MB')} copied"
+        return Phrase(f"{text}, {format_size(copy.copied_bytes, 'MB')} copied", [phase, "bytes"])
     text += f", {copy.share.percent} % copied"
     if target.bytes_per_second is not None:
         seconds = remaining / target.bytes_per_second if target.bytes_per_second else 0
     else:
         seconds = _extrapolate(target.copied_seconds, target.copied_bytes, remaining)
-    return f"{text}, about {seconds:,.0f} s left" if seconds else text
+    if not seconds:
+        return Phrase(text, [phase, "percent"])
+    return Phrase(f"{text}, about {seconds:,.0f} s left", [phase, "seconds"])
 
 
 def _extrapolate(seconds: float, copied: float, left: float) -> float:
@@ -210,31 +213,43 @@ class BlockedMigration:
     can_undo: bool = True  # A move back to the source would end the problem.
 
     def __str__(self) -> str:
+        return str(self.describe())
+
+    def describe(self) -> Phrase:
         server = f"group {self.source}" if self.is_served else "no group"
         if self.rejects_login:
-            return (
+            text = (
                 f"shard {self.shard} cannot move to group {self.target}, which rejects the login; "
                 f"{server} serves it meanwhile. {LOGIN_ADVICE}"
             )
+            return Phrase(text, ["login", self.is_served])
         if self.is_electing:
-            return (
+            text = (
                 f"shard {self.shard} waits for an election in group {self.target}; {server} serves it meanwhile"
             )
-        text = f"shard {self.shard} cannot move to group {self.target}, which has no leader that replies: "
+            return Phrase(text, ["election", self.is_served])
+        blocked = f"shard {self.shard} cannot move to group {self.target}, which has no leader that replies"
+        remedy = self._remedy()
+        return Phrase(f"{blocked}: {remedy}", [remedy])
+
+    def _remedy(self) -> Phrase:
         undo = f"undo the move: `shardkv admin move {self.shard} {self.source}`"
         if self.is_served and not self.can_undo:
-            return f"{text}group {self.source} serves it meanwhile. Start group {self.target}"
+            return Phrase(f"group {self.source} serves it meanwhile. Start group {self.target}", ["start"])
         if self.is_served and self.source_has_left:
-            return (
-                f"{text}group {self.source} has left, and serves it meanwhile. Start group {self.target}, or "
+            text = (
+                f"group {self.source} has left, and serves it meanwhile. Start group {self.target}, or "
                 f"let group {self.source} join again (`shardkv admin join`), and {undo}"
             )
+            return Phrase(text, ["join_and_undo"])
         if self.is_served:
-            return f"{text}group {self.source} serves it meanwhile. Start group {self.target}, or {undo}"
-        return (
-            f"{text}group {self.source} has closed it, so no group serves it. Start group {self.target}, which "
+            text = f"group {self.source} serves it meanwhile. Start group {self.target}, or {undo}"
+            return Phrase(text, ["undo"])
+        text = (
+            f"group {self.source} has closed it, so no group serves it. Start group {self.target}, which "
             "may have all of its data"
         )
+        return Phrase(text, ["closed"])
 
 
 def blocked_migrations(overview: Overview) -> dict[ShardId, BlockedMigration]:
@@ -260,15 +275,16 @@ def blocked_migrations(overview: Overview) -> dict[ShardId, BlockedMigration]:
 
 def stuck_migrations(overview: Overview) -> list[Problem]:
     """Report each migration that has made no progress for a while."""
-    return [
-        Problem(
-            ProblemKind.STUCK,
-            f"shard {shard} is stuck at group {gid} ({status.state.lower()}) "
-            f"for {status.stuck_seconds:.0f} s: {status.why}. {_advice(overview, shard, gid, status)}",
-        )
-        for gid, shard, status in overview.all_shards()
-        if status.stuck_seconds
-    ]
+    found = []
+    for gid, shard, status in overview.all_shards():
+        if status.stuck_seconds:
+            advice = _advice(overview, shard, gid, status)
+            text = (
+                f"shard {shard} is stuck at group {gid} ({status.state.lower()}) "
+                f"for {status.stuck_seconds:.0f} s: {status.why}. {advice}"
+            )
+            found.append(Problem(ProblemKind.STUCK, text, facts=[status.state, Quotation(status.why), advice]))
+    return found
 
 
 def outdated_groups(overview: Overview) -> list[Problem]:
@@ -279,6 +295,7 @@ def outdated_groups(overview: Overview) -> list[Problem]:
             f"group {gid} has not learned configuration {overview.config.num}, so its moves, splits and merges "
             f"wait: it has had no reply from the controllers for {leader.map_overdue_seconds:.0f} s. Check the "
             "network between them",
+            facts=["outdated"],
         )
         for gid, leader in sorted(overview.leaders().items())
         if leader.map_overdue_seconds and leader.config_num < overview.config.num
@@ -311,26 +328,29 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
     ):
         return LOGIN_ADVICE
     if "lookup_failed" in reasons:
-        return f"Check the name servers on the machines of group {gid}"
+        return Phrase(f"Check the name servers on the machines of group {gid}", ["lookup"])
     if "archiver_lags" in reasons:
         return "Check the archiver and its store. Stopping it lets the move continue, but may leave a gap"
     source = status.peer if status.state == "PULLING" else gid
     has_left = source != gid and source not in overview.config.groups
     if source != gid and ("other_group" in reasons or (has_left and "unreachable" in reasons)):
-        return f"Start group {source} on its old disks. If they are gone, {lost_group_advice(source)}"
+        text = f"Start group {source} on its old disks. If they are gone, {lost_group_advice(source)}"
+        return Phrase(text, ["lost_source"])
     if "no_space" in reasons:
-        fix = f"Give group {gid} space"
+        fix = Phrase(f"Give group {gid} space", ["space"])
     elif "needs_upgrade" in reasons:
-        fix = f"The move continues once all replicas of group {gid} run and are upgraded"
+        fix = Phrase(f"The move continues once all replicas of group {gid} run and are upgraded", ["upgrade"])
     elif status.peer in overview.groups and overview.leader(status.peer):
-        fix = f"Group {status.peer} runs: check its disks and their space, and the network between the groups"
+        text = f"Group {status.peer} runs: check its disks and their space, and the network between the groups"
+        fix = Phrase(text, ["check"])
     else:
-        fix = f"Start group {status.peer} if it has stopped, or give it space"
+        fix = Phrase(f"Start group {status.peer} if it has stopped, or give it space", ["start"])
     if has_left:  # The source is running, so the advice must not suggest that its data is lost.
-        return f"{fix}. Group {source} has left, but keeps the shard until then: do not stop it"
+        text = f"{fix}. Group {source} has left, but keeps the shard until then: do not stop it"
+        return Phrase(text, [fix, "has_left"])
     # If the map has passed the shard on to a third group, a move back would only wait behind this one.
     target = gid if status.state == "PULLING" else status.peer
     is_passed_on = shard in overview.config.by_id and overview.config.by_id[shard].gid != target
     if is_passed_on or not _can_undo(overview, shard, source):
         return fix
-    return f"{fix}. Or undo the move: `shardkv admin move {shard} {source}`"
+    return Phrase(f"{fix}. Or undo the move: `shardkv admin move {shard} {source}`", [fix, "undo"])

@@ -35,6 +35,7 @@ from shardkv.observe.diagnosing.node_summary import REVOKED_ADVICE, running_node
 from shardkv.observe.diagnosing.old_disks import OldDisk, empty_node_advice, judge_all_disks, silent_node_advice
 from shardkv.observe.diagnosing.survivors import find_survivors, hosted_replica, report_of_node
 from shardkv.observe.symptoms.login_problems import describe_rejection
+from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.pods import pod_of
 from shardkv.observe.symptoms.replica_problems import (
     FREE_SPACE,
@@ -44,7 +45,7 @@ from shardkv.observe.symptoms.replica_problems import (
     lost_group_advice,
 )
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.lines import doing_of, waits_of
+from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
 from shardkv.shardctrler.nodes.options import CONTROLLERS, REINSTATED, REPLICAS
 from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.shard_map import Gid
@@ -90,18 +91,23 @@ def planner_text(overview: Overview, gid: Gid) -> str:
     if overview.nodes.is_recovering:
         return "The planner can repair nothing until the map is rebuilt"
     if overview.nodes.settings.is_paused:
-        return f"Nothing is repaired while {PAUSED}"
+        return with_prefix("Nothing is repaired while ", Quotation(PAUSED))
 
     # Of all that the planner does, only the addition of a replica repairs a group.
     additions = [line for line in doing_of(overview.nodes) if line.kind == pb.LineFields.ADDING]
     waits = waits_of(overview.nodes)
-    # The short texts omit the group's number of voters, which `missing_voters` gives itself.
-    sentences = [f"The planner is {line.short_text}" for line in additions if gid in line.gids]
-    sentences += [f"The planner waits: {line.short_text}" for line in waits if gid in line.gids]
+    sentences = [_quote("The planner is ", line) for line in additions if gid in line.gids]
+    sentences += [_quote("The planner waits: ", line) for line in waits if gid in line.gids]
     if not sentences:
         # A reason that names no group, such as an outage of half the nodes, may hold up this one too.
-        sentences = [f"The planner waits: {line.short_text}" for line in waits if not line.gids]
-    return ". ".join(sentences[:MAX_PLANNER_LINES]) or MAY_REPAIR
+        sentences = [_quote("The planner waits: ", line) for line in waits if not line.gids]
+    shown = sentences[:MAX_PLANNER_LINES]
+    return Phrase(". ".join(shown), shown) if shown else MAY_REPAIR
+
+
+def _quote(prefix: str, line: PlannerLine) -> Phrase:
+    # The short text omits the group's number of voters, which `missing_voters` gives itself.
+    return with_prefix(prefix, Quotation(line.short_text))
 
 
 # ---- Problems of a whole group
@@ -128,7 +134,8 @@ def missing_voters(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     else:
         risk = "so it survives fewer failures than it should"
     text = f"{name} has only {plural(count, 'voter')} instead of {wanted}, {risk}"
-    return [Problem(ProblemKind.ONE_REPLICA, f"{text}. {planner_text(overview, gid)}")]
+    planner = planner_text(overview, gid)
+    return [Problem(ProblemKind.ONE_REPLICA, f"{text}. {planner}", facts=[risk, planner])]
 
 
 def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
@@ -146,7 +153,8 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
     alive, lost = find_survivors(overview, gid)
     text = f"{name} has no leader that replies"
     if alive and not lost:
-        return Problem(ProblemKind.NO_LEADER, f"{text}: {election_advice(overview.replicas(gid))}")
+        advice = election_advice(overview.replicas(gid))
+        return Problem(ProblemKind.NO_LEADER, f"{text}: {advice}", facts=[advice])
 
     if lost:
         verb = "is" if len(lost) == 1 else "are"
@@ -156,13 +164,16 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
     abandoned = [address for address in lost if _is_abandoned(overview, gid, address)]
     if abandoned:  # The data exists, so no advice may suggest giving it up.
         kind = ProblemKind.NO_MAJORITY if alive else ProblemKind.SILENT_GROUP
-        return Problem(kind, f"{text}: `shardkv recover` has abandoned {', '.join(abandoned)}. {GOING_BACK}")
+        text += f": `shardkv recover` has abandoned {', '.join(abandoned)}. {GOING_BACK}"
+        return Problem(kind, text, facts=["abandoned"], addresses=abandoned)
     remedy = _how_to_bring_back(overview, lost)
     if alive:
-        return Problem(ProblemKind.NO_MAJORITY, f"{text}, because it has no majority: {cause}. {remedy}")
+        text += f", because it has no majority: {cause}. {remedy}"
+        return Problem(ProblemKind.NO_MAJORITY, text, facts=[remedy], addresses=lost)
+    text += f": {cause}. {remedy}"
     if gid != CONTROLLERS:  # For lost controllers, `recovery_advice.py` has a step of its own.
-        remedy += f". If all of their disks are lost, {lost_group_advice(gid)}"
-    return Problem(ProblemKind.SILENT_GROUP, f"{text}: {cause}. {remedy}")
+        text += f". If all of their disks are lost, {lost_group_advice(gid)}"
+    return Problem(ProblemKind.SILENT_GROUP, text, facts=[remedy], addresses=lost)
 
 
 def _is_abandoned(overview: Overview, gid: Gid, address: str) -> bool:
@@ -194,7 +205,7 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
         if not leader and _is_lost_with_its_node(overview, gid, address):
             return []  # `leaderless_problem` names it, with the same remedy.
         kind = ProblemKind.SILENT
-        text = f" does not answer{_explain_silence(overview, gid, address)}"
+        text: str = with_prefix(" does not answer", _explain_silence(overview, gid, address))
     elif leader and _is_cut_off(status, leader):
         kind = ProblemKind.BEHIND
         text = " runs, but has no contact with its leader. If this lasts, check the network between them"
@@ -203,9 +214,10 @@ def voter_problems(overview: Overview, gid: Gid, address: str, status: ReplicaSt
     else:
         return []
 
-    if leader:  # The planner can change the members only of a group that has a leader.
-        text += f". {planner_text(overview, gid)}"
-    return [Problem(kind, text)]
+    if not leader:  # The planner can change the members only of a group that has a leader.
+        return [Problem(kind, text)]
+    planner = planner_text(overview, gid)
+    return [Problem(kind, f"{text}. {planner}", facts=[text, planner])]
 
 
 def _is_voter(leader: ReplicaStatus, address: str) -> bool:
@@ -234,7 +246,7 @@ def _explain_silence(overview: Overview, gid: Gid, address: str) -> str:
     report = report_of_node(overview, address)
     if report is not None:
         hosted = hosted_replica(overview, gid, address)
-        return f": {_explain_from_report(report, hosted, address)}"
+        return with_prefix(": ", _explain_from_report(report, hosted, address))
     if _has_own_node_problem(overview, gid, address):
         return ", and neither does its node"
     advice = silent_node_advice(judge_all_disks(overview), pod_of(address), START_NODE)
@@ -270,31 +282,35 @@ def _explain_from_report(report: NodeReport, hosted: HostedReplica | None, addre
         log = "its log"
     else:
         if hosted.is_missing:
-            return f"its directory {hosted.directory} is gone"
+            return Phrase(f"its directory {hosted.directory} is gone", ["missing"])
         if hosted.is_paused:
-            return (
+            text = (
                 f"a command such as `recover` has locked {hosted.directory}. Its node starts it again when "
                 "that command ends"
             )
+            return Phrase(text, ["locked"])
         if hosted.is_abandoned:
             marker = f"{hosted.directory}/{REINSTATED}"
             touch = shlex.join(["touch", marker])
             step = f"`{pod.exec(touch)}`" if pod else f"`{touch}` on that machine"
-            return (
+            text = (
                 "`shardkv recover` has abandoned it, so its node keeps it stopped. Only if the recovered "
                 f"cluster is lost for good, run {step}"
             )
+            return Phrase(text, ["abandoned"])
         log_path = f"{hosted.directory}/log"
         log = f"`{pod.exec(shlex.join(['tail', log_path]))}`" if pod else f"{log_path} on that machine"
         if hosted.failure:
-            return f"it keeps exiting ({hosted.failure}). Read {log}"
+            text = f"it keeps exiting ({hosted.failure}). Read {log}"
+            return Phrase(text, ["exits", Quotation(hosted.failure)])
     if report.lacks_space:
         return f"its node lacks disk space, and a replica stops while its disk is full. {FREE_SPACE}"
     kill = pod.restart() if pod else "kill -9"
-    return (
+    text = (
         "its node runs, but restarts only replicas that exit. If this lasts, the process is frozen, waits "
         f"for its disk, or is behind a firewall: read {log}, and end a frozen process with `{kill}`"
     )
+    return Phrase(text, ["frozen", hosted is None])
 
 
 # ---- Problems of the machines, while the controllers do not serve

@@ -14,13 +14,15 @@ from shardkv.observe.diagnosing.old_disks import (
     silent_node_advice,
 )
 from shardkv.observe.symptoms.login_problems import describe_rejection, has_invalid_certificate, login_advice
+from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.pods import Pod, any_pod, pod_of
 from shardkv.observe.symptoms.replica_problems import START_IF_STOPPED, Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.domains import HOST, ZONE, Domain, domains_of, enforced_kinds, vital_domains
 from shardkv.shardctrler.nodes.lines import PlannerLine, doing_of, waits_of
 from shardkv.shardctrler.nodes.options import CONTROLLERS, OPTIONS
-from shardkv.shardctrler.nodes.placement import NEW_DISK, NO_REPLY_TO_CALLS, REMOVED_ADVICE
+from shardkv.shardctrler.nodes.placement import REMOVED_ADVICE
+from shardkv.shardctrler.nodes.problems import problems_of
 from shardkv.shardctrler.nodes.state import RUNNING, describe_replica, name_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Rejection
@@ -91,10 +93,10 @@ def nodes_json(listed: pb.NodeList) -> dict[str, object]:
     return {"nodes": node_rows(listed), "planner": planner if listed.nodes else None}
 
 
-def planner_notes(listed: pb.NodeList) -> list[tuple[str, PlannerLine]]:
+def planner_notes(listed: pb.NodeList) -> list[tuple[Phrase, PlannerLine]]:
     """Each line of the planner, after the note in which `status` shows it."""
-    doing = [(f"planner: {line}", line) for line in doing_of(listed)]
-    waits = [(f"planner waits: {line}", line) for line in waits_of(listed)]
+    doing = [(with_prefix("planner: ", Quotation(line), ["doing"]), line) for line in doing_of(listed)]
+    waits = [(with_prefix("planner waits: ", Quotation(line), ["waits"]), line) for line in waits_of(listed)]
     return doing + waits
 
 
@@ -144,7 +146,7 @@ def node_notes(listed: pb.NodeList) -> list[str]:
         if is_idle and state_of(status) in ("dead", "unreachable"):
             lines.append(_idle_node_note(listed, status, has_successor=successor is not None))
         lines += [
-            f"{describe_replica(each)} is stopped, and only you may delete its directory: {each.reason}"
+            _kept_replica_note(each)
             for each in status.replicas
             if each.state == pb.Assignment.KEPT and not each.is_probe
         ]
@@ -154,6 +156,11 @@ def node_notes(listed: pb.NodeList) -> list[str]:
         if each.node.state == pb.Node.REMOVED and each.is_reachable and each.node.address not in successors
     ]
     return lines
+
+
+def _kept_replica_note(replica: pb.Assignment) -> Phrase:
+    text = f"{describe_replica(replica)} is stopped, and only you may delete its directory: {replica.reason}"
+    return Phrase(text, ["kept", replica.gid == CONTROLLERS, Quotation(replica.reason)], [replica.address])
 
 
 def _idle_node_note(listed: pb.NodeList, status: pb.NodeStatus, has_successor: bool) -> str:
@@ -182,18 +189,21 @@ def node_problems(
     `recover` has given up. `rejections` are those of the caller's own requests, by address.
     """
     found: list[Problem] = []
-    explained: set[str] = set()  # The controllers' own texts for which a more helpful one is shown.
+    new_disks: dict[str, str] = {}  # The address of each reported problem about a new disk, by its text.
+    explained: set[str] = set()  # The addresses whose new disks have a more helpful text than the reported one.
     successors = _successors(listed)
     for status in _present(listed):
         node = status.node
         certificate_problem = _certificate_problem(status, rejections or {})
-        reported = list(status.problems)
+        reported = problems_of(status)
         if certificate_problem is not None:
             found.append(certificate_problem)
             # The controllers may know only that their calls fail, and would blame a firewall.
-            reported = [text for text in reported if NO_REPLY_TO_CALLS not in text]
+            reported = [each for each in reported if each.kind != pb.NodeStatus.NO_REPLY_TO_CALLS]
+        new_disks |= {each: node.address for each in reported if each.kind == pb.NodeStatus.NEW_DISK}
         # Several nodes may report the same old machine.
-        found += [Problem(ProblemKind.NODE, text) for text in reported if text not in found]
+        quoted = [Problem(ProblemKind.NODE, Quotation(each)) for each in reported]
+        found += [problem for problem in quoted if problem not in found]
         disk = listed_disk(listed, status, abandoned, leaderless)
         pod = pod_of(node.address)
         successor = successors.get(node.address)
@@ -202,7 +212,7 @@ def node_problems(
             text = f"node {node.address} has returned without its old disk. {empty_node_advice(disk, pod)}"
             condition = "If the disk is lost for good, " if disk.may_help else ""
             remedy = f"{condition}{_decommission(status)} lets the new one get replicas"
-            explained.add(f"node {node.address} {NEW_DISK}")
+            explained.add(node.address)
         elif _is_silent(status) and _has_replicas(status) and certificate_problem is None:
             text = _describe_silence(status, running, disk, pod)
             if has_revocations and disk.may_help:
@@ -217,7 +227,7 @@ def node_problems(
         if not is_stuck and node.state != pb.Node.DRAINING:
             text += f". {remedy}"
         found.append(Problem(ProblemKind.NODE, text, node.address))
-    return [problem for problem in found if problem not in explained]
+    return [problem for problem in found if new_disks.get(problem) not in explained]
 
 
 def _needs_machine(listed: pb.NodeList, silent: pb.NodeStatus) -> bool:

@@ -36,7 +36,10 @@ from shardkv.wire.util.address import split_address
 
 
 def recovery_problems(overview: Overview) -> list[Problem]:
-    """The last resorts, in the order in which they must run. One step covers all replicas of a node."""
+    """The last resorts, in the order in which they must run. One step covers all replicas of a node.
+
+    The operator needs the command of every step. So these problems have no facts, and are never folded.
+    """
     # For each node: the groups whose best survivor it has, each with all of its survivors.
     groups_by_node: dict[str, dict[Gid, list[str]]] = {}
     has_lost_controllers = False

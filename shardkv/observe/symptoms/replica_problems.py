@@ -9,11 +9,12 @@ off, so the advice to start it always has a condition.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum, auto
 from statistics import median
 from typing import Self
 
+from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.pods import any_pod
 from shardkv.observe.symptoms.tls_problems import tls_problems
 from shardkv.wire.status import CatchUp, Damage, PaceStatus, ReplicaStatus, Statuses, leader_among, reachable
@@ -81,22 +82,37 @@ class ProblemKind(StrEnum):
     UNDECIDED = auto()
 
 
-class Problem(str):
-    """A message that says what is wrong and what to do, tagged with its kind."""
+class Problem(Phrase):
+    """A message that says what is wrong and what to do, with its kind and its subject."""
 
     kind: ProblemKind
     gid: int | None = None  # The affected group, if there is exactly one.
     address: str = ""  # The affected replica or node, if there is exactly one.
 
-    def __new__(cls, kind: ProblemKind, text: str, address: str = "") -> Self:
-        problem = super().__new__(cls, text)
+    def __new__(
+        cls,
+        kind: ProblemKind,
+        text: str,
+        address: str = "",
+        *,
+        facts: Iterable[Hashable] = (),
+        addresses: Iterable[str] = (),
+    ) -> Self:
+        """`facts` tell problems of one kind apart. `addresses` has the named processes besides `address`."""
+        problem = super().__new__(cls, text, facts, [address, *addresses] if address else addresses)
         problem.kind = kind
         problem.address = address
         return problem
 
-    def with_prefix(self, prefix: str) -> Problem:
-        """The same problem with a prefix, which usually names the affected process."""
-        return Problem(self.kind, f"{prefix}{self}")
+    def topic(self) -> Hashable:
+        # A fault of the controllers matters more than that of any one group, so it is never one among many.
+        return self.kind, self.gid == 0, super().topic()
+
+    def with_prefix(self, prefix: str, address: str = "") -> Problem:
+        """The same problem with a prefix. If that names the affected process, `address` is its address."""
+        problem = Problem(self.kind, f"{prefix}{self}", address or self.address, facts=[self])
+        problem.gid = self.gid
+        return problem
 
 
 # ---- Problems of one replica
@@ -108,18 +124,20 @@ def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool 
     has_leader = leader_among(replicas.values()) is not None
     found = []
     if status.space != "ENOUGH":
-        found.append(Problem(ProblemKind.SPACE, f" {_describe_space(status)}. {FREE_SPACE}"))
+        space = _describe_space(status)
+        found.append(Problem(ProblemKind.SPACE, f" {space}. {FREE_SPACE}", facts=[space]))
     if not status.knows_users:
         found.append(Problem(ProblemKind.NO_USERS, f" {NO_USERS}"))
     if disk_hangs(status):
-        text = f": {status.disk}, {_effect_of_hang(status, replicas)}. Replace the disk if this lasts"
-        found.append(Problem(ProblemKind.DISK_HANGS, text))
+        effect = _effect_of_hang(status, replicas)
+        text = f": {status.disk}, {effect}. Replace the disk if this lasts"
+        found.append(Problem(ProblemKind.DISK_HANGS, text, facts=[effect]))
     found += [
         Problem(ProblemKind.CONNECTIONS, f" {text}: raise its limit of open files")
         for text in _connection_limits(status)
     ]
     found += [
-        Problem(ProblemKind.CERTIFICATE, f" {text}")
+        Problem(ProblemKind.CERTIFICATE, f" {text}", facts=[text])
         for text in tls_problems(status.certificates, status.wall_ms / 1000)
     ]
     disk_problems = _disk_identity_problems(status, has_leader, has_nodes, bool(any_pod(replicas)))
@@ -133,7 +151,7 @@ def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool 
             f" is {lag:,} entries behind. It catches up by itself; "
             f"if the number grows, its disk or network is too slow: {relocation_advice(has_nodes)}"
         )
-        found.append(Problem(ProblemKind.BEHIND, text))
+        found.append(Problem(ProblemKind.BEHIND, text, facts=["lag"]))
     return found
 
 
@@ -164,7 +182,7 @@ def _effect_of_hang(status: ReplicaStatus, replicas: Statuses) -> str:
     return "but another replica leads"
 
 
-def _blocking_voters(member: ReplicaStatus, replicas: Statuses) -> list[str]:
+def _blocking_voters(member: ReplicaStatus, replicas: Statuses) -> list[Phrase]:
     """Describe each voter that is unreachable or has a hung disk. Empty if the other voters are a majority."""
     by_number = {str(status.replica): status for status in reachable(replicas).values()}
     for voters in (member.members.voters, member.members.outgoing):
@@ -172,18 +190,20 @@ def _blocking_voters(member: ReplicaStatus, replicas: Statuses) -> list[str]:
         for number, address in voters.items():
             name = address or f"replica {number}"
             if number not in by_number:
-                reasons.append(f"{name} does not answer")
+                reasons.append(Phrase(f"{name} does not answer", ["silent"], [address]))
             elif disk_hangs(by_number[number]):
-                reasons.append(f"the disk of {name} hangs")
+                reasons.append(Phrase(f"the disk of {name} hangs", ["hangs"], [address]))
         if reasons and 2 * len(reasons) >= len(voters):
             return reasons
     return []
 
 
-def _describe_space(status: ReplicaStatus) -> str:
+def _describe_space(status: ReplicaStatus) -> Phrase:
     if status.volume and status.volume.scarce_inodes is not None:
-        return f"has {plural(status.volume.scarce_inodes, 'inode')} left on its disk ({status.space})"
-    return f"has {format_size(status.free_bytes, 'MB', decimals=0)} left on its disk ({status.space})"
+        resource, left = "inodes", plural(status.volume.scarce_inodes, "inode")
+    else:
+        resource, left = "bytes", format_size(status.free_bytes, "MB", decimals=0)
+    return Phrase(f"has {left} left on its disk ({status.space})", [resource, status.space])
 
 
 def _connection_limits(status: ReplicaStatus) -> Iterator[str]:
@@ -219,7 +239,7 @@ def _disk_identity_problems(
         return f"{text}: `shardkv admin member replace {gid} {node} {node}=HOST:PORT`"
 
     if disks.is_given_up:
-        yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {given_up(replica)}")
+        yield Problem(ProblemKind.GIVEN_UP, f"takes no part: {given_up(replica)}", facts=["own"])
     elif status.has_wrong_disk and not has_leader and not has_nodes:
         yield Problem(
             ProblemKind.DISK_LOST,
@@ -237,12 +257,12 @@ def _disk_identity_problems(
             f"they come from disk {incarnation}, but the group knows another disk. Start that replica on its "
             "old directory, or accept the new disk"
         )
+        drops = f"drops messages from replica {node}"
         if int(node) in disks.given_up:
-            yield Problem(ProblemKind.GIVEN_UP, f"drops messages from replica {node}: {given_up(node)}")
+            yield Problem(ProblemKind.GIVEN_UP, f"{drops}: {given_up(node)}", facts=["peer"])
         else:
-            yield Problem(
-                ProblemKind.OTHER_DISK, f"drops messages from replica {node}: {other_disk(node, text)}"
-            )
+            advice = other_disk(node, text)
+            yield Problem(ProblemKind.OTHER_DISK, f"{drops}: {advice}", facts=["peer", advice])
 
 
 def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None) -> list[Problem]:
@@ -264,7 +284,7 @@ def stale_users_problems(status: ReplicaStatus, controller: ReplicaStatus | None
         "and reject new ones. Make sure that it can reach the controllers at "
         f"{', '.join(controller.members.voters.values())}, and read its log"
     )
-    return [Problem(ProblemKind.OLD_USERS, text)]
+    return [Problem(ProblemKind.OLD_USERS, text, facts=["outdated"])]
 
 
 def corruption_problems(status: ReplicaStatus) -> list[Problem]:
@@ -272,31 +292,33 @@ def corruption_problems(status: ReplicaStatus) -> list[Problem]:
     found = []
     corruption = status.damage or Damage()
     if corruption.state_lost:
-        found.append(
-            Problem(ProblemKind.DAMAGED, f"{_last_corruption(corruption)}; {describe_repair(corruption)}")
-        )
+        finding, repair = _last_corruption(corruption), describe_repair(corruption)
+        found.append(Problem(ProblemKind.DAMAGED, f"{finding}; {repair}", facts=[finding, repair]))
     if corruption.suspect_disk:
         text = "corruption keeps recurring, probably because of the disk: replace the disk"
         found.append(Problem(ProblemKind.SUSPECT_DISK, text))
     return found
 
 
-def _last_corruption(corruption: Damage) -> str:
+def _last_corruption(corruption: Damage) -> Phrase:
     last = corruption.last
-    return f"{last.file} was found corrupt at {format_time(last.found_ms)} ({last.why})"
+    text = f"{last.file} was found corrupt at {format_time(last.found_ms)} ({last.why})"
+    return Phrase(text, [Quotation(last.file), Quotation(last.why)])
 
 
 def describe_repair(corruption: Damage) -> str:
     """Describe the progress of the repair of a corrupt state, or what the repair is waiting for."""
     if corruption.refused:
         source = f"of replica {corruption.repairing_from} " if corruption.percent is not None else ""
-        return (
+        text = (
             f"the snapshot {source}cannot be installed: {corruption.refused}. Free some space. The "
             "quarantined files use space too: if another replica is intact, delete `*.damaged` in the data "
             "directory"
         )
+        return Phrase(text, ["rejected", bool(source), Quotation(corruption.refused)])
     if corruption.percent is not None:
-        return f"being repaired from replica {corruption.repairing_from}, {corruption.percent} %"
+        text = f"being repaired from replica {corruption.repairing_from}, {corruption.percent} %"
+        return Phrase(text, ["repairing"])
     if corruption.leader:
         return "waiting for the leader's snapshot"
     if corruption.alone:
@@ -314,6 +336,7 @@ def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
     number = next((node for node, at in leader.members.voters.items() if at == address), "")
     if not number:
         return START_IF_STOPPED
+    # Each replica has its own command, so this text has no facts, and is never folded.
     return (
         f"{START_IF_STOPPED}. If its disk is lost, start it on an empty directory, then run "
         f"`shardkv admin member replace {leader.gid} {number} {number}={address}`"
@@ -336,7 +359,7 @@ def election_advice(replicas: Statuses) -> str:
     newest = max(reachable(replicas).values(), key=lambda status: status.log_position, default=None)
     reasons = _blocking_voters(newest, replicas) if newest else []
     if reasons:
-        return f"an election needs a majority, but {', and '.join(reasons)}"
+        return Phrase(f"an election needs a majority, but {', and '.join(reasons)}", reasons)
     return "wait some seconds for an election. If it fails, check the network and the replicas' logs"
 
 
@@ -352,6 +375,8 @@ def unseen_leader_problem(name: str, follower: ReplicaStatus) -> Problem:
         f"{name} has no leader that replies to this machine, but a replica still follows {follower.leader}. If "
         "that has just failed, wait some seconds for an election. Otherwise only the link from here is broken, "
         "so clients on this machine can read, but not write: repair the link",
+        facts=["unseen"],
+        addresses=[follower.leader],
     )
 
 
@@ -363,13 +388,14 @@ def no_leader_problem(name: str, gid: int, replicas: Statuses) -> Problem:
         text = f"{name} has no leader that replies: start its replicas ({addresses}) if they have stopped"
         if gid:
             text += f". If all of their disks are lost, {lost_group_advice(gid)}"
-        return Problem(ProblemKind.SILENT_GROUP, text)
+        return Problem(ProblemKind.SILENT_GROUP, text, facts=["silent"], addresses=replicas)
     survivor = max(intact, key=lambda address: intact[address].log_position)
     voters = intact[survivor].members.voters
     present = {str(status.replica) for status in intact.values()}
     lost = [address or f"replica {node}" for node, address in voters.items() if node not in present]
     if not lost or 2 * len(lost) < len(voters):
-        return Problem(ProblemKind.NO_LEADER, f"{name} has no leader that replies: {election_advice(replicas)}")
+        advice = election_advice(replicas)
+        return Problem(ProblemKind.NO_LEADER, f"{name} has no leader that replies: {advice}", facts=[advice])
     verb, pronoun = ("is", "it") if len(lost) == 1 else ("are", "them")
     return Problem(
         ProblemKind.NO_MAJORITY,
@@ -377,6 +403,8 @@ def no_leader_problem(name: str, gid: int, replicas: Statuses) -> Problem:
         f"without the old disk. Start or restart {pronoun} on the old data. Only if that is lost for good, "
         f"stop the replica at {survivor}, which has the newest log, run `shardkv recover DATA "
         f"--writes-may-be-lost --address {survivor}` on its directory, and start it again",
+        facts=["recover"],
+        addresses=[*lost, survivor],
     )
 
 
@@ -401,8 +429,8 @@ def commit_blocker(name: str, replicas: Statuses) -> str:
             for node, address in unable.items():
                 who = address or f"replica {node}"
                 what = _describe_space(by_number[node]) if node in by_number else "does not answer"
-                reasons.append(f"{who} {what}")
-            return f"{name} accepts no writes, not even deletes: {'; '.join(reasons)}"
+                reasons.append(with_prefix(f"{who} ", what, addresses=[address]))
+            return Phrase(f"{name} accepts no writes, not even deletes: {'; '.join(reasons)}", reasons)
     return ""
 
 
@@ -415,7 +443,7 @@ def single_voter_problems(name: str, gid: int, leader: ReplicaStatus | None) -> 
         "data. Start new replicas on empty directories with --join, and add each: `shardkv admin member add "
         f"{gid} {leader.lost_replicas[0]}=HOST:PORT`"
     )
-    return [Problem(ProblemKind.ONE_REPLICA, text)]
+    return [Problem(ProblemKind.ONE_REPLICA, text, facts=["recovered"])]
 
 
 def catch_up_problems(name: str, leader: ReplicaStatus | None, replicas: Statuses) -> list[Problem]:
@@ -427,7 +455,7 @@ def catch_up_problems(name: str, leader: ReplicaStatus | None, replicas: Statuse
         reason = catch_up_obstacle(leader.catching_up.get(node), replicas.get(address))
         if reason:
             text = f"{name}: replica {node} at {address} cannot catch up: {reason}"
-            found.append(Problem(ProblemKind.BEHIND, text))
+            found.append(Problem(ProblemKind.BEHIND, text, address, facts=["obstacle", reason]))
     return found
 
 
@@ -437,22 +465,25 @@ def catch_up_obstacle(progress: CatchUp | None, status: ReplicaStatus | None) ->
         return ""
     failures = progress.failed_snapshots
     if failures and status and status.snapshot_rejection:
-        return f"it rejects the snapshot: {status.snapshot_rejection}"
+        return with_prefix("it rejects the snapshot: ", Quotation(status.snapshot_rejection), ["rejected"])
     if failures and status and status.space == "FULL":
-        return f"it {_describe_space(status)}. {FREE_SPACE}"
+        space = _describe_space(status)
+        return Phrase(f"it {space}. {FREE_SPACE}", [space])
     if failures > 1:
-        return f"{failures} transfers of a snapshot have failed. Check that it runs, and read its log"
-    return progress.reason
+        text = f"{failures} transfers of a snapshot have failed. Check that it runs, and read its log"
+        return Phrase(text, ["failures"])
+    return Quotation(progress.reason)
 
 
-def _describe_catch_up(node: str, progress: CatchUp) -> str:
+def _describe_catch_up(node: str, progress: CatchUp) -> Phrase:
     if not progress.is_sending:
-        return f"replica {node} is catching up, and lacks {progress.lag_entries:,} entries"
+        return Phrase(f"replica {node} is catching up, and lacks {progress.lag_entries:,} entries", ["lags"])
     if progress.snapshot_bytes is None:
-        return f"replica {node} gets a snapshot once the leader has verified it"
+        return Phrase(f"replica {node} gets a snapshot once the leader has verified it", ["verifying"])
     sent, total = progress.sent_bytes or 0, progress.snapshot_bytes
     percent = 100 * sent // max(1, total)
-    return f"replica {node} has received {percent} % of a snapshot of {format_size(total, 'MB')}"
+    text = f"replica {node} has received {percent} % of a snapshot of {format_size(total, 'MB')}"
+    return Phrase(text, ["receiving"])
 
 
 def clock_problems(name: str, statuses: Mapping[str, ReplicaStatus]) -> list[Problem]:
@@ -467,7 +498,7 @@ def clock_problems(name: str, statuses: Mapping[str, ReplicaStatus]) -> list[Pro
                 f"{name}: the wall clock of {address} is {abs(skew_ms) / 1000:,.0f} s {direction} those of the "
                 "others: set it right"
             )
-            found.append(Problem(ProblemKind.CLOCK, text))
+            found.append(Problem(ProblemKind.CLOCK, text, address, facts=[direction]))
     return found
 
 
@@ -480,11 +511,11 @@ def map_problems(controllers: Statuses) -> list[Problem]:
             "them, and serve meanwhile: run `shardkv admin rebuild-map`"
         )
         return [Problem(ProblemKind.MAP_IN_DOUBT, text)]
-    foreign = {group.gid: ", ".join(group.addresses) for status in statuses for group in status.strangers}
+    foreign = {group.gid: group.addresses for status in statuses for group in status.strangers}
     if not foreign or any(status.has_map for status in statuses):
         has_nodes = any(status.has_nodes for status in statuses)
         return [_foreign_group_problem(gid, addresses, has_nodes) for gid, addresses in sorted(foreign.items())]
-    groups = "; ".join(f"group {gid} at {addresses}" for gid, addresses in sorted(foreign.items()))
+    groups = "; ".join(f"group {gid} at {', '.join(addresses)}" for gid, addresses in sorted(foreign.items()))
     text = (
         f"the controllers do not have the map that these groups follow: {groups}. If the controllers' disks "
         "are lost, run `shardkv admin rebuild-map`, which rebuilds the map from the groups. Do not join a "
@@ -493,7 +524,7 @@ def map_problems(controllers: Statuses) -> list[Problem]:
     return [Problem(ProblemKind.LOST_MAP, text)]
 
 
-def _foreign_group_problem(gid: int, addresses: str, has_nodes: bool) -> Problem:
+def _foreign_group_problem(gid: int, addresses: Sequence[str], has_nodes: bool) -> Problem:
     if has_nodes:
         advice = "Unless it is paused, the planner stops the group, and keeps its directories"
     else:
@@ -501,8 +532,9 @@ def _foreign_group_problem(gid: int, addresses: str, has_nodes: bool) -> Problem
             "If it has no keys that are missing here, stop it, move its directories away, start it on empty "
             f"ones, and run `shardkv admin join {gid} ADDRESSES`"
         )
-    text = f"group {gid} at {addresses} follows another map than the controllers, so it takes no part"
-    return Problem(ProblemKind.OTHER_MAP, f"{text}. {advice}")
+    where = ", ".join(addresses)
+    text = f"group {gid} at {where} follows another map than the controllers, so it takes no part"
+    return Problem(ProblemKind.OTHER_MAP, f"{text}. {advice}", facts=["foreign"], addresses=addresses)
 
 
 # ---- Notes
@@ -510,38 +542,44 @@ def _foreign_group_problem(gid: int, addresses: str, has_nodes: bool) -> Problem
 
 def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
     """Format the notes about one replica."""
-    lines = []
+    lines: list[str] = []
     corruption, truncation = status.damage, status.log_cut
     if corruption and not corruption.state_lost:
         last = corruption.last
         if _is_recent(corruption.now_ms, last.repaired_ms):
+            finding = _last_corruption(corruption)
             source = f" from replica {last.repaired_from}" if last.repaired_from else " from its log"
-            lines.append(f"{_last_corruption(corruption)}; repaired{source} at {format_time(last.repaired_ms)}")
+            text = f"{finding}; repaired{source} at {format_time(last.repaired_ms)}"
+            lines.append(Phrase(text, ["repaired", finding, bool(last.repaired_from)]))
     if truncation and _is_recent(status.wall_ms, truncation.at_ms):
-        lines.append(
+        text = (
             f"its start at {format_time(truncation.at_ms)} cut {truncation.bytes:,} bytes of an "
             "unfinished write from the end of its log, as after a crash (corruption there looks the same, "
             "and the leader resends what is missing)"
         )
-    lines += [
-        f"replica {node} had lost the end of its log, entry {index:,} and perhaps more, after it had "
-        "acknowledged it. The leader has sent it again; replace that replica's disk, then run "
-        + ("`shardkv status`" if has_nodes else "`shardkv admin member replace`")
-        for node, index in status.forgot.items()
-    ]
+        lines.append(Phrase(text, ["truncated"]))
+    for node, index in status.forgot.items():
+        command = "`shardkv status`" if has_nodes else "`shardkv admin member replace`"
+        text = (
+            f"replica {node} had lost the end of its log, entry {index:,} and perhaps more, after it had "
+            f"acknowledged it. The leader has sent it again; replace that replica's disk, then run {command}"
+        )
+        lines.append(Phrase(text, ["lost_entries"]))
     lines += [_describe_catch_up(node, progress) for node, progress in status.catching_up.items()]
     preferred = status.preferred_leader
     if status.is_leader and preferred not in (0, status.replica):
-        lines.append(f"replica {preferred} is preferred as the leader, and takes over once it is up to date")
+        text = f"replica {preferred} is preferred as the leader, and takes over once it is up to date"
+        lines.append(Phrase(text, ["preferred_leader"]))
     late = status.expiry_late_ms // 1000
     if late >= LATE_EXPIRY_SECONDS:
-        lines.append(f"keys expire {late} s late, because many are due at once")
+        lines.append(Phrase(f"keys expire {late} s late, because many are due at once", ["late_expiry"]))
     window = status.watch_window_seconds
     if window is not None and window < SHORT_WINDOW_SECONDS and status.watchers:
-        lines.append(
+        text = (
             f"it buffers the changes of the last {window} s only, because there are so many: a watcher that is "
             "disconnected for longer must read all of its keys again"
         )
+        lines.append(Phrase(text, ["short_window"]))
     return lines
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, disk_hangs, relocation_advice
 from shardkv.raft.protocol.handover import DESCRIPTIONS, Reason
 from shardkv.wire.status import (
@@ -75,15 +76,15 @@ def slow_problems(name: str, replicas: Statuses, has_nodes: bool) -> list[Proble
         # A saturated link may also have a long RTT, which would only repeat the problem.
         links += _saturated_links(leader, replicas) or _slow_links(leader, replicas)
     return [
-        *(Problem(ProblemKind.SLOW_DISK, f"{name}: {text}") for text in disks),
-        *(Problem(ProblemKind.SLOW_LINK, f"{name}: {text}") for text in links),
+        *(Problem(ProblemKind.SLOW_DISK, f"{name}: {text}", facts=[text]) for text in disks),
+        *(Problem(ProblemKind.SLOW_LINK, f"{name}: {text}", facts=[text]) for text in links),
     ]
 
 
 def slow_notes(replicas: Statuses) -> list[str]:
     """Describe recent handovers, slowed writers, and followers that are far away or have a slow link."""
-    lines = [
-        f"{address} {_describe_handover(pace.gave_way)}"
+    lines: list[str] = [
+        _describe_handover(address, pace.gave_way)
         for address, pace in _paces(replicas).items()
         if pace.gave_way and pace.gave_way.reason != Reason.LINK
     ]
@@ -92,17 +93,19 @@ def slow_notes(replicas: Statuses) -> list[str]:
     min_rtts = {address: link.min_rtt_seconds for address, link in _links(replicas).items()}
     for address, seconds in min_rtts.items():
         if _is_outlier(seconds, _others(min_rtts, address), OPTIONS.link_margin_seconds):
-            lines.append(
+            text = (
                 f"{address} is far from its leader, or has a slow link: a round trip takes at least "
                 f"{_compare(min_rtts, address)}"
             )
+            lines.append(Phrase(text, ["far"], [address]))
     return lines
 
 
 def _describe_slowed_writes(slowed: SlowedWrites) -> str:
     match slowed.reason:
         case "migration":
-            return f"writes to shard {slowed.shard} are slowed until its move has caught up with them"
+            text = f"writes to shard {slowed.shard} are slowed until its move has caught up with them"
+            return Phrase(text, ["slowed"])
         case "expiry":
             return "bulk writes with TTLs are slowed to the rate at which keys can expire"
         case "compaction":
@@ -128,13 +131,18 @@ def _slow_syncs(replicas: Statuses, has_nodes: bool) -> list[str]:
             slow.append(address)
     if len(slow) > 1 and len(slow) == len(reachable(replicas)):
         figures = ", ".join(f"{_format(seconds)} at {address}" for address, seconds in syncs.items())
-        return [
+        text = (
             f"all disks are slow: a sync takes {figures}. Every write waits for that, whichever replica "
             "leads. Reduce the load on these disks, or use faster ones"
-        ]
+        )
+        return [Phrase(text, ["all_syncs"], syncs)]
     return [
-        f"{address} has a slow disk: a sync takes {_compare(syncs, address)}. Check the disk and what else "
-        f"uses it. If this lasts, {relocation_advice(has_nodes)}"
+        Phrase(
+            f"{address} has a slow disk: a sync takes {_compare(syncs, address)}. Check the disk and what else "
+            f"uses it. If this lasts, {relocation_advice(has_nodes)}",
+            ["sync"],
+            [address],
+        )
         for address in slow
     ]
 
@@ -143,13 +151,14 @@ def _slow_reads(replicas: Statuses) -> list[str]:
     """Describe the replicas whose committed entries wait long to be applied, usually for disk reads."""
     paces = _paces(replicas)
     waits = {address: pace.apply_seconds for address, pace in paces.items()}
-    texts = []
+    texts: list[str] = []
     for address, pace in paces.items():
         if pace.apply_seconds - _loop_delay(pace) > OPTIONS.max_apply_seconds:
-            texts.append(
+            text = (
                 f"{address} is slow to apply committed entries: they wait {_compare(waits, address)}. The "
                 "usual cause is a disk whose reads are slow or hang: check the disk, and read the replica's log"
             )
+            texts.append(Phrase(text, ["apply"], [address]))
     return texts
 
 
@@ -162,11 +171,12 @@ def _narrow_uplinks(replicas: Statuses) -> list[str]:
     A follower sends little, so only such a handover shows that its uplink is narrow. A long RTT causes the same
     `Reason.LINK`, and this does not tell the two apart, so the advice names both.
     """
-    return [
-        f"{address} {_describe_handover(pace.gave_way)}. Its links were slow: check their bandwidth and RTT"
+    handovers = [
+        _describe_handover(address, pace.gave_way)
         for address, pace in _paces(replicas).items()
         if pace.gave_way and pace.gave_way.reason == Reason.LINK
     ]
+    return [Phrase(f"{each}. Its links were slow: check their bandwidth and RTT", [each]) for each in handovers]
 
 
 def _saturated_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
@@ -179,16 +189,22 @@ def _saturated_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
     shared_seconds = min((link.saturated_seconds for link in links.values()), default=0.0)
     if shared_seconds > OPTIONS.max_saturated_seconds:
         # The leader cannot always give way, as when a follower is down.
-        return [
+        text = (
             f"the leader {leader.leader} has narrow links: those to all reachable followers have been "
             f"saturated for {shared_seconds:,.0f} s. Check the bandwidth, beginning at the leader's uplink"
-        ]
+        )
+        return [Phrase(text, ["all_saturated"], [leader.leader])]
     if shared_seconds:
         return []  # No follower stands out, because a transfer has begun to fill all links.
     return [
-        f"{address} has a slow link from its leader: it has been saturated for {link.saturated_seconds:,.0f} "
-        f"s, and the replica lacks {max(0, leader.last_index - statuses[address].last_index):,} entries. Check "
-        "the bandwidth between them"
+        Phrase(
+            f"{address} has a slow link from its leader: it has been saturated for "
+            f"{link.saturated_seconds:,.0f} s, and the replica lacks "
+            f"{max(0, leader.last_index - statuses[address].last_index):,} entries. Check the bandwidth "
+            "between them",
+            ["saturated"],
+            [address],
+        )
         for address, link in links.items()
         if link.saturated_seconds > OPTIONS.max_saturated_seconds
     ]
@@ -204,13 +220,18 @@ def _slow_links(leader: ReplicaStatus, replicas: Statuses) -> list[str]:
     rtts = {address: link.rtt_seconds for address, link in links.items()}
     if len(slow) > 1 and len(slow) == len(links):
         figures = ", ".join(f"{_format(seconds)} to {address}" for address, seconds in rtts.items())
-        return [
+        text = (
             f"the leader {leader.leader} has slow links to all followers: a round trip takes {figures}. Check "
             "the network, beginning at the leader"
-        ]
+        )
+        return [Phrase(text, ["all_rtts"], [leader.leader, *rtts])]
     return [
-        f"{address} has a slow link to its leader: a round trip takes {_compare(rtts, address)}, and took "
-        f"{_format(links[address].min_rtt_seconds)} at best. Check the network between them"
+        Phrase(
+            f"{address} has a slow link to its leader: a round trip takes {_compare(rtts, address)}, and took "
+            f"{_format(links[address].min_rtt_seconds)} at best. Check the network between them",
+            ["rtt"],
+            [address],
+        )
         for address in slow
     ]
 
@@ -263,13 +284,14 @@ def _compare(waits: Mapping[str, float], address: str) -> str:
     return f"{own} (others: {others})" if others else own
 
 
-def _describe_handover(handover: GaveWay) -> str:
+def _describe_handover(address: str, handover: GaveWay) -> Phrase:
     descriptions = {reason.value: text for reason, text in DESCRIPTIONS.items()}
     awaited = descriptions.get(handover.reason, handover.reason)  # A later release may have more reasons.
-    return (
-        f"gave up the leadership {handover.age_seconds:,.0f} s ago, after waiting up to "
+    text = (
+        f"{address} gave up the leadership {handover.age_seconds:,.0f} s ago, after waiting up to "
         f"{_format(handover.wait_seconds)} for {awaited}"
     )
+    return Phrase(text, ["handover", handover.reason], [address])
 
 
 def _format(seconds: float) -> str:

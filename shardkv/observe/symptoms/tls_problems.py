@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from shardkv.observe.symptoms.phrases import Phrase, Quotation
 from shardkv.wire.security.renewal_advice import describe_expiry, expiry_warnings
 from shardkv.wire.status import Certificates
 
@@ -14,11 +15,13 @@ def tls_problems(files: Certificates, now: float) -> Iterator[str]:
     `now` is the Unix time in seconds by that process's clock.
     """
     if files.problem:
-        yield (
+        text = (
             f"cannot use its new TLS files, so the old ones stay in use: {files.problem}. "
             "Correct or renew its TLS files"
         )
+        yield Phrase(text, ["unusable", Quotation(files.problem)])
     if files.defect:
-        yield f"uses TLS files that its peers or clients reject: {files.defect}"
+        text = f"uses TLS files that its peers or clients reject: {files.defect}"
+        yield Phrase(text, ["rejected", Quotation(files.defect)])
     for warning in expiry_warnings(files, now):
         yield f"has a {warning.what} that {describe_expiry(warning.expires_at, now)}: {warning.advice}"

@@ -1,0 +1,132 @@
+"""Problems and notes are grouped and filtered by their data, whatever their sentences say."""
+
+from __future__ import annotations
+
+import pytest
+
+from shardkv.observe.diagnosing.diagnosis import notes, problems
+from shardkv.observe.diagnosing.folding import fold_lines, fold_problems
+from shardkv.observe.diagnosing.migrations import describe_migrations
+from shardkv.observe.diagnosing.node_summary import node_problems
+from shardkv.observe.symptoms import replica_problems
+from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
+from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes.problems import problems_of
+from shardkv.web.document import page_json
+from shardkv.wire.calls import Reason, Rejection
+from tests.observe.repeated_faults import FAULTS, FaultyCluster
+
+DIGITS_AS_LETTERS = str.maketrans("0123456789", "abcdefghij")
+
+
+def overview_with(fault, groups):
+    cluster = FaultyCluster(groups)
+    cluster.faults[cluster.hosts[0]] = fault
+    return cluster.overview()
+
+
+def messages(overview):
+    return problems(overview), notes(overview) + describe_migrations(overview)
+
+
+def count_folded(overview, found, lines):
+    return len(fold_problems(overview, found)), len(fold_lines(overview, lines))
+
+
+def reworded(message, text):
+    """A message with the same data, and another sentence."""
+    other = str.__new__(type(message), text)
+    vars(other).update(vars(message))
+    return other
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_rewording_changes_no_grouping(fault):
+    overview = overview_with(fault, groups=15)
+    found, lines = messages(overview)
+    expected = count_folded(overview, found, lines)
+    assert sum(expected) < len(found) + len(lines)
+    # After the first rewording, no two sentences are alike. After the second, all are.
+    for reword in (lambda text: text.translate(DIGITS_AS_LETTERS), lambda text: "something is wrong"):
+        other_found = [reworded(each, reword(each)) for each in found]
+        other_lines = [reworded(each, reword(each)) for each in lines]
+        assert count_folded(overview, other_found, other_lines) == expected
+
+
+def test_a_figure_may_be_written_in_any_way(monkeypatch):
+    monkeypatch.setattr(
+        replica_problems, "format_size", lambda size, *_, **__: str(size).translate(DIGITS_AS_LETTERS)
+    )
+    overview = overview_with("low space", groups=15)
+    (problem,) = fold_problems(overview, problems(overview))
+    assert " has baaaaaaa left " in problem and problem.endswith("14 similar problems of groups 2-15")
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("fault", FAULTS)
+def test_ten_times_the_groups_give_no_more_lines(fault):
+    small, large = overview_with(fault, groups=15), overview_with(fault, groups=150)
+    assert count_folded(large, *messages(large)) == count_folded(small, *messages(small))
+
+
+def test_different_causes_of_one_kind_stay_apart():
+    cluster = FaultyCluster(10)
+    cluster.extra = {gid: {"space": "LOW"} for gid in range(1, 5)} | {5: {"space": "FULL"}}
+    overview = cluster.overview()
+    shown = [each for each in fold_problems(overview, problems(overview)) if each.kind is ProblemKind.SPACE]
+    assert (sum("(LOW)" in each for each in shown), sum("(FULL)" in each for each in shown)) == (3, 3)
+
+
+def test_a_prefix_keeps_the_subject():
+    problem = Problem(ProblemKind.SPACE, "is full", "a:1")
+    problem.gid = 7
+    named = problem.with_prefix("it ")
+    assert (named, named.kind, named.gid, named.address) == ("it is full", ProblemKind.SPACE, 7, "a:1")
+
+
+def test_the_page_gets_the_addresses_of_the_affected_replicas():
+    cluster = FaultyCluster(2)
+    cluster.faults[cluster.hosts[0]] = "slow sync"
+    affected = [at for gid in (1, 2) for at in cluster.members[gid] if at.startswith(cluster.hosts[0])]
+    assert page_json("name", cluster.overview(), 0.0, {})["problem_addresses"] == affected
+
+
+# ---- The problems that the controllers report for a node
+
+RELEASED_NO_REPLY = "node a:1 does not reply to calls at port 1, so it gets no replicas: open its ports"
+RELEASED_NEW_DISK = "node a:1 has a new disk, and its old one is neither dead nor decommissioned yet"
+
+
+def add_node(listed, id, **fields):
+    node = pb.Node(id=id, address="a:1", state=pb.Node.ACTIVE, since=id)
+    return listed.nodes.add(node=node, **fields)
+
+
+@pytest.mark.parametrize(
+    ("text", "kinds"), [("other words", [pb.NodeStatus.NO_REPLY_TO_CALLS, 0]), (RELEASED_NO_REPLY, [])]
+)
+def test_a_known_invalid_certificate_replaces_only_the_report_of_failed_calls(text, kinds):
+    listed = pb.NodeList()
+    status = add_node(listed, 1, is_reachable=True, problems=[text, "its fan is loud"], problem_kinds=kinds)
+    status.replicas.add(gid=1, replica=1, address="a:2")
+    assert node_problems(listed) == [text, "its fan is loud"]
+    rejections = {"a:2": Rejection("its certificate has expired", Reason.INVALID_SERVER_CERTIFICATE)}
+    certificate, other = node_problems(listed, rejections=rejections)
+    assert "certificate" in certificate and other == "its fan is loud"
+
+
+@pytest.mark.parametrize(
+    ("text", "kinds"), [("other words", [pb.NodeStatus.NEW_DISK]), (RELEASED_NEW_DISK, [])]
+)
+def test_the_advice_for_a_new_disk_replaces_the_report_of_it(text, kinds):
+    listed = pb.NodeList()
+    add_node(listed, 2, is_reachable=True, problems=[text], problem_kinds=kinds)
+    assert node_problems(listed) == [text]
+    add_node(listed, 1)
+    (problem,) = node_problems(listed)
+    assert "has returned without its old disk" in problem
+
+
+def test_the_words_of_a_problem_with_a_kind_are_not_read():
+    status = pb.NodeStatus(problems=[RELEASED_NO_REPLY], problem_kinds=[pb.NodeStatus.OTHER])
+    assert [each.kind for each in problems_of(status)] == [pb.NodeStatus.OTHER]
