@@ -183,7 +183,7 @@ def test_an_old_identity_is_retired_by_its_id_because_a_live_node_has_its_addres
 
 @in_world(groups=(), controllers=1)
 async def test_the_crawl_ignores_the_controllers_of_a_node_that_has_missed_their_recovery(world):
-    async def fetch_status(dialer, address, method, timeout, payload, rejections, redirects=None):
+    async def fetch_status(dialer, address, method, timeout, payload=b"", rejections=None, redirects=None):
         if address in reports:
             redirects[address] = ""
 
