@@ -67,15 +67,15 @@ class ArchiveJob:
             if self._spared is None:
                 self._spared = await backups_to_spare(store, plan)
             schedule = Schedule(
-                controller,
-                dialer,
-                store,
-                runner.archiver,
-                new_backup,
-                plan.every_seconds,
-                plan.keep,
-                on_note,
-                self._spared,
+                controller=controller,
+                dialer=dialer,
+                store=store,
+                archiver=runner.archiver,
+                new_backup=new_backup,
+                every=plan.every_seconds,
+                keep=plan.keep,
+                on_note=on_note,
+                spared=self._spared,
             )
             await runner.run_with_schedule(schedule)
         except ExceptionGroup as failed:

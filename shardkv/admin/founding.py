@@ -78,11 +78,11 @@ class FoundingRun:
             found_cluster,
             self._dialer,
             self._session.addresses,
-            request.cluster,
-            rng,
-            request.admin,
-            make_verifier,
-            request.replace_after_seconds,
+            cluster=request.cluster,
+            rng=rng,
+            admin=request.admin,
+            make_verifier=make_verifier,
+            replace_after=request.replace_after_seconds,
             on_exposed=request.on_exposed,
         )
         founding, is_new = await retry_while_starting(attempt, self._deadline, FOUNDING_ADVICE, on_progress)

@@ -17,7 +17,7 @@ from tests.backup.scheduled_cluster import World
 )
 def test_a_small_bare_number_warns_and_spares_the_existing_backups(monkeypatch, text, is_ambiguous):
     installed, world = {}, World()
-    monkeypatch.setattr(archive, "install_archiver", lambda *arguments: installed.update(arguments[-2]))
+    monkeypatch.setattr(archive, "install_archiver", lambda options, **others: installed.update(options))
     command = f"backup archive ./b --controllers 127.0.0.1:1 --backup-every {text} --keep 3 --install"
     done = CliRunner().invoke(main, command.split())
     assert done.exit_code == 0 and ("deletes none of the backups" in done.stderr) == is_ambiguous

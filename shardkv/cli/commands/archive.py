@@ -136,7 +136,15 @@ def archive(
     if install:
         settings = {"interval": interval, "backup-every": _as_setting(backup_every), "keep": keep, "rate": rate}
         check = partial(with_session, controllers, job.try_start)
-        name = install_archiver(url, endpoint, region, key_file, given, settings, check)
+        name = install_archiver(
+            url=url,
+            endpoint=endpoint,
+            region=region,
+            key_file=key_file,
+            controllers=given,
+            options=settings,
+            check=check,
+        )
         print_result(output, {"ok": True}, f"the service {name} runs: `journalctl -u {name}` shows its log")
         return
     # Treat SIGTERM like Ctrl-C. Stored segments are complete, and the next run continues after them.
