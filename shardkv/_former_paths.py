@@ -63,6 +63,7 @@ MOVED = {
     "backup.schedule": "backup.creation.schedule",
     "backup.store": "backup.stores.store",
     "backup.watermarks": "backup.archiving.watermarks",
+    "celery.pools": "celery.internals",
     "client._async.clerk": "client.clerk",
     "client._async.keys": "client.keys",
     "client._async.namespaces": "client.namespace_api",

@@ -37,6 +37,7 @@ except ModuleNotFoundError as error:
     message = f"shardkv.celery needs the package {error.name}: {install_advice('celery')}"
     raise ModuleNotFoundError(message, name=error.name) from None
 
+from shardkv._former_paths import forward_former_paths
 from shardkv.celery.backend import Backend
 from shardkv.celery.errors import TaskBuried, TooLarge
 from shardkv.celery.masking import hide_namespaced_urls
@@ -51,3 +52,4 @@ TRANSPORT_ALIASES.setdefault("shardkv", "shardkv.celery:Transport")
 worker_init.connect(prepare_worker)
 worker_ready.connect(check_step)
 hide_namespaced_urls()
+forward_former_paths(__name__)

@@ -347,8 +347,8 @@ def celery_stays_apart(source: Source) -> Iterator[str]:
                 yield f"only applications may import {found.file}"
         elif found.top in PACKAGES and not is_celery:
             is_public = found.module == "shardkv" and found.name in ("", *shardkv.__all__)
-            # The advice on installing an extra is no part of the clerk.
-            if not is_public and found.file != "wire/util/extras.py":
+            # The advice on installing an extra and the table of former paths are no parts of the clerk.
+            if not is_public and found.file not in ("wire/util/extras.py", "shardkv/_former_paths.py"):
                 yield f"{found.module}.{found.name} is not public: import the clerk's names from shardkv"
 
 

@@ -45,8 +45,6 @@ FORMER_PATHS = {
     "wire.frames": "Limits",
     "wire.tls": "BadCertificate Tls",
 }
-# The functions of this internal module of 0.10 exist nowhere any more, so it has no present path.
-REMOVED = {"shardkv.celery.pools"}
 WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py")
 
 
@@ -128,7 +126,7 @@ def test_every_module_of_0_10_still_imports(tmp_path_factory):
         relative_name = path.removeprefix("shardkv/").replace("/", ".")
         names.add(f"shardkv.{relative_name}".removesuffix(".__init__"))
     assert {"shardkv.backup.restore_run", "shardkv.wire.auth"} < names
-    run_python("\n".join(f"import {name}" for name in sorted(names - REMOVED)))
+    run_python("\n".join(f"import {name}" for name in sorted(names)))
 
 
 @pytest.mark.processes
