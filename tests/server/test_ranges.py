@@ -67,7 +67,7 @@ async def test_calls_are_convenient_and_mistakes_raise_at_once(group: OneGroup, 
     assert repr(clerk) == "AsyncShardClerk(['c:1'], timeout=10)"
     with pytest.raises(ValueError, match="leader, any, stale"):
         await clerk.get("k", consistency="strong")  # type: ignore[call-overload]
-    for wrong in ("c:1", [], ["c"]):
+    for wrong in ("c", [], ["c"]):
         with pytest.raises(ValueError, match="host:port"):
             AsyncShardClerk(wrong, dialer=group)
     group.fate = lambda frame: Code.BUSY

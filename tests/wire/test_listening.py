@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import uvloop
 
+from shardkv.process.local_cluster import free_port_base
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
 from shardkv.wire.rpc.acceptor import ListeningSockets
 from tests.waiting import eventually
@@ -38,14 +39,13 @@ class RecordingAcceptor:
 def test_a_taken_port_leaks_nothing_and_a_free_one_accepts_both_address_families() -> None:
     async def main() -> None:
         recorder = RecordingAcceptor()
+        port = free_port_base(1)  # The kernel would choose a port that is free only in one address family.
         try:
-            other = socket.create_server(("::1", 0), family=socket.AF_INET6)
+            other = socket.create_server(("::1", port), family=socket.AF_INET6)
         except OSError:
             pytest.skip("not applicable: this machine has no IPv6")
-        with other:
-            port = other.getsockname()[1]
-            with pytest.raises(OSError, match="in use"):
-                await recorder.listening.open("", port)
+        with other, pytest.raises(OSError, match="in use"):
+            await recorder.listening.open("", port)
         await recorder.listening.open("", port)
         for number, host in enumerate(("127.0.0.1", "::1"), 1):
             with socket.create_connection((host, port)):
