@@ -8,6 +8,7 @@ from shardkv.wire.status import (
     Damage,
     DamageEvent,
     DiskIdentities,
+    Expiry,
     GaveWay,
     LogCut,
     PaceStatus,
@@ -25,6 +26,11 @@ def _damage(number, **fields):
     return {"damage": Damage(history=[event], **fields)}
 
 
+def _expiring_certificate(expires_at):
+    expiries = [Expiry(expires_at=expires_at, warn_at=0)]
+    return {"certificates": Certificates(expires_at=expires_at, expiries=expiries)}
+
+
 def _shard(number, **fields):
     return {"shards": {number: ShardStatus(epoch=1, peer=1, **fields)}}
 
@@ -40,6 +46,7 @@ FAULTS = {
     "repaired": lambda number: _damage(number),
     "given up": lambda number: {"disks": DiskIdentities(is_given_up=True)},
     "TLS files": lambda number: {"certificates": Certificates(problem=f"group-{number}.pem is empty")},
+    "certificate": lambda number: _expiring_certificate(3600 * number),
     "slow sync": lambda number: {"pace": PaceStatus(standing_sync_seconds=1 + number / 100)},
     "slow apply": lambda number: {"pace": PaceStatus(apply_seconds=5 + number)},
     "handover": lambda number: {"pace": PaceStatus(gave_way=GaveWay(reason="disk", age_seconds=number))},

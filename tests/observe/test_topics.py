@@ -13,7 +13,8 @@ from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.problems import problems_of
 from shardkv.web.document import page_json
-from shardkv.wire.calls import Reason, Rejection
+from shardkv.wire.calls import HandshakeFailed, Reason, Rejection
+from shardkv.wire.util.address import host_of
 from tests.observe.repeated_faults import FAULTS, FaultyCluster
 
 DIGITS_AS_LETTERS = str.maketrans("0123456789", "abcdefghij")
@@ -51,6 +52,19 @@ def test_rewording_changes_no_grouping(fault):
         other_found = [reworded(each, reword(each)) for each in found]
         other_lines = [reworded(each, reword(each)) for each in lines]
         assert count_folded(overview, other_found, other_lines) == expected
+
+
+def test_rejections_that_name_their_replicas_are_folded():
+    class Rejecting(FaultyCluster):
+        async def call(self, address, method, payload, timeout):
+            gid = self.gid_at.get(address)
+            if gid and host_of(address) == self.hosts[0]:
+                raise HandshakeFailed(f"replica 1 of group {gid} replied, which belongs to another cluster")
+            return await super().call(address, method, payload, timeout)
+
+    overview = Rejecting(groups=15).overview()
+    logins = [each for each in problems(overview) if each.kind is ProblemKind.LOGIN]
+    assert len(logins) == 15 and len(fold_problems(overview, logins)) == 1
 
 
 def test_a_figure_may_be_written_in_any_way(monkeypatch):

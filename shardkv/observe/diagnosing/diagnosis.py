@@ -264,7 +264,8 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
 
     for address in replicas:
         if address in logins:
-            own = [Problem(ProblemKind.LOGIN, f" {_login_problem(overview, address, logins[address])}")]
+            rejection = _login_problem(overview, address, logins[address])
+            own = [Problem(ProblemKind.LOGIN, rejection).with_prefix(" ")]
         else:
             own = _member_problems(overview, gid, address, has_nodes)
         found += [problem.with_prefix(f"{name}: {address}", address) for problem in own]
@@ -302,7 +303,8 @@ def _login_problem(overview: Overview, address: str, text: str) -> str:
     if lacks_controllers and rejection and not has_invalid_certificate(rejection):
         if rejection.reason is Reason.USERS_NOT_LOADED or rebuild_problems(overview):
             return "is running, but cannot check logins yet: the controllers need a majority and the map first"
-    return f"{text}. {overview.login_advice(address)}"
+    advice = overview.login_advice(address)
+    return Phrase(f"{text}. {advice}", [Quotation(text), advice])  # The text quotes the replica's rejection.
 
 
 def _exposed_processes(overview: Overview) -> list[Problem]:

@@ -24,4 +24,5 @@ def tls_problems(files: Certificates, now: float) -> Iterator[str]:
         text = f"uses TLS files that its peers or clients reject: {files.defect}"
         yield Phrase(text, ["rejected", Quotation(files.defect)])
     for warning in expiry_warnings(files, now):
-        yield f"has a {warning.what} that {describe_expiry(warning.expires_at, now)}: {warning.advice}"
+        text = f"has a {warning.what} that {describe_expiry(warning.expires_at, now)}: {warning.advice}"
+        yield Phrase(text, [warning.what, warning.expires_at <= now, warning.advice])
