@@ -11,7 +11,7 @@ Begin with `manifest.py`, and then read `creation/create.py`. These files are sh
     known_levels.py     rejects data whose feature level is too new
     release_0_1.py      converts the formats of release 0.1
 
-A folder imports only those files, and the folders that are listed before it:
+Within this package, a folder imports only those files, and the folders that are listed before it:
 
     stores/             the directory or S3 bucket that holds the objects, and their encryption
     history/            the format of the archive, and what it shows about the cluster's past

@@ -11,8 +11,8 @@ prints the result. No module imports a command, so what commands share is in thi
     Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
                 `node_login.py` logs in with a node's certificate.
     Printing    `output.py` formats tables and JSON, and `layout.py` wraps them for a terminal. `progress.py`
-                and `key_counter.py` show progress. `status_table.py`, `node_table.py` and `map_changes.py` each
-                print one kind of result.
+                and `key_counter.py` show progress. `status_table.py`, `node_table.py`, `map_changes.py` and
+                `departed_groups.py` each print one kind of result.
 
 Some commands need more than that:
 

@@ -3,8 +3,8 @@
 Each process reports its status on request. `collecting/` gathers those statuses into an *overview* of the
 cluster, and `diagnosing/` derives the problems and the advice that `status`, `top` and the web page show.
 
-Begin with `collecting/overview.py`, and then read `diagnosing/diagnosis.py`. A folder imports only the folders
-that are listed before it:
+Begin with `collecting/overview.py`, and then read `diagnosing/diagnosis.py`. Of the folders, each imports
+only those that are listed before it:
 
     symptoms/       the problems that the statuses of one process or one group show
     collecting/     requests the statuses, and builds the overview

@@ -5,7 +5,7 @@ a local cluster.
 command passes its options to `serving/run.py`, which checks the data directory, opens the replica, and serves.
 Begin with `serving/run.py`.
 
-The folders make up a server. Each imports only this package's own files, and the folders listed before it:
+The folders make up a server. Within this package, each imports only the files at its top, and earlier folders:
 
     directory/          the files beside a replica's log, such as its identity
     cluster_wide/       the work for which a controller calls the other processes

@@ -1,7 +1,7 @@
 """Small utilities that the client and the servers share. They depend on nothing else in shardkv.
 
-Each module stands on its own, so no data flows through the package as a whole. Look here before you write a
-mechanism that others may need too. Begin with `steps.py`, because the servers' long computations build on it.
+No data flows through the package as a whole. Look here before you write a mechanism that others may need too.
+Begin with `steps.py`, because the servers' long computations build on it.
 
     Time and rates   `backoff.py` delays retries, `limits.py` is a token bucket, and `rtt.py` estimates the
                      minimum RTT.
