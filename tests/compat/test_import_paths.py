@@ -45,7 +45,7 @@ FORMER_PATHS = {
     "wire.frames": "Limits",
     "wire.tls": "BadCertificate Tls",
 }
-WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py")
+WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py", "tests/nursery.py")
 
 
 @pytest.mark.parametrize("path", FORMER_PATHS)
