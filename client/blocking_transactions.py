@@ -153,14 +153,15 @@ class Transactions(Snapshots):
         self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]: ...
 
-    def transactional(
+    # `inspect.signature` shows this definition. It has the return type of the usual form, with parentheses.
+    def transactional(  # type: ignore[misc]
         self,
         function: Callable[..., Any] | None = None,
         /,
         *,
         attempts: int = DEFAULT_ATTEMPTS,
         timeout: float | None = None,
-    ) -> object:
+    ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]:
         """Make each call of the function run as a transaction, with retries.
 
         Write `@clerk.transactional`, with parentheses if you pass options. Do not decorate a method, which
@@ -200,7 +201,7 @@ class Transactions(Snapshots):
 
             return run
 
-        return decorate if function is None else decorate(function)
+        return decorate if function is None else decorate(function)  # type: ignore[return-value, unused-ignore]
 
     def read_atomic(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
         """Return the values that several keys had at one point in time, with None for absent keys.

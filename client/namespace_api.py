@@ -172,14 +172,18 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
         Callable[P, Awaitable[T]],
     ]: ...
 
-    def transactional(
+    # `inspect.signature` shows this definition. It has the return type of the usual form, with parentheses.
+    def transactional(  # type: ignore[misc]
         self,
         function: Callable[..., Any] | None = None,
         /,
         *,
         attempts: int = DEFAULT_ATTEMPTS,
         timeout: float | None = None,
-    ) -> object:
+    ) -> Callable[
+        [Callable[Concatenate[AsyncNamespaceTransaction[KeyT, ValueT], P], Awaitable[T]]],
+        Callable[P, Awaitable[T]],
+    ]:
         """Like `AsyncShardClerk.transactional`, but the function gets the namespace's view of it."""
 
         def decorate(
@@ -194,7 +198,7 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
 
             return run
 
-        return decorate if function is None else decorate(function)
+        return decorate if function is None else decorate(function)  # type: ignore[return-value, unused-ignore]
 
     def atomic(self) -> AsyncNamespaceAtomic[KeyT, ValueT]:
         """Return a builder for a one-shot transaction in this namespace."""

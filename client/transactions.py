@@ -150,14 +150,15 @@ class AsyncTransactions(AsyncSnapshots):
         self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[[Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]], Callable[P, Awaitable[T]]]: ...
 
-    def transactional(
+    # `inspect.signature` shows this definition. It has the return type of the usual form, with parentheses.
+    def transactional(  # type: ignore[misc]
         self,
         function: Callable[..., Any] | None = None,
         /,
         *,
         attempts: int = DEFAULT_ATTEMPTS,
         timeout: float | None = None,
-    ) -> object:
+    ) -> Callable[[Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]], Callable[P, Awaitable[T]]]:
         """Make each call of the async function run as a transaction, with retries.
 
         Write `@clerk.transactional`, with parentheses if you pass options. Do not decorate a method, which
@@ -197,7 +198,7 @@ class AsyncTransactions(AsyncSnapshots):
 
             return run
 
-        return decorate if function is None else decorate(function)
+        return decorate if function is None else decorate(function)  # type: ignore[return-value, unused-ignore]
 
     async def read_atomic(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
         """Return the values that several keys had at one point in time, with None for absent keys.

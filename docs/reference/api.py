@@ -152,7 +152,8 @@ def members_in(body: list[ast.stmt], module: ModuleType) -> dict[str, Member]:
         elif "overload" in decorators:
             overloads.setdefault(node.name, []).append(signature)
         else:
-            if result == "object" and node.name in overloads:  # Only the overloads have useful types.
+            is_vague = result == "object" or "Callable[..., Any]" in signature
+            if is_vague and node.name in overloads:  # Only the overloads have useful types.
                 signature = "\n".join(overloads[node.name])
             prefix = "@classmethod\n" if "classmethod" in decorators else ""
             found[node.name] = Member(prefix + signature, doc, is_function=True)
