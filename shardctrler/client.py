@@ -40,7 +40,7 @@ from shardkv.wire.calls import (
 from shardkv.wire.rpc import attempts
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
 from shardkv.wire.rpc.dialer import adopt_founding_of, rtt_lookup_of
-from shardkv.wire.rpc.lookups import lookup_failure, needs_lookups, prefetch, timeout_text
+from shardkv.wire.rpc.lookups import lookup_failure, needs_lookups, prefetch, timeout_text, unanswered_lookup
 from shardkv.wire.rpc.retries import Retries
 from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
 from shardkv.wire.security.auth import Login, Operator
@@ -714,7 +714,8 @@ class ControllerClient:
                 self._addresses = self.addresses
                 self._leader.choose_among(self._addresses)
             address = self._leader.address
-            left = deadline - loop.time()
+            began = loop.time()
+            left = deadline - began
             if left <= 0:
                 break
             try:
@@ -762,6 +763,9 @@ class ControllerClient:
                 self._leader.on_reply(untried.pop())
                 continue
             delay = max(failures.retry_after, with_jitter(backoff, self._rng))
+            # A wait for DNS burdens no controller. A longer backoff would only delay the calls after it.
+            has_waited = loop.time() - began >= attempt - TIMER_SLACK_SECONDS
+            if not (has_waited and unanswered_lookup(self._dialer, [address])):
+                backoff = next_delay(backoff, BACKOFF_SECONDS)
             await asyncio.sleep(max(0.0, min(delay, deadline - loop.time())))
-            backoff = next_delay(backoff, BACKOFF_SECONDS)
         raise failures.as_error()
