@@ -249,7 +249,8 @@ class HttpProxy(Proxy):
         except TimeoutError:
             if is_known and self.was_verified(login):  # Another request's check may have failed meanwhile.
                 return self.acquire_clerk(login)
-            raise CallFailed(ErrorCode.LATE, "the cluster has not verified the login in time") from None
+            text = "the login was not verified in time, because the controllers or the groups do not reply"
+            raise CallFailed(ErrorCode.LATE, text) from None
 
     async def _verify(self, login: Login | None) -> ProxyClerk:
         if login is None:
