@@ -34,8 +34,8 @@ def a_term_is_forgotten_in_a_crash(patch: pytest.MonkeyPatch) -> None:
 def a_vote_is_forgotten_in_a_crash(patch: pytest.MonkeyPatch) -> None:
     original = Raft.__init__
 
-    def init(self: Raft, *arguments) -> None:  # type: ignore[no-untyped-def]
-        original(self, *arguments)
+    def init(self: Raft, *arguments, **options) -> None:  # type: ignore[no-untyped-def]
+        original(self, *arguments, **options)
         self.voted_for = 0
 
     patch.setattr(Raft, "__init__", init)

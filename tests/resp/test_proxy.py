@@ -14,6 +14,7 @@ from redis.retry import Retry
 from shardkv.process.local_cluster import REDIS_PROXY, free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.address import split_address
+from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -323,5 +324,9 @@ def test_a_users_permissions_hold_at_the_proxy(cluster, port):
             nobody.get("mine")
     finally:
         cluster.run("admin", "access", "disable")
-    with using() as nobody:
-        nobody.get("mine")
+
+    def is_served_without_login():
+        with using() as nobody, suppress(redis.exceptions.AuthenticationError):
+            return nobody.get("mine") is None
+
+    until(is_served_without_login)  # The proxy reuses its last check of anonymous clients for a second.
