@@ -190,8 +190,8 @@ def connect_readers(stepped, callers, number):
 
 
 def request_without_reading(caller):
-    for _ in range(UNREAD_RESPONSES):
-        caller.send("GET /v1/openapi.json")
+    """The requests are sent in one write, because the proxy may close the connection after the first few."""
+    caller.socket.sendall(b"GET /v1/openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n" * UNREAD_RESPONSES)
 
 
 def test_unread_responses_count_as_buffers(stepped, callers):
