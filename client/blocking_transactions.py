@@ -153,7 +153,7 @@ class Transactions(Snapshots):
         self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]: ...
 
-    # `inspect.signature` shows this definition. It has the return type of the usual form, with parentheses.
+    # `inspect.signature` shows this definition. Its return type is that of the form with parentheses.
     def transactional(  # type: ignore[misc]
         self,
         function: Callable[..., Any] | None = None,

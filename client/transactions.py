@@ -150,7 +150,7 @@ class AsyncTransactions(AsyncSnapshots):
         self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[[Callable[Concatenate[AsyncTransaction, P], Awaitable[T]]], Callable[P, Awaitable[T]]]: ...
 
-    # `inspect.signature` shows this definition. It has the return type of the usual form, with parentheses.
+    # `inspect.signature` shows this definition. Its return type is that of the form with parentheses.
     def transactional(  # type: ignore[misc]
         self,
         function: Callable[..., Any] | None = None,

@@ -172,7 +172,7 @@ class Namespace(Generic[KeyT, ValueT]):
         Callable[P, T],
     ]: ...
 
-    # `inspect.signature` shows this definition. It has the return type of the usual form, with parentheses.
+    # `inspect.signature` shows this definition. Its return type is that of the form with parentheses.
     def transactional(  # type: ignore[misc]
         self,
         function: Callable[..., Any] | None = None,

@@ -249,7 +249,7 @@ class HttpProxy(Proxy):
         except TimeoutError:
             if is_known and self.was_verified(login):  # Another request's check may have failed meanwhile.
                 return self.acquire_clerk(login)
-            text = "the login was not verified in time, because the controllers or the groups do not reply"
+            text = f"neither the controllers nor a group have verified the login within {seconds:g} s"
             raise CallFailed(ErrorCode.LATE, text) from None
 
     async def _verify(self, login: Login | None) -> ProxyClerk:
