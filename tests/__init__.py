@@ -1,0 +1,36 @@
+"""The test suite: unit tests, deterministic simulations, and tests with real processes.
+
+Begin with `conftest.py`, whose fixtures and settings apply to every test. It fails a test that starts a process
+without a mark such as `processes`. `docs/testing.md` explains the marks, and which test suits which change.
+
+Most folders test the package of the same name:
+
+    wire/, raft/                the protocols between processes, and consensus
+    storage/, state/, server/   a group's storage engine, state machine and services
+    shardctrler/, node/         the controllers, and the supervisor of a machine
+    client/, cli/               the clerks and the command line
+    backup/, observe/           backups and monitoring
+    resp/, http/, celery/       the Redis proxy, the HTTP proxy, and Celery's broker and result backend
+
+The others span several packages:
+
+    sim/          the deterministic simulator, which most other folders use
+    check/        the checkers of histories, and the rules of the source's layout
+    cluster/      whole clusters, and the gRPC API
+    compat/       earlier releases and their data
+    majority/     every command and call while a part of the cluster is unavailable
+    chaos/        faults in a real cluster under load
+    mutants/      planted bugs, which the tests must find
+    scenarios/    the scripts of the tour, with their recorded output
+    containers/   the image, Docker Compose and Kubernetes
+    platforms/    the code without the system calls that macOS and Windows lack
+
+The test files in this folder check the documents, the examples, the deployment files, the layout and the
+suite's own tools. These are the main helpers that the folders share:
+
+    waiting.py    `until` and `eventually`, which wait for a condition
+    cases.py      `cases`, which leaves a test's further cases to `make test-slow`
+    doubles.py    test doubles that reject the calls which the real class would reject
+    dialling.py   `Scripted`, a dialer with which a test decides the outcome of each call
+    refusals.py   `assert_refused`, which checks why a command has failed
+"""

@@ -12,7 +12,11 @@ from tests.check.sources import ROOT, sources
 
 MAX_FILES_WITHOUT_MAP = 10
 DEPLOY = ROOT / "deploy"
-PACKAGES = [source.name.removesuffix("/__init__.py") for source in sources() if "/__init__.py" in source.name]
+SOURCE_PACKAGES = [each.name.removesuffix("/__init__.py") for each in sources() if "/__init__.py" in each.name]
+TEST_PACKAGES = sorted(str(path.parent.relative_to(ROOT)) for path in (ROOT / "tests").rglob("__init__.py"))
+PACKAGES = SOURCE_PACKAGES + TEST_PACKAGES
+# The map of tests/celery names this file of Celery's source distribution.
+EXTERNAL_PATHS = {"t/integration/test_canvas.py"}
 
 FILE = r"[\w./-]*\w\.(?:py|json|js|html|css|go)\b"
 # A folder counts only in backticks or in the first column of a table, because prose has slashes too.
@@ -48,7 +52,7 @@ def test_everything_that_a_map_names_exists() -> None:
     missing = []
     for package in PACKAGES:
         folder = ROOT / package
-        for path in paths_in(map_of(package)):
+        for path in paths_in(map_of(package)) - EXTERNAL_PATHS:
             starts = [folder, folder.parent, ROOT / "shardkv", ROOT] if "/" in path else [folder]
             if not any((start / path).exists() for start in starts):
                 missing.append((package, path))

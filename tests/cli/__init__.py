@@ -1,0 +1,12 @@
+"""The tests of the command line, the built package, and the pytest fixtures for applications.
+
+Commands run against test doubles, a simulated cluster or real processes. Begin with `test_every_command.py`,
+which gives wrong input to every command, and finds new commands by itself.
+
+    commands.py                      lists all commands, and runs one in the test process against a real cluster
+    tests/sim/workloads/console.py   runs commands against a simulated cluster
+    status_output.py                 runs `status` against a simulated cluster, and reads its output
+    json_fields.py                   finds the fields of a command's JSON output, and those in its help
+    tests/refusals.py                checks a failed command's exit status and reason
+    conftest.py                      builds the package for the fixture `wheel`
+"""

@@ -1,0 +1,13 @@
+"""The tests of the clerks: routing, retries, transactions, locks, watches and queues.
+
+Most run in virtual time, against a fake group or in a simulated cluster (`tests/sim/world.py::in_world`). Some
+start real processes. Begin with `test_clerk.py`, which tests batching, routing and errors.
+
+    one_group.py               a fake group: a real state machine behind a dialer that can lose frames
+    one_clerk.py               `against_one_group`, which runs a test with a clerk in front of that group
+    scripted_transactions.py   a real coordinator whose requests get their replies from a script
+    timed_calls.py             one use of each public call, for the tests of timeouts
+    interrupted_calls.py       one use of each public call that waits, for the tests of interruptions
+
+When you add a public call that waits, add it to the last two files.
+"""

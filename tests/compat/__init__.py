@@ -1,0 +1,12 @@
+"""The tests of compatibility with earlier releases: their clients, servers, stored data and public API.
+
+Most run the code of a release as real processes, and so need the Git history. Begin with `test_upgrades.py`,
+which tests rolling upgrades.
+
+    releases.py          lists the releases, and unpacks their code (`code_of`)
+    feature_levels.py    upgrades the processes of a cluster, and waits for their feature levels
+    stored_clusters.py   unpacks the data of earlier versions from `stored/`, and runs commands on it
+    surface.py           lists the public surface, which `test_surface.py` compares with `surface.txt`
+
+After an addition to the public surface, run `python -m tests.compat.surface --add`.
+"""

@@ -11,5 +11,6 @@ The everyday commands and all calls run under two more conditions on a cluster o
 - Each lookup of a client takes 5 s, and each command or new clerk begins without any addresses. This allows
   6 s more, and runs only in the simulator.
 
-Read `test_table.py` first. `liveness/` has faults that strike during admin operations, and never heal.
+Begin with `test_table.py`. The rows are in `commands.py` and `calls.py`, and the conditions in `cells.py`.
+`liveness/` has faults that strike during admin operations, and never heal.
 """

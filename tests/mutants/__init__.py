@@ -1,4 +1,6 @@
 """Mutation testing: classic bugs as patches of the production code.
 
-`tests/mutants/test_mutants.py` plants each one, and checks that a simulation or a test finds it.
+The bugs are in one module for each subject, such as `raft.py`, `shards.py` and `transactions.py`. Begin with
+`test_mutants.py`, which plants most of them, and checks that a simulation or a test finds each one. The bugs in
+`backups.py`, `liveness.py`, `queues.py` and `versions.py` have test files of their own.
 """

@@ -5,4 +5,5 @@ Real: the image (`image.py`), kubectl, etcd, the API server, the controller mana
 (`runtime.py`), the storage driver (`volumes.py`) and DNS (`dns.py`). They follow the API server's objects.
 
 `sandbox.py` runs all of these in namespaces of their own, and `cluster.py` starts it and opens shells in it.
+Begin with `cluster.py`.
 """

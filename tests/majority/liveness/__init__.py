@@ -1,7 +1,7 @@
 """The simulator's liveness mode, after TigerBeetle's: faults become permanent, and the remainder must work.
 
 The table in `tests/majority/` tries every command under one fault. These seeds combine several faults with
-admin operations in progress. Read `model.py` first, and then `soak.py`, which runs one seed:
+admin operations in progress. Begin with `model.py`, and then read `soak.py`, which runs one seed:
 
     model.py        What must work, given the faults and the place of the data.
     situation.py    Reads those facts from a simulated world.

@@ -2,7 +2,7 @@
 
 The production code runs the three controllers (Raft, state machine, server, balancer, node planner and
 executor), the founding, the nodes' agents and every client of the controllers. The groups are a fluid model
-that talks to the controllers through their RPCs:
+that talks to the controllers through their RPCs. Begin with `cluster.py`:
 
     data.py       the keys, their load, and the migrations of shards
     groups.py     the members of a group, and the copies of its replicas

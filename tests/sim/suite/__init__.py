@@ -2,6 +2,7 @@
 
 Most tests that use a simulated cluster are with their subject, as in `tests/cluster/`. Begin with
 `test_simulation.py`, which runs the main simulations, and checks that a seed is repeatable.
+`test_loop.py` checks that simulations are isolated, and `test_checker.py` tests the linearizability checker.
 
     the simulator         test_layout, test_loop, test_seeds, test_uplinks
     the history checkers  test_checker, test_serializability
