@@ -11,10 +11,13 @@ an error, which `errors.py` maps to a message and an exit status.
                     a benchmark has caused.
     Groups          `membership.py` changes the members, `leader_transfer.py` moves the leadership, and
                     `levels.py` raises the feature level.
-    New clusters    `founding.py` founds a cluster of nodes, and `startup.py` bootstraps a local one.
+    New clusters    `founding.py` founds a cluster of nodes.
+    Local clusters  `local_plan.py` plans the processes, `local_lifecycle.py` starts and stops them, and
+                    `startup.py` joins their groups.
     Access          `tokens.py` creates tokens. `revocations.py` revokes certificates, whose CA `issuers.py`
                     checks. `unconfirmed.py` describes the processes that have not confirmed such a change.
     Data            `load_dump.py` imports and exports keys, and `retention.py` sets which changes are retained.
+                    `undecided.py` finds the transactions that still hold key locks.
     Backups         `archiving.py` keeps the archiver running that `archive_job.py` sets up. `restore.py` fills
                     an empty cluster, with the settings of `restore_settings.py`, and `put_back.py` puts missing
                     keys into a running one. `backups.py` has what they share.

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.admin import leader_transfer, membership
 from shardkv.admin.errors import UNREACHABLE, Failed
-from shardkv.cli.commands import transactions
+from shardkv.admin.undecided import query_undecided
 from shardkv.observe.collecting.backup_times import forget_archiver
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.wire.calls import ok_reply
@@ -44,7 +44,7 @@ def test_a_membership_change_stays_unconfirmed(reply):
 
 @pytest.mark.parametrize("reply", [*REASONS, ok_reply(b"no JSON")])
 def test_a_list_of_transactions_names_the_group_as_unreachable(reply):
-    replies, unreachable = run(transactions._query_leaders(session_that_receives(reply), "", 1.0))
+    replies, unreachable = run(query_undecided(session_that_receives(reply), "", 1.0))
     assert (replies, unreachable) == ({}, [1])
 
 

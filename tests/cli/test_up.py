@@ -23,12 +23,12 @@ from click.testing import CliRunner, Result
 
 from bench.live import attempt
 from shardkv.admin.errors import Failed
-from shardkv.cli.commands.up import _print_repair_advice, _wait_ready
+from shardkv.cli.commands.up import _wait_ready
 from shardkv.cli.main import main
 from shardkv.client import ShardClerk, Unavailable
 from shardkv.observe.collecting.overview import Overview, fetch_overview
 from shardkv.process.local_cluster import Cluster, ClusterError, Process, acquire_start_lock, sync_members
-from shardkv.process.lost_disks import has_lost_quorum, lost_replicas
+from shardkv.process.lost_disks import has_lost_quorum, lost_replicas, repair_advice
 from shardkv.process.supervision import ExitMonitor
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
@@ -270,7 +270,7 @@ def test_a_cluster_with_data_keeps_running_if_it_cannot_serve_everything(
     monkeypatch.setattr(Cluster, "start_all", lambda cluster: list(cluster.members))
     monkeypatch.setattr(Cluster, "stop", lambda _, processes: stopped.extend(processes))
     monkeypatch.setattr("shardkv.cli.commands.up._wait_and_verify", no_put)
-    monkeypatch.setattr("shardkv.cli.commands.up.lost_replicas", lambda cluster: [])
+    monkeypatch.setattr("shardkv.admin.local_lifecycle.lost_replicas", lambda cluster: [])
     monkeypatch.setattr("shardkv.admin.startup.lost_groups", lambda cluster: [])
     result = up(cluster.directory, "--detach")
     assert result.exit_code == 1 and "the first put failed" in result.stderr
@@ -297,7 +297,7 @@ def test_a_new_group_that_has_joined_keeps_running_if_the_start_fails(
     monkeypatch.setattr(Cluster, "start_all", lambda cluster: list(cluster.members))
     monkeypatch.setattr(Cluster, "stop", lambda _, processes: stopped.extend(processes))
     monkeypatch.setattr("shardkv.cli.commands.up._wait_and_verify", never_serves)
-    monkeypatch.setattr("shardkv.cli.commands.up.lost_replicas", lambda cluster: [])
+    monkeypatch.setattr("shardkv.admin.local_lifecycle.lost_replicas", lambda cluster: [])
     monkeypatch.setattr("shardkv.admin.startup.lost_groups", lambda cluster: [])
     result = up(cluster.directory, "--detach")
     is_reported = "group 3 may have shards by now, and goes on" in result.stderr
@@ -335,15 +335,12 @@ def test_a_new_group_counts_as_joined_if_the_reply_to_its_join_is_lost(
     assert let_in == {2}
 
 
-def test_up_explains_how_to_recover_a_group_that_has_lost_all_disks(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_up_explains_how_to_recover_a_group_that_has_lost_all_disks(tmp_path: Path) -> None:
     cluster = existing_cluster(tmp_path / "data")
     for process in cluster.processes:
         process.has_data = process.role == "group"
-    _print_repair_advice(cluster, lost_replicas(cluster))
-    stderr = capsys.readouterr().err
-    assert "admin leave 1 --data-is-lost" in stderr and "`up` starts the group anew" in stderr
+    advice = "\n".join(repair_advice(cluster, lost_replicas(cluster)))
+    assert "admin leave 1 --data-is-lost" in advice and "`up` starts the group anew" in advice
 
 
 def test_up_does_not_advise_a_recovery_that_was_already_done(
@@ -453,7 +450,9 @@ def test_without_the_servers_packages_nothing_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With only the extra `cli`, the processes would exit at once."""
-    monkeypatch.setattr("shardkv.cli.commands.up.find_spec", lambda name: None if name == "rocksdict" else name)
+    monkeypatch.setattr(
+        "shardkv.admin.local_plan.find_spec", lambda name: None if name == "rocksdict" else name
+    )
     result = up(tmp_path / "data", "--port", "0")
     assert isinstance(result.exception, ModuleNotFoundError) and result.exception.name == "rocksdict"
     assert not (tmp_path / "data").exists()
@@ -478,7 +477,7 @@ def test_a_web_page_without_its_package_is_reported_before_anything_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory = tmp_path / "data"
-    monkeypatch.setattr("shardkv.cli.commands.up.find_spec", lambda name: None if name == "aiohttp" else name)
+    monkeypatch.setattr("shardkv.admin.local_plan.find_spec", lambda name: None if name == "aiohttp" else name)
     result = up(directory, "--web-port", "7700", "--port", "0")
     assert result.exit_code == 1 and "'.[web]'" in result.stderr
     assert not directory.exists()

@@ -5,7 +5,6 @@ Each line of a script is an expectation or a write.
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Callable
 from typing import Any, BinaryIO
@@ -13,7 +12,7 @@ from typing import Any, BinaryIO
 import click
 
 from shardkv.admin.errors import UNREACHABLE, Failed
-from shardkv.admin.session import Session
+from shardkv.admin.undecided import Participant, group_by_transaction, query_undecided
 from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import handle_errors, output_option_with, parse_seconds, timeout_option
 from shardkv.cli.options import controllers_option
@@ -21,10 +20,6 @@ from shardkv.cli.output import print_json, print_line, print_table
 from shardkv.cli.session import with_session
 from shardkv.client.requests import quoted
 from shardkv.client.txn.atomic import AtomicBuilder
-from shardkv.shardctrler.shard_map import Gid
-from shardkv.wire.calls import Code
-from shardkv.wire.rpc.retries import call_once
-from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text import plural
 from shardkv.wire.util.text_files import UnreadableText, decode_text
 
@@ -139,9 +134,6 @@ def tx(script: BinaryIO, controllers: str | None, timeout: float, output: str) -
 
 COORDINATOR_SECONDS = 1.0  # A coordinator that is alive decides a transaction within this time.
 
-# One prepared participant of a transaction, as a leader reports it in JSON.
-Participant = dict[str, Any]
-
 
 @click.group()
 def admin_tx() -> None:
@@ -151,44 +143,6 @@ def admin_tx() -> None:
     Example:
       shardkv admin tx list
     """
-
-
-async def _query_leaders(
-    session: Session, name: str, timeout: float
-) -> tuple[dict[Gid, dict[str, Any]], list[Gid]]:
-    """Query each leader for its undecided transactions. Each also resolves the one with `name`, if any.
-
-    Returns the replies by group, and the groups whose leader did not reply.
-    """
-    overview = await session.overview(timeout)
-
-    async def query(gid: Gid) -> dict[str, Any] | None:
-        leader = overview.leader(gid)
-        if leader is None:
-            return None
-        result = await call_once(session.dialer, leader.leader, "kv.undecided", name.encode(), timeout)
-        if result.code is Code.DENIED:
-            raise Failed(result.text, kind="PermissionDenied")
-        if result.code is not Code.OK:
-            return None
-        try:
-            return parse_json(result.body)
-        except ValueError:
-            return None  # A malformed reply counts as no reply, as in `CallResult`.
-
-    gids = sorted(overview.groups)
-    results = dict(zip(gids, await asyncio.gather(*map(query, gids)), strict=True))
-    replies = {gid: reply for gid, reply in results.items() if reply is not None}
-    return replies, [gid for gid in gids if gid not in replies]
-
-
-def _by_transaction(replies: dict[Gid, dict[str, Any]]) -> dict[str, list[Participant]]:
-    """Group the waiting participants by transaction, the oldest transaction first."""
-    found: dict[str, list[Participant]] = {}
-    parts = [{"group": gid, **participant} for gid, reply in replies.items() for participant in reply["parts"]]
-    for participant in sorted(parts, key=lambda participant: -participant["seconds"]):
-        found.setdefault(participant.pop("transaction"), []).append(participant)
-    return found
 
 
 def _wait_reason(participant: Participant) -> str:
@@ -223,8 +177,8 @@ def list_(controllers: str | None, timeout: float, output: str) -> None:
     Example:
       shardkv admin tx list
     """
-    replies, unreachable = with_session(controllers, lambda session: _query_leaders(session, "", timeout))
-    found = _by_transaction(replies)
+    replies, unreachable = with_session(controllers, lambda session: query_undecided(session, "", timeout))
+    found = group_by_transaction(replies)
     if output == "json":
         transactions = [{"transaction": name, "waiting": parts} for name, parts in found.items()]
         print_json({"transactions": transactions, "no_answer": unreachable})
@@ -274,9 +228,9 @@ def resolve(transaction: str, controllers: str | None, timeout: float, output: s
       shardkv admin tx resolve 9f2c41d07be85a36c1e04d7a52b9f813-7
     """
     replies, unreachable = with_session(
-        controllers, lambda session: _query_leaders(session, transaction, timeout)
+        controllers, lambda session: query_undecided(session, transaction, timeout)
     )
-    waiting = _by_transaction(replies).get(transaction, [])
+    waiting = group_by_transaction(replies).get(transaction, [])
     decisions = {decision for reply in replies.values() for decision in reply["decided"]}
     outcome = "done" if "COMMIT" in decisions else "undone" if decisions else None
     if output == "json":

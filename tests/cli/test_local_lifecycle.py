@@ -1,0 +1,129 @@
+"""Which processes of a local cluster `up` and `down` start and stop. No real process runs."""
+
+import asyncio
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import click
+import pytest
+
+from shardkv.admin import local_lifecycle
+from shardkv.admin.errors import Failed
+from shardkv.admin.local_lifecycle import Lifecycle, NeedsRepair
+from shardkv.process.file_names import IDENTITY
+from shardkv.process.local_cluster import Cluster, ClusterError, Process
+from shardkv.shardctrler.client import ControllerUnavailable
+
+
+class Machine:
+    """A stopped cluster with data. It has one controller, and the groups 1 and 2 with one replica each."""
+
+    def __init__(self, directory, monkeypatch):
+        self.cluster = Cluster(directory)
+        self.cluster.plan(controllers=1, groups=2, replicas=1, port=7600)
+        for process in self.cluster.processes:
+            Path(process.data).mkdir()
+            (Path(process.data) / IDENTITY).touch()
+        self.cluster.save()
+        self.running = set()  # The numbers of the groups that run, with 0 for the controller.
+        self.joined = {1, 2}
+        self.session_error = None
+        self.notes = []
+        self.lifecycle = Lifecycle(self.cluster, self._with_session, click.UsageError, self.notes.append)
+        monkeypatch.setattr(Process, "running", property(lambda process: process.gid in self.running))
+        monkeypatch.setattr(Cluster, "start", lambda _, process: self.running.add(process.gid))
+        monkeypatch.setattr(Cluster, "stop", self._stop)
+        monkeypatch.setattr(local_lifecycle, "reasons_to_keep", self._reasons_to_keep)
+
+    def start(self, error=None):
+        """Return the groups that were started. `error` is the result of the wait for the shards."""
+
+        def verify(started, admitted):
+            if error is not None:
+                raise error
+
+        started = self.lifecycle.start(lambda: False, lambda *_: None, verify)
+        return [process.gid for process in started]
+
+    def lose_disk(self, gid):
+        (Path(self.cluster.processes[gid].data) / IDENTITY).unlink()
+
+    def _stop(self, processes):
+        stopped = self.running & {process.gid for process in processes}
+        self.running -= stopped
+        return len(stopped)
+
+    def _with_session(self, work):
+        assert 0 in self.running, "a query would wait for a controller that does not run"
+        if self.session_error is not None:
+            raise self.session_error
+        config = SimpleNamespace(groups=self.joined)
+        session = AsyncMock()
+        session.overview.return_value = SimpleNamespace(config=config, members=dict)
+        session.controller.query.return_value = config
+        return asyncio.run(work(session))
+
+    async def _reasons_to_keep(self, session, gids, timeout):
+        return {gid: "it has not left" if gid in self.joined else "" for gid in gids}
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    return Machine(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(("joined", "restarted"), [({1, 2}, [0, 1, 2]), ({1}, [0, 1])])
+def test_a_group_stays_stopped_only_if_it_had_left_before_the_stop(machine, joined, restarted):
+    assert machine.start() == [0, 1, 2]
+    machine.joined = joined
+    assert (machine.lifecycle.stop(), machine.lifecycle.stop()) == (3, 0)
+    assert machine.start() == restarted
+
+
+@pytest.mark.parametrize(("joined", "restarted"), [({1, 2}, [2]), ({1}, [])])
+def test_a_group_that_has_exited_is_restarted_unless_it_has_left(machine, joined, restarted):
+    machine.running, machine.joined = {0, 1}, joined
+    assert machine.start() == restarted
+
+
+def test_a_group_that_has_left_and_lost_its_disk_begins_anew(machine):
+    machine.running, machine.joined = {0, 1}, {1}
+    machine.lose_disk(2)
+    assert machine.start() == [2] and 2 in machine.running
+    (note,) = machine.notes
+    assert "so it begins anew: `shardkv admin join 2 127.0.0.1:7602`" in note
+
+
+@pytest.mark.parametrize("joined", [{1, 2}, {1}])
+def test_a_lost_disk_gets_advice_and_stays_stopped_while_shards_are_missing(machine, joined):
+    machine.joined = joined
+    machine.lose_disk(2)
+    with pytest.raises(NeedsRepair, match="a shard is missing"):
+        machine.start(Failed("a shard is missing"))
+    assert machine.running == {0, 1}
+    assert "admin leave 2 --data-is-lost" in "\n".join(machine.notes)
+
+
+def test_a_start_that_cannot_finish_stops_only_what_it_has_started(machine):
+    machine.running = {0, 1}
+    with pytest.raises(Failed, match=r"^the disk is full$"):
+        machine.start(ClusterError("the disk is full"))
+    assert machine.running == {0, 1}
+
+
+@pytest.mark.parametrize("error", [ControllerUnavailable("no reply"), click.UsageError("add --tls-key")])
+def test_a_cluster_that_cannot_be_queried_is_still_stopped(machine, error):
+    machine.start()
+    machine.session_error = error
+    assert machine.lifecycle.stop() == 3 and not machine.running
+
+
+def test_only_a_group_that_has_left_can_be_stopped_alone(machine):
+    machine.start()
+    machine.joined = {1}
+    for gid, reason in ((1, "it has not left"), (3, "has no group 3")):
+        with pytest.raises(Failed, match=reason):
+            machine.lifecycle.stop_group(gid)
+    assert machine.lifecycle.stop_group(2) == 1
+    assert (machine.running, machine.cluster.left) == ({0, 1}, [2])
