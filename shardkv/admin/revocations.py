@@ -2,7 +2,7 @@
 
 The controllers keep the list of revoked certificates (`shardctrler/access/accounts.py`). An operator gives a
 certificate's file, or the name of a node or a user. A name is looked up in the CA's directory, where the
-*records* are copies of the certificates that it has issued. The steps are:
+*records* are copies of the certificates that it has issued. `Revoker` takes these steps:
 
     read_given, read_directory  read the certificates
     choose                      selects by name, and skips those of CAs that are not trusted (`issuers.py`)
@@ -15,7 +15,7 @@ of each named holder, as after a renewal. `certified` in a request lists the use
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -26,10 +26,11 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from shardkv.admin.errors import Failed
-from shardkv.admin.issuers import Issuers, Trust
+from shardkv.admin.issuers import Issuers, Trust, fetch_issuers
+from shardkv.admin.session import Session
 from shardkv.process.certificates import RECORDS
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Role
+from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Role, describe_revocation
 from shardkv.shardctrler.client import (
     AccessDenied,
     AdminRefused,
@@ -41,6 +42,7 @@ from shardkv.wire.security.auth import certificate_id, common_name
 from shardkv.wire.security.certificate_chains import is_authority
 from shardkv.wire.security.certificate_checks import hosts_of
 from shardkv.wire.security.tls import Tls, summarize
+from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.text import plural
 
 
@@ -243,6 +245,61 @@ async def send_revocations(
         request.certified.append(own_user)
     _, warning = await controller.change(pb.AdminRequest(revoke=request.SerializeToString()), timeout)
     return warning
+
+
+async def list_revocations(session: Session, timeout: float) -> list[dict[str, str]]:
+    """Describe each certificate that the cluster has revoked. Raises Failed if the controllers are too old."""
+    accounts = await session.controller.users(timeout)
+    if "revoked" not in accounts:
+        raise Failed(f"the controllers run a version that does not check revocations: {UPGRADE_FIRST}")
+    return list(accounts["revoked"])
+
+
+class Revoker:
+    """Revokes the certificates in some files, and those of the named nodes and users in some directories."""
+
+    def __init__(
+        self,
+        paths: Collection[Path],
+        *,
+        nodes: Collection[str],
+        users: Collection[str],
+        keep_newest: bool,
+        force: bool,
+    ) -> None:
+        """Read the files and directories, which needs no cluster. Raises Failed, OSError."""
+        self._paths = paths
+        self._nodes = nodes
+        self._users = users
+        self._keep_newest = keep_newest
+        self._force = force
+        self._directories = {path: read_directory(path) for path in paths if path.is_dir()}
+        self._files = {path: read_given(path) for path in paths if path not in self._directories}
+        # A mistaken name is reported even if the cluster is unreachable.
+        recorded = [each for found in self._directories.values() for each in found]
+        select(recorded, nodes, users, keep_newest)
+
+    async def revoke(
+        self, session: Session, tls: Tls, timeout: float, warn: Callable[[str], None]
+    ) -> tuple[list[dict[str, str]], int]:
+        """Return descriptions of the newly revoked certificates, and the number that were revoked already."""
+        already_revoked = {each["id"] for each in await list_revocations(session, timeout)}
+        issuers = await fetch_issuers(session, tls, self._paths, timeout)
+        choice = choose(
+            directories=self._directories,
+            files=self._files,
+            nodes=self._nodes,
+            users=self._users,
+            keep_newest=self._keep_newest,
+            issuers=issuers,
+            force=self._force,
+        )
+        for warning in choice.warnings:
+            warn(warning)
+        request, earlier = request_for(choice, already_revoked, self._force)
+        if warning := await send_revocations(session.controller, request, tls, timeout):
+            warn(warning)
+        return [describe_revocation(each) for each in request.certificates], earlier
 
 
 async def restore_revocations(

@@ -17,10 +17,8 @@ from shardkv.cli.common import (
     timeout_option,
 )
 from shardkv.cli.options import controllers_option, find_tls
-from shardkv.cli.output import print_fields, print_json, print_line
+from shardkv.cli.output import print_fields, print_json, print_line, warn
 from shardkv.cli.session import warn_of_unconfirmed, with_session
-from shardkv.shardctrler.access.accounts import describe_revocation
-from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.extras import install_advice
 from shardkv.wire.util.text import plural
 
@@ -80,75 +78,49 @@ def revoke(
       shardkv admin revoke --list
     """
     try:
-        from shardkv.admin.issuers import fetch_issuers
-        from shardkv.admin.revocations import (
-            choose,
-            read_directory,
-            read_given,
-            request_for,
-            select,
-            send_revocations,
-        )
+        from shardkv.admin.revocations import Revoker, list_revocations
     except ImportError:
         raise Failed(f"revoke needs the package cryptography: {install_advice('certs')}") from None
-    directories = [path for path in paths if path.is_dir()]
     tls = find_tls()
+    _check_usage(paths, has_names=bool(nodes or users), keep_newest=keep_newest, is_listing=is_listing)
+    if is_listing:
+        listed = with_session(controllers, lambda session: list_revocations(session, timeout))
+        _print_certificates(listed, f"the cluster has revoked {plural(len(listed), 'certificate')}", output)
+        return
+    if tls is None:
+        raise click.UsageError(
+            "only a cluster with TLS has certificates: give --tls-cert, --tls-key and --tls-ca"
+        )
+    revoker = Revoker(paths, nodes=nodes, users=users, keep_newest=keep_newest, force=force)
+
+    async def run(session: Session) -> tuple[list[dict[str, str]], int]:
+        result = await revoker.revoke(session, tls, timeout, lambda text: warn(f"shardkv: {text}"))
+        warn_of_unconfirmed(session)
+        return result
+
+    revoked, earlier = with_session(controllers, run)
+    summary = f"revoked {plural(len(revoked), 'certificate')}"
+    if earlier:
+        summary += f", and found {earlier} revoked already"
+    _print_certificates(revoked, summary, output)
+
+
+def _check_usage(paths: tuple[Path, ...], has_names: bool, keep_newest: bool, is_listing: bool) -> None:
     has_one_task = is_listing != bool(paths)
     # The options that select certificates need a directory, and a directory needs a name to select.
-    has_names = bool(nodes or users)
-    is_selection_valid = has_names if directories else not (has_names or keep_newest)
+    has_directory = any(path.is_dir() for path in paths)
+    is_selection_valid = has_names if has_directory else not (has_names or keep_newest)
     if not has_one_task or not is_selection_valid:
         raise click.UsageError(
             "give a DIRECTORY with --node or --for-user (and perhaps --keep-newest), or files, or only --list"
         )
-    if paths and tls is None:
-        raise click.UsageError(
-            "only a cluster with TLS has certificates: give --tls-cert, --tls-key and --tls-ca"
-        )
-    in_directories = {path: read_directory(path) for path in directories}
-    in_files = {path: read_given(path) for path in paths if path not in directories}
-    # A mistaken name is reported even if the cluster is unreachable.
-    select([each for found in in_directories.values() for each in found], nodes, users, keep_newest)
 
-    async def run(session: Session) -> tuple[list[dict[str, str]], int]:
-        """Return the certificates to print, and the number of chosen ones that were revoked already."""
-        accounts = await session.controller.users(timeout)
-        if "revoked" not in accounts:
-            raise Failed(f"the controllers run a version that does not check revocations: {UPGRADE_FIRST}")
-        if is_listing:
-            return list(accounts["revoked"]), 0
-        assert tls is not None
-        issuers = await fetch_issuers(session, tls, paths, timeout)
-        choice = choose(
-            directories=in_directories,
-            files=in_files,
-            nodes=nodes,
-            users=users,
-            keep_newest=keep_newest,
-            issuers=issuers,
-            force=force,
-        )
-        for warning in choice.warnings:
-            print_line(f"shardkv: {warning}", err=True)
-        already_revoked = {each["id"] for each in accounts["revoked"]}
-        request, earlier = request_for(choice, already_revoked, force)
-        warning = await send_revocations(session.controller, request, tls, timeout)
-        if warning:
-            print_line(f"shardkv: {warning}", err=True)
-        warn_of_unconfirmed(session)
-        return [describe_revocation(each) for each in request.certificates], earlier
 
-    revoked, earlier = with_session(controllers, run)
+def _print_certificates(revoked: list[dict[str, str]], summary: str, output: str) -> None:
     if output == "json":
         print_json({"ok": True, "revoked": revoked})
         return
     for each in revoked:
         holder = f"user {each['user']}" if each["user"] else f"host {each['host']}"
         print_fields(holder, each["serial"], each["issuer"])
-    count = plural(len(revoked), "certificate")
-    if is_listing:
-        print_line(f"the cluster has revoked {count}")
-    elif earlier:
-        print_line(f"revoked {count}, and found {earlier} revoked already")
-    else:
-        print_line(f"revoked {count}")
+    print_line(summary)
