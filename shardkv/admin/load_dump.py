@@ -14,12 +14,12 @@ import stat
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from io import UnsupportedOperation
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Protocol
 
-from shardkv.admin.errors import INTERRUPTED, Failed, explain_error
+from shardkv.admin.errors import INTERRUPTED, Failed, convert_errors, explain_error
 from shardkv.client import (
     BadRequest,
     BatchError,
@@ -34,6 +34,7 @@ from shardkv.client import (
     SnapshotExpired,
 )
 from shardkv.client._sync.snapshots import export_entries, take_snapshot
+from shardkv.client.limits import HIGHEST_LIMITS
 from shardkv.client.requests import check_key, check_value, key_range
 from shardkv.interchange.records import BadRecord, Record, Report, dumped_ttl
 from shardkv.interchange.row_keys import RowKeys
@@ -52,6 +53,71 @@ SNAPSHOT_WAIT_SECONDS = 120.0
 Progress = AbstractContextManager[Callable[[int, bytes], None]]
 
 
+class ProgressFactory(Protocol):
+    """Creates the `Progress` of one pass over the keys. `shardkv/cli/key_counter.py` explains the arguments."""
+
+    def __call__(
+        self, verb: str, advice: str = "", fraction: Callable[[], float] | None = None
+    ) -> Progress: ...
+
+
+class Importer:
+    """Loads files, or copies a Redis database. It checks the input before it connects to the cluster."""
+
+    def __init__(
+        self,
+        open_clerk: Callable[[], AbstractContextManager[ShardClerk]],
+        progress: ProgressFactory,
+        notify: Callable[[str], None],
+    ) -> None:
+        self.report = Report()  # The skipped keys, and the notes that have not been shown yet.
+        self._open_clerk = open_clerk
+        self._progress = progress
+        self._notify = notify
+
+    def load_files(self, inputs: Sequence[LoadInput], after: int, needs_unique_keys: bool) -> int:
+        """Load all inputs, and return the number of keys. The first is skipped up to the line `after`."""
+        keys = RowKeys() if needs_unique_keys else None
+        for source in inputs:
+            self._check(source, HIGHEST_LIMITS, keys)
+        loaded = 0
+        with self._open_clerk() as clerk:
+            limits = clerk.limits()
+            for source in inputs:
+                if source.exceeds(limits):
+                    self._check(source, limits)  # This fails, and names the first line that is too large.
+            for position, source in enumerate(inputs):
+                records = source.records(limits, self.report)
+                if position == 0:
+                    batches = BatchLoader(source.name, records, after)
+                else:
+                    remaining = [each.argument for each in inputs[position:]]
+                    batches = BatchLoader(source.name, records, after=0, files=remaining)
+                loaded += batches.load(clerk, self._progress("loaded", fraction=source.fraction_read))
+                # The notes are shown now, because a later file may fail.
+                for note in self.report.take_notes(source.name):
+                    self._notify(note)
+        return loaded
+
+    def copy_from_redis(self, url: str, under: bytes) -> tuple[int, int]:
+        """Copy the string keys of a Redis database. Returns the count of keys, and the database's number."""
+        from shardkv.interchange.from_redis import RedisFailure, RedisSource  # redis-py is optional.
+
+        def records(limits: Limits) -> Iterator[Record]:
+            with convert_errors(RedisFailure, Failed):
+                yield from redis.records(limits, under)
+
+        with convert_errors(RedisFailure, Failed):
+            redis = RedisSource(url, self.report)
+        with closing(redis), self._open_clerk() as clerk:
+            batches = BatchLoader(redis.name, records(clerk.limits()), after=None)
+            return batches.load(clerk, self._progress("loaded")), redis.database
+
+    def _check(self, source: LoadInput, limits: Limits, keys: RowKeys | None = None) -> None:
+        progress = self._progress("checked", ", and nothing was loaded", source.fraction_read)
+        source.check(limits, progress, keys)
+
+
 class LoadInput:
     """A file or a pipe to load."""
 
@@ -59,6 +125,7 @@ class LoadInput:
         self, name: str, stream: BinaryIO, read: Callable[..., Iterator[Record]], under: bytes
     ) -> None:
         """`read` is `read_records` with its options bound. `under` is a prefix for every key."""
+        self.argument = name  # How a command line names this input.
         self.name = "standard input" if name == "-" else name
         self._stream, self._read, self._under = stream, read, under
         self._size = _size_of(stream)
@@ -197,6 +264,21 @@ def rereadable(stream: BinaryIO) -> Iterator[BinaryIO]:
     with tempfile.TemporaryFile() as copy:
         shutil.copyfileobj(stream, copy)
         yield copy
+
+
+@contextmanager
+def open_inputs(
+    names: Sequence[str], read: Callable[..., Iterator[Record]], under: bytes, copies_pipes: bool
+) -> Iterator[list[LoadInput]]:
+    """Open the files to load, where "-" means standard input. With `copies_pipes`, pipes can be checked too."""
+    with ExitStack() as stack:
+        inputs = []
+        for name in names:
+            stream = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
+            if copies_pipes:
+                stream = stack.enter_context(rereadable(stream))
+            inputs.append(LoadInput(name, stream, read, under))
+        yield inputs
 
 
 @contextmanager

@@ -8,21 +8,20 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
 import click
 
 from shardkv.admin.errors import Failed, convert_errors
-from shardkv.admin.load_dump import BatchLoader, LoadInput, dump_keys, entries_to_dump, open_output, rereadable
+from shardkv.admin.load_dump import Importer, dump_keys, entries_to_dump, open_inputs, open_output
 from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import MAX_NUMBER, NonEmptyPath, handle_errors, output_option_with, timeout_option
 from shardkv.cli.key_counter import KeyCounter
 from shardkv.cli.keys import escaped_option, key_bytes, warn_about_escapes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, format_value, print_json, print_line, print_result
-from shardkv.client.limits import HIGHEST_LIMITS
 from shardkv.interchange.csv_records import DIALECTS
 from shardkv.interchange.files import (
     FORMATS,
@@ -32,14 +31,9 @@ from shardkv.interchange.files import (
     read_records,
     writer_for,
 )
-from shardkv.interchange.records import Columns, Record, Report
-from shardkv.interchange.row_keys import RowKeys
+from shardkv.interchange.records import Columns, Report
 from shardkv.resp import PREFIX as PROXY_PREFIX
-from shardkv.wire.kv.frames import Limits
 from shardkv.wire.util.text import plural
-
-# The arguments of `KeyCounter` for the validation pass.
-CHECKED = "checked", ", and nothing was loaded"
 
 
 @contextmanager
@@ -179,14 +173,8 @@ def load(
       shardkv load --controllers 10.0.0.7:7400 < all.jsonl
       shardkv load --from redis://127.0.0.1:6379/0 --under redis/0/
     """
-    columns = Columns.chosen(key_column, value_column)
-    if row_key is not None:
-        if columns.are_chosen or source is not None:
-            raise click.UsageError("--row-key cannot be combined with --key-column, --value-column or --from")
-        if not row_key.strip():
-            raise click.UsageError("--row-key needs the name of a column or JSON field")
-        columns = Columns.whole_row(row_key)
-    report = Report()
+    columns = _choose_columns(key_column, value_column, row_key, source)
+    importer = Importer(partial(open_clerk, controllers, timeout), KeyCounter, _notify)
     prefix = key_bytes(under)
     if source is not None:
         if files or after:
@@ -195,62 +183,41 @@ def load(
             raise click.UsageError(
                 "--dialect, --format, --key-column and --value-column are for files, not for --from"
             )
-        return _report_load(_copy_from_redis(source, prefix, report, controllers, timeout), report, output)
+        loaded, database = importer.copy_from_redis(source, prefix)
+        importer.report.note(_describe_proxy_prefix(database, prefix))
+        return _report_load(loaded, importer.report, output)
     if any("://" in name for name in files):
         raise click.UsageError("FILE cannot be a URL: to copy a Redis, use --from redis://HOST:PORT/DATABASE")
     if not files and sys.stdin.isatty():
         raise click.UsageError("give FILE, or pipe the records into the command")
     read = partial(read_records, encoding=encoding, file_format=form, columns=columns, dialect=dialect)
-    loaded = 0
-    with ExitStack() as stack:
-        inputs = []
-        for name in files or ("-",):
-            stream = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
-            if columns.is_whole_row:
-                stream = stack.enter_context(rereadable(stream))
-            inputs.append(LoadInput(name, stream, read, prefix))
-        keys = RowKeys() if columns.is_whole_row else None
-        for source_file in inputs:  # This pass needs no cluster.
-            source_file.check(HIGHEST_LIMITS, KeyCounter(*CHECKED, source_file.fraction_read), keys)
-        clerk = stack.enter_context(open_clerk(controllers, timeout))
-        limits = clerk.limits()
-        for source_file in inputs:
-            if source_file.exceeds(limits):
-                source_file.check(  # This fails, and names the first line that is too large.
-                    limits, KeyCounter(*CHECKED, source_file.fraction_read)
-                )
-        for position, source_file in enumerate(inputs):
-            loading = BatchLoader(
-                source_file.name,
-                source_file.records(limits, report),
-                0 if position else after,
-                files[position:] if position else (),
-            )
-            loaded += loading.load(clerk, KeyCounter("loaded", fraction=source_file.fraction_read))
-            for note in report.take_notes(source_file.name):  # A later file may fail.
-                _notify(note)
-    _report_load(loaded, report, output)
+    with open_inputs(files or ("-",), read, prefix, copies_pipes=columns.is_whole_row) as inputs:
+        loaded = importer.load_files(inputs, after, needs_unique_keys=columns.is_whole_row)
+    _report_load(loaded, importer.report, output)
 
 
-def _copy_from_redis(url: str, under: bytes, report: Report, controllers: str | None, timeout: float) -> int:
-    """Copy the string keys of a Redis server, and return their number."""
-    from shardkv.interchange.from_redis import RedisFailure, RedisSource  # redis-py is optional.
+def _choose_columns(
+    key_column: str | None, value_column: str | None, row_key: str | None, source: str | None
+) -> Columns:
+    columns = Columns.chosen(key_column, value_column)
+    if row_key is None:
+        return columns
+    if columns.are_chosen or source is not None:
+        raise click.UsageError("--row-key cannot be combined with --key-column, --value-column or --from")
+    if not row_key.strip():
+        raise click.UsageError("--row-key needs the name of a column or JSON field")
+    return Columns.whole_row(row_key)
 
-    def records(limits: Limits) -> Iterator[Record]:
-        with convert_errors(RedisFailure, Failed):
-            yield from redis.records(limits, under)
 
-    with convert_errors(RedisFailure, Failed):
-        redis = RedisSource(url, report)
-    with closing(redis), open_clerk(controllers, timeout) as clerk:
-        loaded = BatchLoader(redis.name, records(clerk.limits()), None).load(clerk, KeyCounter("loaded"))
-    expected = f"{PROXY_PREFIX}{redis.database}/"
-    where = f"by default, the Redis proxy looks for the keys of database {redis.database} under {expected}"
+def _describe_proxy_prefix(database: int, under: bytes) -> str:
+    """Say whether the Redis proxy finds the keys of this database, which were copied under this prefix."""
+    expected = f"{PROXY_PREFIX}{database}/"
     if under == expected.encode():
-        report.note(f"the keys are under {expected}, where the Redis proxy looks for them by default")
-    else:
-        report.note(f"{where}. To use them through it, copy with --under {expected}")
-    return loaded
+        return f"the keys are under {expected}, where the Redis proxy looks for them by default"
+    return (
+        f"by default, the Redis proxy looks for the keys of database {database} under {expected}. "
+        f"To use them through it, copy with --under {expected}"
+    )
 
 
 def _report_load(loaded: int, report: Report, output: str) -> None:
