@@ -116,6 +116,12 @@ def run(job: Job, on_loaded: Callable[[int], None], on_interval: Callable[[int, 
     return results
 
 
+async def delete_keys(job: Job) -> None:
+    """Delete all keys that the job may have written. Raises ShardKVError."""
+    async with AsyncShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
+        await driver.clear(clerk, job.workload)
+
+
 def _with_watchdog(job: Job, on_interval: Callable[[int, Interval], None]) -> Callable[[int, Interval], None]:
     """Wrap `on_interval` so that it raises Unavailable when no operation has succeeded for too long.
 
@@ -307,3 +313,11 @@ def run_at_rate(rate: float, job: Job, on_interval: Callable[[int, Interval], No
     callers = min(MAX_CALLERS, max(job.plan.callers, ceil(rate * job.timeout)))
     plan = replace(job.plan, callers=callers, rate=rate)
     return run(replace(job, plan=plan, load=False), lambda count: None, on_interval)
+
+
+def run_at_multiple(
+    multiple: float, job: Job, on_loaded: Callable[[int], None], on_interval: Callable[[int, Interval], None]
+) -> tuple[RunResults, float]:
+    """Measure the capacity, and run an open loop at a multiple of it. Returns the results and the capacity."""
+    capacity = measure_capacity(job, on_loaded)
+    return run_at_rate(multiple * capacity, job, on_interval), capacity

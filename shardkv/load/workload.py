@@ -170,6 +170,12 @@ def parse_mix(text: str) -> tuple[float, ...]:
     return tuple(share / total for share in shares)
 
 
+def mix_of_reads(read_share: float) -> tuple[float, ...]:
+    """The mix with this share of reads, in which all other operations are updates."""
+    shares = {READ: read_share, UPDATE: 1 - read_share}
+    return tuple(shares.get(kind, 0.0) for kind in range(len(KINDS)))
+
+
 def counter_of(key: bytes) -> bytes:
     """The key of a key's counter. It is separate, because other operations write non-numeric values."""
     return key + b"/n"

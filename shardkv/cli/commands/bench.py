@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ from rich.live import Live
 from rich.table import Table
 
 from shardkv.admin.bench_boundaries import remove_boundaries
-from shardkv.admin.errors import Failed
+from shardkv.admin.errors import Failed, convert_errors
 from shardkv.admin.session import Session
 from shardkv.cli.common import (
     MAX_NUMBER,
@@ -30,14 +32,23 @@ from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.cli.ttl_options import TTL_SECONDS
 from shardkv.cli.umask import callers_umask
-from shardkv.client import AsyncShardClerk, ShardKVError, Unavailable
+from shardkv.client import ShardKVError, Unavailable
 from shardkv.client.errors import with_certificate_reason
-from shardkv.load.driver import LoadPlan, clear
+from shardkv.client.operations import Consistency
+from shardkv.load.driver import LoadPlan
 from shardkv.load.idle_groups import explain_idle_groups
 from shardkv.load.plot import load_matplotlib, plot
 from shardkv.load.results import INTERVAL_SECONDS, Interval, RunResults
-from shardkv.load.workers import MAX_CALLERS, Job, WorkerFailed, measure_capacity, run, run_at_rate
-from shardkv.load.workload import DISTRIBUTIONS, KINDS, READ, SHAPES, UPDATE, WORKLOADS, Workload, parse_mix
+from shardkv.load.workers import MAX_CALLERS, Job, WorkerFailed, delete_keys, run, run_at_multiple
+from shardkv.load.workload import (
+    DISTRIBUTIONS,
+    KINDS,
+    SHAPES,
+    WORKLOADS,
+    Workload,
+    mix_of_reads,
+    parse_mix,
+)
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.wire.kv.frames import MAX_VALUE_BYTES
@@ -287,7 +298,7 @@ def bench(
     keys: int,
     key_shape: str,
     distribution: str | None,
-    consistency: str,
+    consistency: Consistency,
     load: bool | None,
     keep: str | None,
     plot_file: Path | None,
@@ -314,7 +325,7 @@ def bench(
         )
     shares, default_distribution = WORKLOADS[workload]
     if read_ratio is not None:
-        shares = tuple({READ: read_ratio, UPDATE: 1 - read_ratio}.get(kind, 0.0) for kind in range(len(KINDS)))
+        shares = mix_of_reads(read_ratio)
     shares = mix or shares
     if keys > MAX_SKEWED_KEYS and (distribution or default_distribution) != "uniform":
         raise click.UsageError(
@@ -332,16 +343,17 @@ def bench(
         name=keep or f"bench-{secrets.token_hex(3)}",
         ttl=ttl,
     )
+    multiple = -rate if rate is not None and rate < 0 else None  # See `Rate`.
     job = Job(
         controllers=find_controllers(controllers),
         workload=load_shape,
         plan=LoadPlan(
-            clients,
-            ops if ops is not None or seconds is not None else DEFAULT_OPS,
-            seconds,
-            rate if rate is None or rate > 0 else None,
-            warm_up,
-            consistency,  # type: ignore[arg-type]  # one of the choices above
+            callers=clients,
+            operations=DEFAULT_OPS if ops is None and seconds is None else ops,
+            seconds=seconds,
+            rate=rate if multiple is None else None,
+            warm_up_seconds=warm_up,
+            consistency=consistency,
         ),
         load=load if load is not None else load_shape.reads,
         blocking=blocking,
@@ -351,16 +363,10 @@ def bench(
         login=find_login(),
     )
     name = workload if mix is None and read_ratio is None else _describe(shares)
-    is_reachable, capacity = True, None
     view = LiveView(keys if job.load else 0, output)
     before = _query_map(controllers, timeout)
-    try:
-        with view:
-            if rate is not None and rate < 0:
-                capacity = measure_capacity(job, view.loaded)
-                results = run_at_rate(-rate * capacity, job, view.interval)
-            else:
-                results = run(job, view.loaded, view.interval)
+    with nullcontext() if keep else _cleaning_up(job, view, controllers, before, output):
+        results, capacity = _measure(job, multiple, view)
         results.groups = set(before.groups)
         _print_results(results, name, clients, output, capacity)
         if output != "json":
@@ -369,21 +375,38 @@ def bench(
         if plot_file is not None:
             callers = plural(clients, "client")
             _plot(results, f"shardkv bench: workload {name}, {callers}, {value_size:,}-byte values", plot_file)
-    except WorkerFailed as error:
-        raise Failed(f"the load generator failed: {error}") from None
-    except Unavailable:
-        is_reachable = False
-        if keep is None and view.has_begun:
-            _warn_keys_remain(job, "the cluster does not answer")
-        raise
-    finally:
-        if keep is None and is_reachable and view.has_begun and _delete_keys(job, output):
-            _restore_map(controllers, before, timeout, output)
     if results.interrupted:
         raise click.Abort
     total = results.total()
     if total.errors and capacity is None:  # Errors are expected if the load deliberately exceeds the capacity.
         raise Failed(f"{plural(total.errors, 'operation')} failed; the first: {total.first_error}")
+
+
+def _measure(job: Job, multiple: float | None, view: LiveView) -> tuple[RunResults, float | None]:
+    """Run the load, and return its results. If it is a `multiple` of the capacity, also return the capacity."""
+    with convert_errors(WorkerFailed, Failed, "the load generator failed: "), view:
+        if multiple is None:
+            return run(job, view.loaded, view.interval), None
+        return run_at_multiple(multiple, job, view.loaded, view.interval)
+
+
+@contextmanager
+def _cleaning_up(
+    job: Job, view: LiveView, controllers: str | None, before: Config, output: str
+) -> Iterator[None]:
+    """Remove the run's keys and shard boundaries however the block ends, or print that they remain."""
+    is_reachable = True
+    try:
+        yield
+    except Unavailable:
+        is_reachable = False
+        raise
+    finally:
+        if view.has_begun:
+            if not is_reachable:
+                _warn_keys_remain(job, "the cluster does not answer")
+            elif _delete_keys(job, output):
+                _restore_map(controllers, before, job.timeout, output)
 
 
 def _query_map(controllers: str | None, timeout: float) -> Config:
@@ -415,16 +438,11 @@ def _restore_map(controllers: str | None, before: Config, timeout: float, output
 
 def _delete_keys(job: Job, output: str) -> bool:
     """Delete the keys of the run, and return whether that worked. If not, print which keys remain."""
-
-    async def run() -> None:
-        async with AsyncShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
-            await clear(clerk, job.workload)
-
     try:
         with ProgressLine(output) as progress:
             if console().is_terminal:
                 progress.show("deleting the keys of this run")
-            run_async(run)
+            run_async(lambda: delete_keys(job))
     except (ShardKVError, KeyboardInterrupt) as error:
         _warn_keys_remain(job, str(error) or "interrupted")
         return False
