@@ -14,6 +14,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.problems import problems_of
 from shardkv.web.document import page_json
 from shardkv.wire.calls import HandshakeFailed, Reason, Rejection
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import host_of
 from tests.observe.repeated_faults import FAULTS, FaultyCluster
 
@@ -67,6 +68,21 @@ def test_rejections_that_name_their_replicas_are_folded():
     assert len(logins) == 15 and len(fold_problems(overview, logins)) == 1
 
 
+@pytest.mark.parametrize(("groups", "shown"), [(8, 8), (9, 1), (90, 1)])
+def test_the_replicas_of_a_dead_machine_are_folded_in_a_cluster_without_nodes(groups, shown):
+    class StartedByHand(FaultyCluster):
+        def status(self, address):
+            return super().status(address) | ReplicaStatus(has_nodes=False)
+
+    cluster = StartedByHand(groups)
+    cluster.dead.add(cluster.hosts[2])
+    overview = cluster.overview()
+    assert not overview.has_nodes
+    silent = [each for each in problems(overview) if each.gid and "shardkv admin member replace" in each]
+    assert len(fold_problems(overview, silent)) == shown
+    assert len(fold_problems(overview, silent, is_piped=True)) == groups
+
+
 def test_a_figure_may_be_written_in_any_way(monkeypatch):
     monkeypatch.setattr(
         replica_problems, "format_size", lambda size, *_, **__: str(size).translate(DIGITS_AS_LETTERS)
@@ -103,6 +119,13 @@ def test_the_page_gets_the_addresses_of_the_affected_replicas():
     cluster.faults[cluster.hosts[0]] = "slow sync"
     affected = [at for gid in (1, 2) for at in cluster.members[gid] if at.startswith(cluster.hosts[0])]
     assert page_json("name", cluster.overview(), 0.0, {})["problem_addresses"] == affected
+
+
+def test_the_page_gets_the_address_of_a_replica_that_only_the_controllers_report():
+    cluster = FaultyCluster(2)
+    overview, address = cluster.overview(), cluster.members[1][0]
+    overview.nodes.nodes[1].problems.append(f"replica 4 of group 1 at {address} has lost its directory")
+    assert page_json("name", overview, 0.0, {})["problem_addresses"] == [address]
 
 
 # ---- The problems that the controllers report for a node

@@ -202,7 +202,7 @@ def node_problems(
             reported = [each for each in reported if each.kind != pb.NodeStatus.NO_REPLY_TO_CALLS]
         new_disks |= {each: node.address for each in reported if each.kind == pb.NodeStatus.NEW_DISK}
         # Several nodes may report the same old machine.
-        quoted = [Problem(ProblemKind.NODE, Quotation(each)) for each in reported]
+        quoted = [_quoted_problem(each, status) for each in reported]
         found += [problem for problem in quoted if problem not in found]
         disk = listed_disk(listed, status, abandoned, leaderless)
         pod = pod_of(node.address)
@@ -228,6 +228,13 @@ def node_problems(
             text += f". {remedy}"
         found.append(Problem(ProblemKind.NODE, text, node.address))
     return [problem for problem in found if new_disks.get(problem) not in explained]
+
+
+def _quoted_problem(text: str, status: pb.NodeStatus) -> Problem:
+    """A problem that the controllers report for a node. It is about those of its replicas that it names."""
+    words = text.split()
+    named = [replica.address for replica in status.replicas if replica.address in words]
+    return Problem(ProblemKind.NODE, Quotation(text), addresses=named)
 
 
 def _needs_machine(listed: pb.NodeList, silent: pb.NodeStatus) -> bool:

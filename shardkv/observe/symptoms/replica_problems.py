@@ -336,11 +336,11 @@ def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
     number = next((node for node, at in leader.members.voters.items() if at == address), "")
     if not number:
         return START_IF_STOPPED
-    # Each replica has its own command, so this text has no facts, and is never folded.
-    return (
+    text = (
         f"{START_IF_STOPPED}. If its disk is lost, start it on an empty directory, then run "
         f"`shardkv admin member replace {leader.gid} {number} {number}={address}`"
     )
+    return Phrase(text, ["replace"])
 
 
 # ---- Problems of one group
