@@ -7,6 +7,9 @@ registers their former paths at once. Our own code uses only the present paths.
 To move a module, add a row to `MOVED`, and check that the `__init__.py` of the former path's package calls
 `forward_former_paths`. The module's logger keeps its name (`wire/util/loggers.py`). Type checkers read only
 files, so the former path of a public type also needs a stub, such as `client/coordination/locks.pyi`.
+
+To move only a function or a class, add it to `MOVED_NAMES`, and let its former module call
+`forward_former_paths`. That is not needed while the former module imports the name for its own use.
 """
 
 from __future__ import annotations
@@ -136,6 +139,31 @@ MOVED = {
     "wire.tls": "wire.security.tls",
 }
 
+# This maps the former path of a function or a class to its present module.
+MOVED_NAMES = {
+    "backup.manifest.format_time": "wire.util.text",
+    "celery.outages.is_stopping": "celery.internals",
+    "cli.commands.admin.abort_restore": "cli.commands.abort_restore",
+    "cli.commands.admin.auto": "cli.commands.balancing",
+    "cli.commands.admin.config_json": "cli.commands.query",
+    "cli.commands.admin.force_option": "cli.commands.change_map",
+    "cli.commands.admin.history": "cli.commands.map_history",
+    "cli.commands.admin.join": "cli.commands.change_map",
+    "cli.commands.admin.leave": "cli.commands.change_map",
+    "cli.commands.admin.merge": "cli.commands.change_map",
+    "cli.commands.admin.move": "cli.commands.change_map",
+    "cli.commands.admin.pin": "cli.commands.balancing",
+    "cli.commands.admin.query": "cli.commands.query",
+    "cli.commands.admin.rebalance": "cli.commands.change_map",
+    "cli.commands.admin.split": "cli.commands.change_map",
+    "cli.commands.admin.status": "cli.commands.status",
+    "cli.commands.admin.unpin": "cli.commands.balancing",
+    "cli.commands.admin.wait_option": "cli.commands.change_map",
+    "cli.commands.admin.wait_timeout_option": "cli.commands.change_map",
+    "cli.restore_options.describe_newer_archive": "admin.backups",
+    "shardctrler.balance.view.format_mib": "wire.util.text",
+}
+
 # A pickle names the module of each class. These public classes can be pickled, but earlier releases lack their
 # present modules. So they keep the former path as their `__module__`, under which both sides can find them.
 PICKLED_UNDER_FORMER_PATH = {
@@ -149,7 +177,10 @@ _forwarding_packages: set[str] = set()
 
 
 def forward_former_paths(package: str) -> None:
-    """Make the former paths directly below `package` importable, and make them attributes of the package."""
+    """Make the former paths directly below `package` importable, and make them attributes of the package.
+
+    A plain module that has rows in `MOVED_NAMES` passes its own name as `package`.
+    """
     _forwarding_packages.add(package)
     # Unlike a `__getattr__` in the package's source, this one does not make type checkers accept any name.
     vars(sys.modules[package])["__getattr__"] = partial(_import_attribute, package)
@@ -184,8 +215,10 @@ def _present_name(name: str) -> str | None:
     return None
 
 
-def _import_attribute(package: str, attribute: str) -> ModuleType:
+def _import_attribute(package: str, attribute: str) -> object:
     name = f"{package}.{attribute}"
+    if present_module := MOVED_NAMES.get(name.removeprefix("shardkv.")):
+        return getattr(import_module(f"shardkv.{present_module}"), attribute)
     if _present_name(name) is None:
         raise AttributeError(f"module {package!r} has no attribute {attribute!r}")
     return import_module(name)

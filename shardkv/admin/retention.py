@@ -24,7 +24,8 @@ from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus, reachable
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
-from shardkv.wire.util.text import format_size, format_time
+from shardkv.wire.util.text import format_size as format_byte_count
+from shardkv.wire.util.text import format_time
 
 POLL_SECONDS = 0.1
 
@@ -84,7 +85,7 @@ def describe_losses(old: Retention, new: Retention) -> list[str]:
         )
     if new.max_bytes < old.max_bytes:
         losses.append(
-            f"the new rule lowers the size from {format_max_size(old)} to {format_max_size(new)}, "
+            f"the new rule lowers the size from {format_size(old)} to {format_size(new)}, "
             "which deletes the oldest changes of each larger log"
         )
     return losses
@@ -94,8 +95,8 @@ def format_period(rule: Retention) -> str:
     return f"{rule.minutes}m" if rule.minutes % 60 else f"{rule.minutes // 60}h"
 
 
-def format_max_size(rule: Retention) -> str:
-    return format_size(rule.max_bytes, "MB", decimals=0)
+def format_size(rule: Retention) -> str:
+    return format_byte_count(rule.max_bytes, "MB", decimals=0)
 
 
 async def repeat_rule(session: Session, timeout: float) -> None:
@@ -152,7 +153,7 @@ def describe_change_logs(overview: Overview) -> list[str]:
         log = status.change_log
         if log is not None:
             since = format_time(log.since_ms) if log.since_ms else "it joined"
-            text = f"group {gid} retains {format_size(log.size_bytes, 'MB')} of changes, since {since}"
+            text = f"group {gid} retains {format_byte_count(log.size_bytes, 'MB')} of changes, since {since}"
             lines.append(Phrase(text, ["retains", bool(log.since_ms)]))
         elif status.config_num >= overview.config.num:
             text = f"! group {gid} retains no changes: upgrade it, and run `shardkv admin raise-level`"

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from shardkv._former_paths import forward_former_paths
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
@@ -78,3 +79,6 @@ def point_json(point: RestorePoint) -> dict[str, object]:
         "cluster_label": point.cluster.label,
         "moment": format_time(point.time_ms),
     }
+
+
+forward_former_paths(__name__)

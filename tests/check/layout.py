@@ -66,7 +66,7 @@ OUTSIDE_LAYERS = {
     "shardkv/kombu_plugin.py",
     "shardkv/testing.py",
 }
-# This file belongs to no layer either. It imports nothing of ours, and any `__init__.py` may import it.
+# This file belongs to no layer either. It imports nothing of ours, and any module may import it.
 FORMER_PATHS = "shardkv/_former_paths.py"
 # These parts of `shardkv` are clients themselves.
 CLIENTS = (
@@ -294,7 +294,7 @@ def imports_respect_layers(source: Source) -> Iterator[str]:
 
 def _layer_violations(source: Source, found: Import) -> Iterator[str]:
     file = found.file
-    if file == FORMER_PATHS and source.name.endswith("/__init__.py"):
+    if file == FORMER_PATHS:
         return
     if PACKAGES.index(found.top) > PACKAGES.index(source.package):
         yield f"{source.package} must not import {file}"
@@ -394,7 +394,7 @@ def pure_files_are_pure(source: Source) -> Iterator[str]:
         return
     for found in source.imports:
         if found.top in PACKAGES:
-            if not found.file.startswith("raft/protocol/") and found.file not in PURE:
+            if not found.file.startswith("raft/protocol/") and found.file not in (*PURE, FORMER_PATHS):
                 yield f"{found.file} is not pure"
         elif found.top not in PURE_MODULES and (found.top, found.name) != ("io", "BytesIO"):
             yield f"{found.module} is not pure"

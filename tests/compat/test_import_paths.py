@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 import shardkv
-from shardkv._former_paths import MOVED
+from shardkv._former_paths import MOVED, MOVED_NAMES
 from shardkv.frames import Limits
 from shardkv.process.local_cluster import Cluster, ClusterError, Process
 from shardkv.process.watchdog import Watchdog
@@ -45,6 +45,14 @@ FORMER_PATHS = {
     "wire.frames": "Limits",
     "wire.tls": "BadCertificate Tls",
 }
+# These internal functions and classes of 0.10 have not moved, but were removed with their mechanisms.
+REMOVED = {
+    "shardkv.celery.attempts": {"Isolation"},
+    "shardkv.celery.pools": {"execute", "keep_tracking", "slots_of"},
+    "shardkv.observe.replica_problems": {"format_local_time"},
+    "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
+    "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
+}
 WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py", "tests/nursery.py")
 
 
@@ -75,6 +83,14 @@ def test_a_moved_module_is_the_same_object_under_its_former_path(former, present
         with mock.patch(f"{name}.__doc__") as patched:
             assert module.__doc__ is patched
     assert module.__name__ == module.__spec__.name == f"shardkv.{present}"
+
+
+@pytest.mark.parametrize(("former", "present"), MOVED_NAMES.items())
+def test_a_moved_function_is_the_same_object_in_its_former_module(former, present):
+    former_module, _, name = former.rpartition(".")
+    module = importlib.import_module(f"shardkv.{former_module}")
+    assert name not in vars(module), "the row is not needed"
+    assert getattr(module, name) is getattr(importlib.import_module(f"shardkv.{present}"), name)
 
 
 @pytest.mark.processes
@@ -118,15 +134,24 @@ def test_the_client_imports_no_module_for_the_sake_of_a_former_path():
 
 
 @pytest.mark.processes
-def test_every_module_of_0_10_still_imports(tmp_path_factory):
+def test_every_module_of_0_10_still_imports_with_its_functions_and_classes(tmp_path_factory):
     code = code_of("0.10", tmp_path_factory)
-    names = set()
-    for file in code.rglob("*.py"):
+    statements = []
+    for file in sorted(code.rglob("*.py")):
         path = file.relative_to(code).with_suffix("").as_posix()
         relative_name = path.removeprefix("shardkv/").replace("/", ".")
-        names.add(f"shardkv.{relative_name}".removesuffix(".__init__"))
-    assert {"shardkv.backup.restore_run", "shardkv.wire.auth"} < names
-    run_python("\n".join(f"import {name}" for name in sorted(names)))
+        module = f"shardkv.{relative_name}".removesuffix(".__init__")
+        statements.append(f"import {module}")
+        defined = re.findall(r"^(?:def|async def|class) ([A-Za-z]\w*)[(:]", file.read_text(), re.MULTILINE)
+        statements += [
+            f"from {module} import {name}" for name in defined if name not in REMOVED.get(module, ())
+        ]
+    assert {"import shardkv.backup.restore_run", "import shardkv.wire.auth"} < set(statements)
+    assert "from shardkv.cli.commands.admin import status" in statements
+    # The program is too long for a command line.
+    program = tmp_path_factory.mktemp("imports") / "program.py"
+    program.write_text("\n".join(statements))
+    run_python(f"import runpy; runpy.run_path({str(program)!r})")
 
 
 @pytest.mark.processes
@@ -169,7 +194,7 @@ def test_the_former_path_of_a_public_type_has_a_stub_for_type_checkers(former):
 
 @pytest.mark.costly
 def test_our_own_code_uses_no_former_path():
-    former = {f"shardkv.{path}" for path in MOVED}
+    former = {f"shardkv.{path}" for path in MOVED | MOVED_NAMES}
     # The targets of mocks are strings. A string that has only the module's name may be the name of a logger.
     in_string = re.compile(r"[\"'](shardkv\.\w+\.\w+)\.\w")
     # Tests also pass programs to other interpreters as strings.

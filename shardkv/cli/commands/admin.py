@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import click
 
-from shardkv.cli.common import (
-    LazyGroup,
-)
+from shardkv._former_paths import forward_former_paths
+from shardkv.cli.common import LazyGroup
 
 # The lazily loaded subcommands, as "module:attribute", so that `admin join` does not import them all.
 LAZY_COMMANDS = {
@@ -52,3 +51,6 @@ def admin() -> None:
       shardkv admin query
       shardkv admin move 3 2 --wait
     """
+
+
+forward_former_paths(__name__)

@@ -13,8 +13,8 @@ from shardkv.admin.retention import (
     change_log_of,
     describe_change_logs,
     describe_losses,
-    format_max_size,
     format_period,
+    format_size,
     set_rule,
 )
 from shardkv.admin.session import Session
@@ -114,7 +114,7 @@ def retain(
     elif not rule.prefixes:
         print_line(rule.describe_keys())
     else:
-        print_line(f"{rule.describe_keys()} for {format_period(rule)}, up to {format_max_size(rule)} per group")
+        print_line(f"{rule.describe_keys()} for {format_period(rule)}, up to {format_size(rule)} per group")
         for line in describe_change_logs(overview):
             print_line(line)
 
