@@ -103,6 +103,8 @@ def _check_packages(options: PlanOptions) -> None:
 
 
 def _check_size(cluster: Cluster, options: PlanOptions) -> None:
+    if options.groups == len(cluster.gids()):
+        return  # No group is added, so `options.replicas` does not apply.
     requested = options.controllers + options.groups * options.replicas
     if requested > max(MAX_PROCESSES, len(cluster.processes)):
         raise TooManyProcesses(

@@ -157,6 +157,19 @@ def test_more_groups_may_be_requested(tmp_path: Path, monkeypatch: pytest.Monkey
     assert planned(directory, monkeypatch, *asked) == [("controller", 0), ("group", 1), *[("group", 2)] * 3]
 
 
+def test_the_limit_of_processes_does_not_stop_a_cluster_that_is_within_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With the default of --replicas, these groups would exceed the limit. But they have one replica each."""
+    monkeypatch.setattr("shardkv.admin.local_plan.MAX_PROCESSES", 4)
+    directory = existing_cluster(tmp_path / "data", groups=2).directory
+    assert len(planned(directory, monkeypatch)) == 3
+    assert len(planned(directory, monkeypatch, "--groups", "3", "--replicas", "1", "--port", "0")) == 4
+    result = up(directory, "--groups", "4", "--replicas", "1", "--port", "0")
+    assert result.exit_code == 2 and "are 5 processes" in result.stderr
+    assert len(Cluster.load(directory).processes) == 4
+
+
 def test_a_further_group_gets_ports_next_to_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The default of `--port` is for new clusters. An existing one might meet a firewall there, or another
     cluster.
