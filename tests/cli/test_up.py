@@ -119,6 +119,8 @@ def planned(directory: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> lis
         raise ClusterError("far enough")
 
     monkeypatch.setattr(Cluster, "start_all", stop_here)
+    # No process is started, so it does not matter if another program uses the planned ports.
+    monkeypatch.setattr("shardkv.process.supervision.check_free", lambda *_, **__: None)
     result = up(directory, *more)
     assert "far enough" in result.stderr, result.output
     return [(process.role, process.gid) for process in Cluster.load(directory).processes]
