@@ -11,7 +11,7 @@ from tests.check.sources import ROOT
 def search(data, beginning, **variables):
     """The output of the command in the manual that begins with this word."""
     section = (ROOT / "docs/security.md").read_text().partition("## The audit log")[2]
-    command = re.search(f"```text\n({beginning} .*?)```", section, re.DOTALL)[1]
+    command = re.search(f"```text\n({beginning}\\b.*?)```", section, re.DOTALL)[1]
     script = command.replace("/var/lib/shardkv", str(data))
     environment = os.environ | {"LC_ALL": "C.UTF-8"} | variables
     done = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=30)
@@ -19,7 +19,7 @@ def search(data, beginning, **variables):
 
 
 def lines_with_serial(data, serial):
-    return search(data, "grep", serial=serial)
+    return search(data, "serial", serial=serial)
 
 
 def rejections(data):

@@ -320,5 +320,5 @@ def test_the_serial_number_of_revoke_or_openssl_finds_the_uses_of_that_certifica
 
     run_replica(directory, scenario)
     (issued,) = read_certificates(directory / "app.pem")
-    for serial in (issued.revocation.serial, "0ABC"):
+    for serial in (issued.revocation.serial, "0ABC", "serial=0ABC"):
         assert [json.loads(line)["who"] for line in lines_with_serial(tmp_path, serial)] == ["app"]
