@@ -135,6 +135,7 @@ def test_the_python_blocks_run_as_printed(
         names["test_ada"](shardkv_clerk)
     if page.name == "celery.md":
         # tests/cli/test_package.py lets a worker run this task.
+        names["add"].delay(1, 2)
         assert shardkv_clerk.queue("celery/queues/celery").size() == 1
         names["app"].close()
     if page.name == "watches.md":

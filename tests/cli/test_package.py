@@ -188,10 +188,10 @@ FOR = {
     """,
     # This is the example of docs/celery.md, with a real worker.
     "celery": r"""
-        sed -n '/^from celery import/,/^result = /p' $DOCS/celery.md | sed "s/127.0.0.1:7400/$HERE/" > shop.py
+        sed -n '/^from celery import/,/return/p' $DOCS/celery.md | sed "s/127.0.0.1:7400/$HERE/" > shop.py
         python -m celery -A shop worker -c1 --without-mingle &
         trap "kill $!; wait" EXIT
-        python -c "import shop; assert shop.result.get(timeout=60) == 3"
+        python -c "import shop; assert shop.add.delay(1, 2).get(timeout=60) == 3"
     """,
     "certs": "shardkv certs tls && test -s tls/ca.pem",
     "plot": "shardkv --controllers $HERE bench --ops 100 --keys 10 --plot picture.png && test -s picture.png",
