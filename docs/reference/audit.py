@@ -33,7 +33,7 @@ def audit_page() -> Iterator[str]:
     yield INTRODUCTION
     yield "## Fields"
     yield (
-        "A text that is unknown or does not apply is empty, unless the table says when its field is present.\n"
+        "A field without a value is an empty string, or absent if the table says when it is present.\n"
         "Lines of the kinds `left-out` and `torn` have only `time`, `kind` and the fields that their rows name."
     )
     yield definitions("A line has these fields:")

@@ -18,8 +18,8 @@ docs/audit-reference.md is generated from the next two tables. A line has these 
                     present if the certificate is known.
     verified        It is present, and `false`, if that certificate could not be verified. Then `serial` and
                     `who` may be forged.
-    origin_address  The address of the gRPC caller for whose call another process has opened the connection, as
-                    that process reports it. It is present only for such a connection.
+    origin_address  It is present only if another process forwards a gRPC call. It is the original caller's
+                    address, as that process reports it.
     origin_serial   The serial number of that caller's certificate. It is present with `origin_address`.
     left_out        The number of earlier lines of this kind and user that were dropped, or of the repetitions
                     of this login that the line summarizes. It is present if there were any.
@@ -34,7 +34,8 @@ These are the kinds:
     login           A caller logged in. `what` is `login` for a token or the secret, `certificate login` for a
                     certificate alone, or `asserted login` if a process forwards for a gRPC caller that has only
                     a certificate.
-    login refused   A login failed. `what` is as for `login`.
+    login refused   A login failed. `what` is as for `login`. A clerk or command with a wrong token closes the
+                    connection itself, so its `why` is `it left without logging in`.
     denied          A caller lacked the permission for a call. `what` is the method, with the arguments of an
                     admin request.
     busy            A quota rejected a call. `what` is the method.

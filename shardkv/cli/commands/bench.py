@@ -175,7 +175,11 @@ class Rate(Seconds):
     metavar="KIND=SHARE,…",
     help=f"Shares of operations, instead of --workload. Kinds: {', '.join(KINDS)}.",
 )
-@click.option("--read-ratio", type=FiniteRange(0, 1), help="Share of reads among puts, instead of --workload.")
+@click.option(
+    "--read-ratio",
+    type=FiniteRange(0, 1),
+    help="Share of gets, instead of --workload. The other operations are puts.",
+)
 @click.option(
     "--clients",
     type=click.IntRange(1, MAX_CALLERS),

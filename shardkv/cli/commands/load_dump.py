@@ -93,7 +93,7 @@ def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
     type=click.IntRange(0, MAX_NUMBER),
     default=0,
     metavar="LINE",
-    help="Resume an interrupted load: skip the first file up to this line, or this record of an array.",
+    help="Resume an interrupted load: skip this many lines of the first file, or records of its array.",
 )
 @click.option(
     "--from",
