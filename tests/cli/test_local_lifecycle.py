@@ -87,6 +87,17 @@ def test_a_group_that_has_exited_is_restarted_unless_it_has_left(machine, joined
     assert machine.start() == restarted
 
 
+@pytest.mark.parametrize(("running", "counts"), [((), (3, 0)), ((0, 1), (1, 2)), ((0, 1, 2), (0, 3))])
+def test_a_start_reports_the_started_and_the_running_processes_before_it_waits(machine, running, counts):
+    machine.running, events = set(running), []
+    machine.lifecycle.start(
+        interrupted=lambda: False,
+        on_started=lambda *reported: events.append(reported),
+        verify=lambda *_: events.append("wait"),
+    )
+    assert events == [counts, "wait"]
+
+
 def test_a_group_that_has_left_and_lost_its_disk_begins_anew(machine):
     machine.running, machine.joined = {0, 1}, {1}
     machine.lose_disk(2)

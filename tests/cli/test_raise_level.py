@@ -9,7 +9,8 @@ import pytest
 
 from shardkv.admin.errors import UNREACHABLE
 from shardkv.admin.levels import raise_levels
-from shardkv.wire.calls import Unreachable
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.wire.calls import Unreachable, ok_reply
 from tests.observe.large_cluster import LargeCluster
 
 
@@ -41,3 +42,18 @@ def test_a_malformed_or_missing_reply_is_a_failure_that_names_its_cause(reply, c
     assert not levels.former and failure.status == UNREACHABLE
     assert str(failure).startswith("group 1 has not confirmed its new level (")
     assert str(failure).endswith(f"{cause}): repeat the command")
+
+
+@pytest.mark.parametrize("has_rule", [False, True])
+def test_the_controllers_are_needed_again_only_to_repeat_a_retention_rule(has_rule):
+    overview = LargeCluster(1, 1).overview()
+    rule = overview.config.retention = pb.Retention(prefixes=[b"a/"], minutes=5) if has_rule else None
+    session = mock.AsyncMock()
+    session.overview.return_value = overview
+    session.controller.query.return_value = overview.config
+    session.dialer.call.return_value = ok_reply(b"5")
+    assert asyncio.run(raise_levels(session, [1], timeout=1.0)).former == {1: 5}
+    if has_rule:
+        session.controller.admin.assert_awaited_once_with(pb.AdminRequest(retain=rule), 1.0)
+    else:
+        assert not session.controller.mock_calls

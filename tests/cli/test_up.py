@@ -27,6 +27,7 @@ from shardkv.cli.commands.up import _wait_ready
 from shardkv.cli.main import main
 from shardkv.client import ShardClerk, Unavailable
 from shardkv.observe.collecting.overview import Overview, fetch_overview
+from shardkv.process.certificates import Authority
 from shardkv.process.local_cluster import Cluster, ClusterError, Process, acquire_start_lock, sync_members
 from shardkv.process.lost_disks import has_lost_quorum, lost_replicas, repair_advice
 from shardkv.process.supervision import ExitMonitor
@@ -34,10 +35,11 @@ from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.security.auth import NodeName
 from shardkv.wire.status import ReplicaStatus
 from tests import nursery
 from tests.live_files import contents
-from tests.wire.certificates import certify, flags
+from tests.wire.certificates import certified, certify, flags
 
 
 def existing_cluster(directory: Path, groups: int = 1) -> Cluster:
@@ -112,8 +114,8 @@ def test_fewer_groups_and_another_kind_of_data_are_rejected(tmp_path: Path) -> N
     )
 
 
-def planned(directory: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> list[tuple[str, int]]:
-    """The processes that `up` would start."""
+def plan_only(directory: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> Result:
+    """Run an `up` that fails with "far enough" instead of starting processes."""
 
     def stop_here(self: Cluster) -> list[object]:
         raise ClusterError("far enough")
@@ -121,7 +123,12 @@ def planned(directory: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> lis
     monkeypatch.setattr(Cluster, "start_all", stop_here)
     # No process is started, so it does not matter if another program uses the planned ports.
     monkeypatch.setattr("shardkv.process.supervision.check_free", lambda *_, **__: None)
-    result = up(directory, *more)
+    return up(directory, *more)
+
+
+def planned(directory: Path, monkeypatch: pytest.MonkeyPatch, *more: str) -> list[tuple[str, int]]:
+    """The processes that `up` would start."""
+    result = plan_only(directory, monkeypatch, *more)
     assert "far enough" in result.stderr, result.output
     return [(process.role, process.gid) for process in Cluster.load(directory).processes]
 
@@ -182,6 +189,98 @@ def test_a_further_group_gets_ports_next_to_the_others(tmp_path: Path, monkeypat
     planned(cluster.directory, monkeypatch, "--groups", "2", "--replicas", "2")
     addresses = Cluster.load(cluster.directory).addresses("group", 2)
     assert addresses == ["127.0.0.1:7603", "127.0.0.1:7604"]
+
+
+@pytest.mark.parametrize("option", [("--port", "7700"), ("--replicas", "2")])
+def test_only_a_new_group_may_have_other_ports_or_another_size(tmp_path, monkeypatch, option):
+    directory = existing_cluster(tmp_path / "data").directory
+    assert "differs from your options" in plan_only(directory, monkeypatch, "--groups", "1", *option).stderr
+    assert ("group", 2) in planned(directory, monkeypatch, "--groups", "2", *option)
+    first = "127.0.0.1:7700" if "--port" in option else "127.0.0.1:7602"
+    assert Cluster.load(directory).addresses("group", 2)[0] == first
+
+
+@pytest.mark.parametrize("port", ["7600", "0"])
+def test_options_that_agree_with_the_cluster_are_accepted(tmp_path, monkeypatch, port):
+    directory = existing_cluster(tmp_path / "data").directory
+    assert len(planned(directory, monkeypatch, "--port", port, "--controllers", "1", "--shards", "8")) == 2
+
+
+def test_up_does_not_change_the_mode_of_balancing(tmp_path, monkeypatch):
+    cluster = existing_cluster(tmp_path / "data")
+    cluster.auto = "dry-run"
+    cluster.save()
+    assert planned(cluster.directory, monkeypatch)
+    assert planned(cluster.directory, monkeypatch, "--auto", "dry-run")
+    refused = plan_only(cluster.directory, monkeypatch, "--auto", "off")
+    assert "began with --auto dry-run: `shardkv admin auto off` changes it" in refused.stderr
+
+
+def pretend_that_groups_run(monkeypatch):
+    """The controller stays down, so `up` sends no query."""
+    monkeypatch.setattr(Process, "running", property(lambda process: process.role == "group"))
+
+
+def test_a_change_of_read_leases_warns_only_if_processes_run(tmp_path, monkeypatch):
+    directory = existing_cluster(tmp_path / "data").directory
+
+    def warnings(option):
+        return plan_only(directory, monkeypatch, option).stderr
+
+    assert "until they restart" not in warnings("--read-lease")
+    pretend_that_groups_run(monkeypatch)
+    assert "until they restart" not in warnings("--read-lease")
+    assert "go on with `--read-lease` until they restart" in warnings("--no-read-lease")
+    assert "go on without `--read-lease` until they restart" in warnings("--read-lease")
+
+
+def node_files(directory):
+    """TLS files for all processes of the cluster "ours", from a new CA."""
+    return certified(Authority(directory), NodeName("ours"))
+
+
+def named_cluster(tmp_path, has_tls, name="ours"):
+    cluster = existing_cluster(tmp_path / "data")
+    cluster.cluster = name
+    cluster.tls = node_files(tmp_path / "old").files() if has_tls else {}
+    cluster.save()
+    return cluster
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_tls_files_from_the_environment_apply_only_to_a_cluster_without_tls(tmp_path, monkeypatch, has_tls):
+    cluster, new = named_cluster(tmp_path, has_tls), node_files(tmp_path / "new")
+    for name, path in new.files().items():
+        monkeypatch.setenv(f"SHARDKV_TLS_{name.upper()}", path)
+    planned(cluster.directory, monkeypatch)
+    assert Cluster.load(cluster.directory).tls == (cluster.tls if has_tls else new.files())
+
+
+@pytest.mark.parametrize(("name", "is_accepted"), [("ours", True), ("", True), ("another", False)])
+def test_tls_options_replace_the_files_unless_they_are_for_another_cluster(
+    tmp_path, monkeypatch, name, is_accepted
+):
+    cluster, new = named_cluster(tmp_path, has_tls=True, name=name), node_files(tmp_path / "new")
+    result = plan_only(cluster.directory, monkeypatch, *flags(new))
+    assert ("far enough" if is_accepted else "is not for the processes of this cluster") in result.stderr
+    assert Cluster.load(cluster.directory).tls == (new.files() if is_accepted else cluster.tls)
+
+
+@pytest.mark.parametrize(("has_tls", "reason"), [(False, "without TLS"), (True, "with other TLS files")])
+def test_a_running_cluster_rejects_new_tls_files(tmp_path, monkeypatch, has_tls, reason):
+    cluster, new = named_cluster(tmp_path, has_tls), node_files(tmp_path / "new")
+    pretend_that_groups_run(monkeypatch)
+    assert f"runs {reason}: stop it" in plan_only(cluster.directory, monkeypatch, *flags(new)).stderr
+    assert Cluster.load(cluster.directory).tls == cluster.tls
+
+
+def test_a_running_cluster_accepts_a_link_to_its_tls_file(tmp_path, monkeypatch):
+    cluster, link = named_cluster(tmp_path, has_tls=True), tmp_path / "link.pem"
+    link.symlink_to(cluster.tls["cert"])
+    files = cluster.tls | {"cert": str(link)}
+    pretend_that_groups_run(monkeypatch)
+    planned(cluster.directory, monkeypatch, *(f"--tls-{name}={path}" for name, path in files.items()))
+    assert Cluster.load(cluster.directory).tls == files
 
 
 def test_a_port_that_is_taken_leaves_no_directory_behind(tmp_path: Path) -> None:

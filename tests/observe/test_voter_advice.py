@@ -46,6 +46,17 @@ def test_a_silent_voter_is_a_problem_until_it_has_left():
     assert reported == ["b", "c", "d"]
 
 
+@pytest.mark.parametrize("has_leader", [False, True])
+def test_a_repair_by_the_planner_is_mentioned_only_if_the_group_has_a_leader(has_leader):
+    statuses = led_by_a("abc")
+    if not has_leader:
+        follower = ReplicaStatus(role="follower", term=1, members=statuses["a:1"].members)
+        statuses = {"a:1": follower, "b:1": follower}
+    (problem,) = voter_problems(Overview(Config(), groups={1: statuses}), 1, "c:1", None)
+    assert "does not answer" in problem
+    assert (MAY_REPAIR in problem) is has_leader
+
+
 def test_the_planner_is_quoted_about_a_group_or_else_about_the_cluster():
     def text(*waits):
         nodes = pb.NodeList()

@@ -1,15 +1,19 @@
 """`revoke` takes only the certificates of CAs that the cluster trusts, and leaves an admin who can connect."""
 
+import asyncio
+
 import pytest
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.issuers import Issuers
-from shardkv.admin.revocations import choose, read_directory, read_given
+from shardkv.admin.revocations import Revoker, choose, read_directory, read_given
 from shardkv.process.cluster_wide.revocation_checks import check_admin_remains
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.security.tls import MAX_REPORTED_AUTHORITIES, TlsFiles
+from tests.dialling import Scripted, gone
+from tests.doubles import admin_session
 from tests.shardctrler.sample_messages import request
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, write_files
 
@@ -142,3 +146,39 @@ def test_an_admin_with_only_a_token_does_not_count(caller, revoke, is_allowed):
     else:
         with pytest.raises(AdminRejection, match=r"no admin would have a certificate left.*--force"):
             check_admin_remains(accounts.with_access_control(True), revoke, caller)
+
+
+def run_revoker(shell, paths, revoked=(), warning=""):
+    """Revoke the files, and the user "app" in the directories. The controllers reply with `warning`.
+
+    Returns the new revocations, the number of earlier ones, and the warnings.
+    """
+    session = admin_session(
+        users=lambda _: {"revoked": revoked}, change=lambda *_: (1, warning), last_address="c:1"
+    )
+    session.dialer = Scripted(gone)  # Without the controllers' status, the CAs of the shell count.
+    revoker, warnings = Revoker(paths, nodes=[], users=["app"], keep_newest=False, force=False), []
+    new, earlier = asyncio.run(revoker.revoke(session, shell.tls, 1.0, warnings.append))
+    return new, earlier, warnings
+
+
+def test_a_given_file_and_a_named_user_of_a_directory_are_revoked_once(tmp_path):
+    shell = Shell(tmp_path, servers=None)
+    pki = shell.pki("pki", ROOT, new_user(ROOT, "app"), new_user(ROOT, "spared"))
+    paths = [pki, shell.file(new_user(ROOT, "ada"))]
+    (app, ada), earlier, warnings = run_revoker(shell, paths)
+    assert (app["user"], ada["user"], earlier, warnings) == ("app", "ada", 0, [])
+    assert run_revoker(shell, paths, revoked=[app]) == ([ada], 1, [])
+
+
+def test_revoke_shows_its_own_warning_and_that_of_the_controllers(tmp_path):
+    shell = Shell(tmp_path, servers=None)
+    pki = shell.pki("pki", ROOT, new_user(ROOT, "app"), new_user(STAGING, "app"))
+    _, _, (own, theirs) = run_revoker(shell, [pki], warning="a replica is silent")
+    assert "which this command skips" in own and theirs == "a replica is silent"
+
+
+def test_a_mistaken_name_is_reported_without_the_cluster(tmp_path):
+    pki = Shell(tmp_path, servers=None).pki("pki", ROOT, new_user(ROOT, "app"))
+    with pytest.raises(Failed, match="no certificate for the user 'apq'"):
+        Revoker([pki], nodes=[], users=["apq"], keep_newest=False, force=False)

@@ -1,0 +1,86 @@
+"""Which load `bench` runs, and how it cleans up. Doubles replace each step that needs a cluster."""
+
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from click.testing import CliRunner
+
+from shardkv.cli.commands import bench
+from shardkv.cli.main import main
+from shardkv.client import PermissionDenied, Unavailable
+from shardkv.shardctrler.shard_map import Config
+
+
+@pytest.fixture
+def steps():
+    names = ("run", "run_at_multiple", "delete_keys", "_restore_map", "_query_map", "_print_results")
+    with mock.patch.multiple(bench, autospec=True, **dict.fromkeys(names, mock.DEFAULT)) as doubles:
+        steps = SimpleNamespace(**doubles)
+        steps._query_map.return_value = Config()
+        steps.run.side_effect = begun_load()
+        steps.run_at_multiple.return_value = bench.RunResults(), 100.0
+        yield steps
+
+
+def begun_load(error=None):
+    """A load that writes a key, and then ends or raises `error`."""
+
+    def run(job, on_loaded, on_interval):
+        on_loaded(1)
+        if error is not None:
+            raise error
+        return bench.RunResults()
+
+    return run
+
+
+def run_bench(*options):
+    return CliRunner().invoke(main, ["bench", "--controllers", "c:1", *options], catch_exceptions=False)
+
+
+@pytest.mark.parametrize(("options", "rate"), [((), None), (("--rate", "200"), 200)])
+def test_a_plain_rate_is_in_operations_per_second(steps, options, rate):
+    assert run_bench(*options).exit_code == 0
+    assert not steps.run_at_multiple.called
+    assert steps.run.call_args.args[0].plan.rate == rate
+
+
+def test_a_rate_with_an_x_is_a_multiple_of_the_capacity(steps):
+    assert run_bench("--rate", "5x").exit_code == 0
+    multiple, job, *_ = steps.run_at_multiple.call_args.args
+    assert (multiple, job.plan.rate) == (5, None) and not steps.run.called
+
+
+@pytest.mark.parametrize(("limit", "suffix"), [(bench.MAX_RATE, ""), (bench.MAX_CAPACITY_MULTIPLE, "x")])
+def test_each_kind_of_rate_has_its_own_limit(steps, limit, suffix):
+    assert run_bench("--rate", f"{limit}{suffix}").exit_code == 0
+    assert f"the limit is {limit}{suffix or ' a second'}" in run_bench("--rate", f"{limit + 1}{suffix}").stderr
+
+
+@pytest.mark.parametrize("error", [None, PermissionDenied("no access")])
+def test_keys_and_boundaries_are_removed_even_after_an_error(steps, error):
+    steps.run.side_effect = begun_load(error)
+    assert "are left" not in run_bench().stderr
+    assert steps.delete_keys.called and steps._restore_map.called
+
+
+def test_the_boundaries_stay_if_the_keys_cannot_be_deleted(steps):
+    steps.delete_keys.side_effect = Unavailable("no reply")
+    assert "are left: no reply" in run_bench().stderr
+    assert not steps._restore_map.called
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_an_unavailable_cluster_gets_no_cleanup_but_a_warning_if_it_may_have_keys(steps, has_begun):
+    error = Unavailable("no reply")
+    steps.run.side_effect = begun_load(error) if has_begun else error
+    result = run_bench()
+    assert result.exit_code == 3
+    assert ("are left: the cluster does not answer" in result.stderr) is has_begun
+    assert not steps.delete_keys.called and not steps._restore_map.called
+
+
+def test_keep_leaves_the_keys_and_the_boundaries(steps):
+    assert run_bench("--keep", "mine").exit_code == 0
+    assert not steps.delete_keys.called and not steps._restore_map.called
