@@ -194,6 +194,18 @@ def request_without_reading(caller):
     caller.socket.sendall(b"GET /v1/openapi.json HTTP/1.1\r\nHost: localhost\r\n\r\n" * UNREAD_RESPONSES)
 
 
+def is_blocked(connection):
+    """Whether the proxy's buffers are full, and the caller's kernel has stopped accepting bytes.
+
+    The kernels use the real clock. If the test advanced the proxy's clock sooner, a delayed ACK could seem to
+    arrive after 30 s, as if the caller had read then. TCP's backoff reaches 2 only after a probe of the closed
+    window has made no progress.
+    """
+    info = connection.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 5)
+    backoff = info[4]  # This is the field `tcpi_backoff`.
+    return connection.writing_paused and backoff >= 2
+
+
 def test_unread_responses_count_as_buffers(stepped, callers):
     (reader,) = connect_readers(stepped, callers, 1)
     stepped.proxy._acceptor._memory.max_bytes = 32 * KIB
@@ -237,7 +249,7 @@ def test_a_client_that_reads_nothing_is_disconnected_after_30_to_60_seconds(http
     with stepped.stopped_clock():
         request_without_reading(stalled)
         request_without_reading(resumed)
-        until(lambda: all(each.writing_paused for each in connections))
+        until(lambda: all(map(is_blocked, connections)))
         stepped.advance(29.9)
         assert len(stepped.proxy.connections) == 2
         with resumed.socket.makefile("rb") as responses:
