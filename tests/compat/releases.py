@@ -27,6 +27,7 @@ COMMITS = {
     "0.8": "cf24db20",
     "0.9": "f1bc35a4",
     "0.10": "3329b5ff",
+    "0.11": "b30707a8",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 

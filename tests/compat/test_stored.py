@@ -22,8 +22,18 @@ from tests.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 
-# The commits are 0.2, a later version whose groups have feature level 1, 0.5, 0.6, 0.7, 0.8, 0.9 and 0.10.
-COMMITS = "0bab198", "5ca526b", "4a9a316e", "c269794b", "cb076a02", "cf24db20", "f1bc35a4", "3329b5ff"
+# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.11.
+COMMITS = (
+    "0bab198",
+    "5ca526b",
+    "4a9a316e",
+    "c269794b",
+    "cb076a02",
+    "cf24db20",
+    "f1bc35a4",
+    "3329b5ff",
+    "b30707a8",
+)
 
 
 @pytest.mark.parametrize("commit", COMMITS)
