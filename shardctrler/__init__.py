@@ -19,6 +19,11 @@ The state machine does not know where the data is at the moment. So the leader a
     redistribution.py       chooses the moves of a join, a leave or a `rebalance` by the loads and migrations
     redirects.py            prepares a request that moves a shard on before it has arrived
 
+Nor do clerks know it. If a shard's owner gives no redirect, they look for the data themselves:
+
+    shard_search.py         asks the groups that may serve a shard, with a backoff
+    previous_owners.py      finds those groups in the history of the map
+
 The subfolders add their own state to the same state machine:
 
     balance/        splits, merges and moves shards automatically

@@ -13,7 +13,6 @@ An operation passes these files in order:
 Two files help if the cached map is wrong:
 
     reported_shards.py      remembers the shards that a group serves with other boundaries
-    shard_search.py         searches for a shard's group if the expected one gives no redirect
 
 A lone blocking caller skips the batcher for its first attempt, and sends it from its own thread (`direct.py`).
 `slow_calls.py` warns of calls that wait long, and `options.py` has the tuning values.

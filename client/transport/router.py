@@ -5,9 +5,9 @@ it redirects the clerk to the group that may. The redirect overrides the cached 
 until that group is unreachable.
 
 A group without a leader gives no redirect. If it stays unavailable, the clerk searches for other groups that
-serve its shards (`shard_search.py`). The redirects that a search finds outlast brief failures and unrelated
-changes of the map, because each return to the unavailable group would cost the callers seconds. A search may
-also find that a group has other shard boundaries than the map (`reported_shards.py`).
+serve its shards (`shardctrler/shard_search.py`). The redirects that a search finds outlast brief failures and
+unrelated changes of the map, because each return to the unavailable group would cost the callers seconds. A
+search may also find that a group has other shard boundaries than the map (`reported_shards.py`).
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from functools import partial
 from random import Random
 
 from shardkv.client.transport.reported_shards import ReportedShards, differing_shards
-from shardkv.client.transport.shard_search import ShardSearch
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.previous_owners import PreviousOwners
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
+from shardkv.shardctrler.shard_search import ShardSearch, ask_groups, with_voters
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.status import ReplicaStatus
@@ -36,17 +37,31 @@ MAX_REJECTIONS = 3  # After this many rejections without a redirect, the clerk s
 OUTAGE_SECONDS = 1.5
 # Failures that are further apart belong to different outages. An attempt at a frozen replica takes less.
 OUTAGE_GAP_SECONDS = 5.0
-SEARCH_SECONDS = 0.5  # The minimum interval between two searches for the shards of one group.
+SEARCH_SECONDS = 0.5  # The minimum interval between two rounds of the search for the shards of one group.
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
 
 
 @dataclass(slots=True)
 class _Outage:
-    """A series of failed attempts at one group, with the times of the first and the last."""
+    """A series of failed attempts at one group or shard, with the times of the first and the last."""
 
     first_at: float
     last_at: float
     shards: set[ShardId] = field(default_factory=set)  # Attempts at these have failed since the last search.
+
+    @property
+    def is_lasting(self) -> bool:
+        return self.last_at - self.first_at >= OUTAGE_SECONDS
+
+
+def _record_failure(outages: dict[int, _Outage], id: int) -> _Outage:
+    """Continue the outage of a group or a shard, or begin a new one."""
+    now = asyncio.get_running_loop().time()
+    outage = outages.get(id)
+    if outage is None or now - outage.last_at > OUTAGE_GAP_SECONDS:
+        outage = outages[id] = _Outage(first_at=now, last_at=now)
+    outage.last_at = now
+    return outage
 
 
 class Router:
@@ -68,8 +83,10 @@ class Router:
         self._reported = ReportedShards()
         self._renewing: asyncio.Task[None] | None = None  # It asks their groups for new reports.
         self._outages: dict[Gid, _Outage] = {}  # The last outage of each group.
-        self._search = ShardSearch(controller)
-        self._searches: dict[Gid, asyncio.Task[None]] = {}  # The last search for the shards of each group.
+        self._detours: dict[ShardId, _Outage] = {}  # The last series of redirects that did not lead to a shard.
+        self._previous_owners = PreviousOwners(controller)
+        self._searches: dict[Gid, ShardSearch] = {}  # The search for the shards of each group.
+        self._rounds: dict[Gid, asyncio.Task[None]] = {}  # The last round of each search.
         self._timer: asyncio.TimerHandle | None = None  # It starts the next periodic refresh.
         self.error: Exception | None = None  # The error of the last refresh, if it failed.
 
@@ -196,11 +213,14 @@ class Router:
 
     def on_wrong_group(self, shard: ShardId, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve `shard`, and redirects to group `hint` (0 for none)."""
-        self._found.pop(shard, None)
         self._reported.drop(lambda reported: (reported.id, reported.gid) == (shard, gid))
+        if shard in self._found and self._redirects[shard] != gid:
+            return  # The call was sent before the search found the shard.
+        self._found.pop(shard, None)
         if hint and addresses:
             self._addresses.setdefault(hint, addresses)
             self._redirects[shard] = hint
+            self._count_redirect(shard, gid)
         else:
             self._redirects.pop(shard, None)
             self._count_rejection(shard)
@@ -212,6 +232,18 @@ class Router:
         shard, routed_gid = self.lookup(key)
         if routed_gid == gid:
             self.on_wrong_group(shard.id, gid, NO_GROUP, ())
+
+    def _count_redirect(self, id: ShardId, gid: Gid) -> None:
+        """Search for a shard if its redirects keep leading to further ones.
+
+        They can form a cycle if a previous owner has missed changes of the map.
+        """
+        shard = self.config.by_id.get(id) if self.config is not None else None
+        if shard is None or shard.gid == gid:
+            return
+        if _record_failure(self._detours, id).is_lasting and not self._is_searching(shard.gid):
+            lasting = {each for each, detour in self._detours.items() if detour.is_lasting}
+            self.search(shard.gid, lasting, failed=lasting)
 
     def _count_rejection(self, shard: ShardId) -> None:
         """Count a rejection without a redirect, and eventually search for the shard.
@@ -248,13 +280,9 @@ class Router:
 
     def on_unavailable(self, gid: Gid, shards: Iterable[ShardId] = ()) -> None:
         """Record a failed attempt at these shards, at a replica that is unreachable or knows no leader."""
-        now = asyncio.get_running_loop().time()
-        outage = self._outages.get(gid)
-        if outage is None or now - outage.last_at > OUTAGE_GAP_SECONDS:
-            outage = self._outages[gid] = _Outage(first_at=now, last_at=now)
-        outage.last_at = now
+        outage = _record_failure(self._outages, gid)
         outage.shards.update(shards)
-        if now - outage.first_at >= OUTAGE_SECONDS and not self._is_searching(gid):
+        if outage.is_lasting and not self._is_searching(gid):
             self._reported.drop(lambda reported: reported.gid == gid)  # They may have moved on since.
             self.search(gid, outage.shards, failed=outage.shards)
             outage.shards = set()
@@ -262,7 +290,7 @@ class Router:
     def search(
         self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId] = (), asks_group: bool = False
     ) -> None:
-        """Start to search for the shards that are routed to `gid`, unless that search is already running.
+        """Start a round of the search for the shards that are routed to `gid`, unless one is running.
 
         The `wanted` shards come first. A previous owner that has left the shard map is not found if all its
         members have been replaced since.
@@ -274,10 +302,10 @@ class Router:
         """
         if self.config is not None and not self._is_searching(gid):
             search = self._run_search(gid, wanted, failed, asks_group)
-            self._searches[gid] = asyncio.get_running_loop().create_task(search)
+            self._rounds[gid] = asyncio.get_running_loop().create_task(search)
 
     def _is_searching(self, gid: Gid) -> bool:
-        return gid in self._searches and not self._searches[gid].done()
+        return gid in self._rounds and not self._rounds[gid].done()
 
     def _route_of(self, shard: Shard) -> Gid:
         return self._redirects.get(shard.id, shard.gid)
@@ -290,48 +318,43 @@ class Router:
         # The latest migrations are the most likely to be still in progress.
         shards.sort(key=lambda shard: (shard.id not in wanted, -shard.epoch))
         if shards:
-            candidates = await self._candidates(shards)
-            # Without the controllers, only the group itself can tell of a split or merge.
-            asks_group = asks_group or isinstance(self.error, ControllerUnavailable)
-            addresses = {each: self.addresses(each) for each in candidates if each != gid or asks_group}
-            await self._search.ask(addresses, partial(self._on_status, gid, shards))
-        await asyncio.sleep(SEARCH_SECONDS)  # No other search for them starts until this task has ended.
+            await self._fetch_previous_owners(shards, wanted)
+            sources = [each for each in self._previous_owners.of(shards, self.config) if each.group.gid != gid]
+            others = [shard.gid for shard in shards]
+            if isinstance(self.error, ControllerUnavailable):
+                self.refresh()  # This clears the error once the controllers are back.
+                others += self._addresses
+                asks_group = True  # Only the group itself can tell of a split or merge now.
+            addresses = {each: self.addresses(each) for each in others if each != gid or asks_group}
+            search = self._searches.setdefault(gid, ShardSearch(self._controller.dialer))
+            await search.run_round(shards, sources, addresses, partial(self._on_status, gid, shards))
+        await asyncio.sleep(SEARCH_SECONDS)  # No other round starts until this task has ended.
 
-    async def _candidates(self, shards: list[Shard]) -> list[Gid]:
-        """The groups that may serve these shards, beginning with the most likely ones."""
+    async def _fetch_previous_owners(self, shards: list[Shard], wanted: Collection[ShardId]) -> None:
         if not isinstance(self.error, ControllerUnavailable):
             try:
-                await self._search.fetch_sources(shards)
+                await self._previous_owners.fetch(shards, wanted)
             except Exception as error:  # As in `_refresh`, operations that time out report this error.
                 self.error = error
-        candidates = [shard.gid for shard in shards]
-        for source in self._search.sources_of(shards):
-            self.learn_addresses(source.gid, source.addresses)
-            candidates.append(source.gid)
-        if isinstance(self.error, ControllerUnavailable):
-            self.refresh()  # This clears the error once the controllers are back.
-            candidates += self._addresses
-        return list(dict.fromkeys(candidates))
 
     def _on_status(
         self, gid: Gid, shards: list[Shard], candidate: Gid, address: str, status: ReplicaStatus
     ) -> None:
-        """Redirect those of the shards of `gid` that the candidate has, according to one of its replicas."""
+        """Redirect those of the shards of `gid` that the candidate serves, according to one of its replicas."""
         assert self.config is not None
+        if candidate not in self.config.groups:
+            self._addresses[candidate] = with_voters([*self.addresses(candidate), address], status)
         self._record_boundaries(candidate, address, status)
-        held = [shard for shard in shards if shard.id in status.shards]
-        self._search.forget_finished(candidate, status, self.config)
-        for shard in held:
-            row = status.shards[shard.id]
-            # A previous owner that is still copying the shard redirects to its own source.
-            is_passing_through = row.state == "PULLING" and candidate != shard.gid
-            # A refresh or a redirect may have moved the shard while the replica was replying.
-            route = self._route_of(shard)
-            is_current = self.config.by_id.get(shard.id) == shard and route in (gid, shard.gid)
-            if is_current and route != candidate and (row.is_served or is_passing_through):
+        for shard in shards:
+            is_served = shard.id in status.shards and status.shards[shard.id].is_served
+            # A refresh may have changed the shard, or another replica may have reported it, in the meantime.
+            is_found = shard.id in self._found and self._route_of(shard) != gid
+            if is_served and not is_found and self.config.by_id.get(shard.id) == shard:
+                if self._route_of(shard) != candidate:
+                    self._searches[gid].reset_backoff(candidate)
+                    # Another guess might be a frozen replica.
+                    self.leader(candidate, self._controller.rng).on_reply(address)
                 self._redirect_to_found(shard, candidate)
-                # Another guess might be a frozen replica.
-                self.leader(candidate, self._controller.rng).on_reply(address)
 
     def _record_boundaries(self, gid: Gid, address: str, status: ReplicaStatus) -> None:
         assert self.config is not None
@@ -343,12 +366,13 @@ class Router:
 
     async def _renew_reports(self) -> None:
         groups = {shard.gid: self.addresses(shard.gid) for shard in self._reported.shards}
-        await self._search.ask(groups, self._record_boundaries)
+        await ask_groups(self._controller.dialer, groups, self._record_boundaries)
         await asyncio.sleep(SEARCH_SECONDS)  # No other renewal starts until this task has ended.
 
     def _redirect_to_found(self, shard: Shard, gid: Gid) -> None:
+        self._detours.pop(shard.id, None)
         if gid == shard.gid:
-            del self._redirects[shard.id]
+            self._redirects.pop(shard.id, None)
             self._found.pop(shard.id, None)
         else:
             self._redirects[shard.id] = gid
@@ -385,6 +409,9 @@ class Router:
         self._found = {id: shard for id, shard in self._found.items() if config.by_id.get(id) == shard}
         self._redirects = {id: self._redirects[id] for id in self._found}
         self._reported.drop(lambda shard: config.by_id.get(shard.id) == shard)  # The map has caught up.
+        ended_at = asyncio.get_running_loop().time() - OUTAGE_GAP_SECONDS
+        self._detours = {id: detour for id, detour in self._detours.items() if detour.last_at > ended_at}
+        self._previous_owners.drop_outdated(config)
 
     def _remember_addresses(self, config: Config) -> None:
         for group in config.groups.values():
@@ -393,4 +420,4 @@ class Router:
 
     async def close(self) -> None:
         cancel(self._timer)
-        await cancel_and_wait(*self._searches.values(), self._refreshing, self._renewing)
+        await cancel_and_wait(*self._rounds.values(), self._refreshing, self._renewing)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
@@ -16,7 +17,9 @@ from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.previous_owners import PreviousOwners
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
+from shardkv.shardctrler.shard_search import ShardSearch, with_voters
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.state import commands
 from shardkv.wire.calls import Dialer
@@ -28,13 +31,13 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
     unpack_participant_reply,
 )
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
 
 # After this many rejected or failed calls, a query is given up, so that other participants get their turn.
 MAX_ATTEMPTS = 5
 BACKOFF_SECONDS = (0.01, 0.5)  # The first and the maximum delay between the attempts.
 SOURCE_ATTEMPTS = 2  # The first attempt at the source of a migration may reach a follower.
-MAX_CACHED_SOURCES = 1024
 
 
 class Request(NamedTuple):
@@ -60,6 +63,20 @@ class Replies:
     reason: str = ""  # Why the last failed attempt has failed.
 
 
+@dataclass(slots=True)
+class _Search:
+    """The search for one shard of the map."""
+
+    rounds: ShardSearch
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # One round serves all queries that wait for it.
+    # The shards with its keys that groups have reported to serve, each with the addresses of its group.
+    found: dict[Shard, tuple[str, ...]] = field(default_factory=dict)
+
+    def holders_of(self, key: bytes) -> list[tuple[Shard, tuple[str, ...]]]:
+        """There may be several, because a replica that lags reports a shard that has moved on."""
+        return [(shard, addresses) for shard, addresses in self.found.items() if shard.contains(key)]
+
+
 class ParticipantClient:
     """Routes requests by a cached shard map. Its methods raise RaftError and MalformedFrame."""
 
@@ -67,11 +84,11 @@ class ParticipantClient:
         self, gid: Gid, replica: Replica, controller: ControllerClient, dialer: Dialer, rng: Random
     ) -> None:
         self._gid, self._replica = gid, replica
-        self._controller, self._rng = controller, rng
+        self._controller, self._dialer, self._rng = controller, dialer, rng
         self._peers = PeerClient(dialer, rng)
         self._map = SharedMap()
-        # The group from which each shard has come or is coming. It is None once that has handed it over.
-        self._sources: dict[Shard, Route | None] = {}
+        self._previous_owners = PreviousOwners(controller)
+        self._searches: dict[Shard, _Search] = {}
 
     async def propose(self, requests: Iterable[Routed]) -> None:
         """Apply requests to shards of this group. A shard that it no longer serves ignores them."""
@@ -106,42 +123,50 @@ class ParticipantClient:
         return replies
 
     async def query_source(self, request: Request) -> ParticipantStatus | None:
-        """Send a query that has failed at the key's owner to the group that had the key before.
+        """Search for the group that serves the key of a failed query, and send the query there.
 
-        That group still serves the key if the owner has failed during the move, and so gives no redirect.
+        A previous owner still serves the key if a later one has failed during the move, and so gives no
+        redirect. A group that has not applied a split or a merge serves the key under another shard id.
         """
-        if self._map.config is None:
+        config = self._map.config
+        if config is None:
             return None
-        shard = self._map.config.lookup(request.key)
-        route = await self._source_of(shard)
-        if route is None:
-            return None
-        for _ in range(SOURCE_ATTEMPTS):
-            body = await self._call(route, [(shard.id, request)])
-            if body is None:
-                continue
-            _, sections = frames.unpack_reply(body)
-            # A source that does not name the owner may have yet to learn of the shard, or to receive it.
-            if any(each.status is SectionStatus.WRONG_GROUP and each.gid == shard.gid for each in sections):
-                self._sources[shard] = None
-            found = _status_in(sections[0]) if sections else None
-            return found[0] if found else None
+        shard = config.lookup(request.key)
+        search = self._search_for(shard, config)
+        async with search.lock:
+            if not search.holders_of(request.key):
+                await self._run_round(search, shard, config)
+        for held, addresses in search.holders_of(request.key):
+            for _ in range(SOURCE_ATTEMPTS):
+                body = await self._call((held.gid, addresses), [(held.id, request)])
+                _, sections = frames.unpack_reply(body) if body is not None else (None, [])
+                if sections and (found := _status_in(sections[0])):
+                    return found[0]
+            search.found.pop(held, None)
         return None
 
-    async def _source_of(self, shard: Shard) -> Route | None:
-        if not shard.epoch or shard in self._sources:
-            return self._sources.get(shard)
-        try:
-            changes = await self._controller.changes(shard.epoch - 1, 0.0, CALL_SECONDS, limit=1)
-        except (ControllerUnavailable, AccessDenied, BadQuery):
-            return None
-        if len(self._sources) >= MAX_CACHED_SOURCES:
-            self._sources.clear()
-        for change in changes:  # A controller that lags returns none, and the next query asks again.
-            moves = (move for move in change.moves if move.contains(shard.start))
-            source = next((move.source for move in moves), None)
-            self._sources[shard] = (source.gid, source.addresses) if source else None
-        return self._sources.get(shard)
+    def _search_for(self, shard: Shard, config: Config) -> _Search:
+        if shard not in self._searches:
+            self._previous_owners.drop_outdated(config)
+            self._searches = {
+                old: each for old, each in self._searches.items() if config.by_id.get(old.id) == old
+            }
+            self._searches[shard] = _Search(ShardSearch(self._dialer))
+        return self._searches[shard]
+
+    async def _run_round(self, search: _Search, shard: Shard, config: Config) -> None:
+        def on_status(gid: Gid, address: str, status: ReplicaStatus) -> None:
+            addresses = config.groups[gid].addresses if gid in config.groups else with_voters([address], status)
+            for id, row in status.shards.items():
+                if row.is_served and (row.span or id == shard.id):
+                    start, end = row.span or (shard.start, shard.end)
+                    if shard.overlaps(held := Shard(id, start, end, gid)):
+                        search.found[held] = addresses
+
+        with suppress(ControllerUnavailable, AccessDenied, BadQuery):
+            await self._previous_owners.fetch([shard])
+        owner = {shard.gid: config.groups[shard.gid].addresses} if shard.gid in config.groups else {}
+        await search.rounds.run_round([shard], self._previous_owners.of([shard], config), owner, on_status)
 
     async def _query_group(
         self, route: Route, requests: Sequence[Routed], replies: Replies

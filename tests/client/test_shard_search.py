@@ -10,8 +10,8 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import ShardKVError
-from shardkv.client.transport import shard_search
 from shardkv.client.transport.router import OUTAGE_GAP_SECONDS, OUTAGE_SECONDS, STALE_SECONDS, Router
+from shardkv.shardctrler import previous_owners, shard_search
 from shardkv.shardctrler import shardctrler_pb2 as controller_pb
 from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, leader, service_at
@@ -279,7 +279,7 @@ async def test_a_source_is_found_after_a_search_at_a_controller_that_lacks_the_m
 
 @in_world(**SETTINGS)
 async def test_a_source_is_found_while_calls_wait_for_many_later_shards_of_the_target(world: World):
-    keys = [ELSEWHERE + bytes([number]) for number in range(shard_search.MAX_EPOCHS)]
+    keys = [ELSEWHERE + bytes([number]) for number in range(previous_owners.MAX_PAGES)]
     for key in keys:
         await world.split((await world.config()).lookup(key).id, key)
     await world.clerk().put("0/key", "old")
@@ -325,6 +325,57 @@ def test_a_source_is_found_although_the_target_redirects_to_an_earlier_owner_tha
     scenario()
 
 
+# ---- Moves are chained
+
+CHAIN_SETTINGS = SETTINGS | {"groups": (1, 2, 3, 4, 5)}
+
+
+@pytest.mark.parametrize("has_left", cases([True, False], fast=1))
+@pytest.mark.parametrize(
+    ("owners", "failed", "fault"),
+    cases(
+        [
+            ((2, 4), (2,), "dead"),
+            ((2, 4), (2,), "frozen"),
+            ((2, 4, 5), (2, 4, 5), "dead"),
+            ((2, 4, 5), (2,), "split"),
+            ((2, 4, 2), (2,), "dead"),
+        ],
+        fast=1,
+    ),
+)
+def test_every_caller_reaches_the_first_source_of_a_chain(owners, failed, fault, has_left):
+    @in_world(**CHAIN_SETTINGS)
+    async def scenario(world: World):
+        calls = await prepare_calls(world, "running") | await prepare_calls(world, "new")
+        await begin_move(world, owners[0])
+        for gid in owners[1:]:
+            await world.move(1, gid)
+        if has_left:
+            await world.leave(SOURCE)
+        for gid in failed:
+            strike(world, gid, fault)
+        await asyncio.sleep(STALE_SECONDS + 2)
+        await assert_all_succeed(calls)
+
+    scenario()
+
+
+@in_world(**CHAIN_SETTINGS)
+async def test_every_caller_leaves_a_cycle_of_redirects(world: World):
+    for gid in (TARGET, 4):
+        await world.move(1, gid)
+        await world.settle()
+    for process in world.of(TARGET):  # It keeps naming group 4, which will wait for it.
+        world.network.isolate(process.address, world.controllers)
+    await world.move(1, SOURCE)
+    await asyncio.sleep(3)
+    calls = await prepare_calls(world, "new")
+    for gid in (TARGET, 4):
+        await world.move(1, gid)
+    await assert_all_succeed(calls)
+
+
 # ---- What a search costs
 
 
@@ -342,7 +393,7 @@ async def test_only_failures_that_go_on_cause_a_search_and_a_finished_source_is_
     for _ in range(3):
         router.on_unavailable(TARGET)
         await asyncio.sleep(1)
-        assert counts == {("ctl.changes", 0): 2, ("kv.status", SOURCE): 3}
+        assert counts == {("ctl.changes", 0): 1, ("kv.status", SOURCE): 3}
     await router.close()
 
 
