@@ -16,7 +16,8 @@ from shardkv.client import Login, ShardClerk
 pytestmark = pytest.mark.processes
 
 
-def test_a_user_with_one_prefix_reaches_the_source_of_a_move_to_a_dead_group() -> None:
+@pytest.mark.parametrize("is_chained", [False, True])
+def test_a_user_with_one_prefix_reaches_the_source_of_a_move_to_a_dead_group(is_chained: bool) -> None:
     with LiveCluster(groups=3, replicas=1, controllers=1, shards=3) as live:
         live.run("admin", "user", "add", "root", "--role", "admin")
         token = live.run("admin", "user", "add", "app", "--role", "read-write", "--prefix", "0/").strip()
@@ -25,6 +26,9 @@ def test_a_user_with_one_prefix_reaches_the_source_of_a_move_to_a_dead_group() -
         target, bystander = sorted({1, 2, 3} - {first_shard["gid"]})
         os.kill(live.leader(target).pid, signal.SIGKILL)
         live.run("admin", "move", str(first_shard["id"]), str(target))
+        if is_chained:
+            live.run("admin", "leave", str(first_shard["gid"]))
+            live.run("admin", "move", str(first_shard["id"]), str(bystander))
 
         with ShardClerk(live.controllers, login=Login("app", token)) as clerk:
             clerk.put("0/key", "value")
