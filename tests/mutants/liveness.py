@@ -13,6 +13,7 @@ from shardkv.raft.protocol.allowance import FullDiskAllowance
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.server.participant_client import ParticipantClient
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.previous_owners import PreviousOwners
 from shardkv.shardctrler.redirects import RedirectGuard
 from shardkv.state.ownership import Ownership
 
@@ -23,6 +24,15 @@ def a_reply_without_a_leader_counts_as_a_working_group(patch: pytest.MonkeyPatch
 
 def a_redirected_shard_does_not_return_to_its_source(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RedirectGuard, "return_shards", mock.AsyncMock())
+
+
+def a_search_asks_only_the_last_source(patch: pytest.MonkeyPatch) -> None:
+    sources_of = PreviousOwners.of
+
+    def last_sources(self, shards, config):
+        return [source for shard in shards for source in sources_of(self, [shard], config)[:1]]
+
+    patch.setattr(PreviousOwners, "of", last_sources)
 
 
 def a_full_follower_drops_the_first_entry_of_a_leader(patch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,12 @@ MUTANTS = [
     (
         liveness.a_redirected_shard_does_not_return_to_its_source,
         cells.second_move_of_a_stalled_shard,
-        "by a new",
+        "waits for the first target",
+    ),
+    (
+        liveness.a_search_asks_only_the_last_source,
+        cells.two_leaves_before_the_second_group_fails,
+        "get by a new",
     ),
     (liveness.a_full_follower_drops_the_first_entry_of_a_leader, cells.new_leader_among_full_disks, "get by"),
     (

@@ -11,7 +11,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.state.ownership import State
 from tests.majority.liveness.operations import Operation
 from tests.majority.liveness.situation import CLIENT, OPERATOR, Situation
-from tests.majority.liveness.soak import LivenessRun
+from tests.majority.liveness.soak import GRACE_SECONDS, LivenessRun, Unavailability
 from tests.sim.processes import CONTROLLER
 from tests.waiting import eventually
 
@@ -52,6 +52,17 @@ async def second_move_of_a_stalled_shard(run: LivenessRun) -> None:
     await admin(run, "move 1 2")
     await asyncio.sleep(1)
     await admin(run, "move 1 3")
+    await asyncio.sleep(GRACE_SECONDS)
+    if not Situation(run.world).has_arrived(b"1"):
+        raise Unavailability("the second move waits for the first target")
+
+
+async def two_leaves_before_the_second_group_fails(run: LivenessRun) -> None:
+    """A shard cannot return to group 1, so its moves are chained through group 2."""
+    await admin(run, "move-rate 0.1")
+    await admin(run, "leave 1")
+    await admin(run, "leave 2")
+    await strike(run, "dead", "majority", 2)
 
 
 async def move_that_ends_without_controllers(run: LivenessRun) -> None:
@@ -211,6 +222,7 @@ async def dead_node_whose_only_spare_is_low(run: LivenessRun) -> None:
 BY_HAND = [
     target_without_a_majority,
     second_move_of_a_stalled_shard,
+    two_leaves_before_the_second_group_fails,
     move_that_ends_without_controllers,
     broken_link_between_two_leaders,
     leave_of_a_full_group,

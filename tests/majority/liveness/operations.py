@@ -14,7 +14,7 @@ from tests.sim.world import World
 
 # The first byte of each area of keys. A new cluster has two areas in each of its four shards.
 AREAS = [b"1", b"3", b"A", b"E", b"S", b"W", b"p", b"t"]
-BY_HAND = ("move", "move", "move", "join", "leave", "split", "merge", "replace")
+BY_HAND = ("move", "move", "move", "join", "leave", "leave", "split", "merge", "replace")
 ON_NODES = ("move", "move", "add a group", "leave", "split", "merge", "decommission", "decommission")
 
 
@@ -30,6 +30,7 @@ async def choose_operation(world: World, config: Config, rng: Random, area: byte
     kind = rng.choice(ON_NODES if isinstance(world, NodeWorld) else BY_HAND)
     shard = config.lookup(area)
     gids = sorted(config.groups)
+    force = rng.choice(("", "", "--force"))
 
     def operation(line: str, *groups: int) -> Operation:
         return Operation(kind, ["admin", *line.split()], list(groups))
@@ -39,17 +40,21 @@ async def choose_operation(world: World, config: Config, rng: Random, area: byte
             target = rng.choice([gid for gid in gids if gid != shard.gid] or gids)
             return operation(f"move {shard.id} {target}", shard.gid, target)
         case "join":
+            departed = sorted({each.gid for each in world.processes.values()} - {CONTROLLER, *gids})
+            if departed and rng.random() < 0.5:
+                gid = rng.choice(departed)
+                return operation(f"join {gid} {','.join(each.address for each in world.of(gid))}", gid, *gids)
             gid = 1 + max(each.gid for each in world.processes.values())
             return operation(f"join {gid} {','.join(await world.start_group(gid))}", gid, *gids)
         case "leave":
-            return operation(f"leave {shard.gid}", shard.gid, *gids)
+            return operation(f"leave {shard.gid} {force}", shard.gid, *gids)
         case "split":
-            return operation(f"split {shard.id} {area.decode()}", shard.gid)
+            return operation(f"split {shard.id} {area.decode()} {force}", shard.gid)
         case "merge":
             # The shards of a merge must be in one group. Otherwise the command is rejected.
             pairs = [(left, right) for left, right in pairwise(config.in_order) if left.gid == right.gid]
             left = rng.choice(pairs)[0] if pairs else shard
-            return operation(f"merge {left.id}", left.gid)
+            return operation(f"merge {left.id} {force}", left.gid)
         case "replace":
             gid = rng.choice((shard.gid, CONTROLLER))
             old = rng.choice(world.of(gid))

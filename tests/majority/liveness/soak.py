@@ -1,7 +1,7 @@
 """One seed of the liveness mode. Run many with `python -m tests.majority.liveness.soak --seeds 1000`.
 
 1. A cluster of hand-started groups or of nodes gets some data, and a clerk begins transactions.
-2. An operator starts one or two operations. One to three faults strike, each in a random phase of those.
+2. An operator starts one to four operations. One to three faults strike, each in a random phase of those.
 3. The faults become permanent, and the clerk dies. The cluster gets `GRACE_SECONDS` to adapt.
 4. All that the model demands must have ended or must work, and `status` must agree. Its advice must help.
 5. The faults are repaired, and everything must end and work.
@@ -19,6 +19,7 @@ from random import Random
 from unittest import mock
 
 from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.migration.pacing import Pacer
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Config
 from tests.majority.liveness import probes, reports
@@ -38,12 +39,16 @@ from tests.sim.workloads.console import Console
 from tests.sim.world import World
 
 GRACE_SECONDS = 30.0
+MAX_OPERATIONS = 4
 MAX_PHASES = 7  # A move has about this many phases.
 PHASE_SECONDS = 2.0  # An operation without a new phase for this long has ended, or is stalled.
 COMMIT_SECONDS = 0.02  # A transaction over two groups needs about this long.
 POLL_SECONDS = 0.003  # This is less than a commit takes, so no phase is missed.
 FILLER_KEYS, FILLER_BYTES = 3, 20_000  # Each area has this much data besides that of the probes.
 SLOW_MOVE_BYTES_PER_SECOND = 100_000  # A shard then needs over a second.
+# Until the faults are permanent, such a move is paced as if its shard were this many times larger. Further
+# operations and faults then meet it during its copy.
+SIZE_FACTORS = (1, 10, 10)
 TRANSACTION_KEYS = [(AREAS[n] + b"tx", AREAS[-1 - n] + b"tx") for n in range(len(AREAS) // 2)]
 
 
@@ -69,7 +74,7 @@ class LivenessRun:
                 batch.put(probes.stored_key(area), probes.STORED)
                 for number in range(FILLER_KEYS):
                     batch.put(area + b"filler %d" % number, bytes(FILLER_BYTES))
-        if self.rng.random() < 0.4:
+        if self.rng.random() < 0.6:
             request = pb.AdminRequest(set_move_rate={"bytes_per_second": SLOW_MOVE_BYTES_PER_SECOND})
             await self.world.controller.admin(request, 60.0)
         self.gateway = self._any_replica()
@@ -88,11 +93,21 @@ class LivenessRun:
 
     async def disturb(self) -> None:
         """Interleave operations with faults, while a clerk runs transactions over several groups."""
+        admit, factor = Pacer.admit, self.rng.choice(SIZE_FACTORS)
+
+        async def admit_as_larger(pacer: Pacer, size: int, *arguments, **keywords) -> None:
+            await admit(pacer, factor * size, *arguments, **keywords)
+
+        with mock.patch.object(Pacer, "admit", admit_as_larger):
+            await self._run_steps()
+
+    async def _run_steps(self) -> None:
         rng, world = self.rng, self.world
         config, area = await world.config(), rng.choice(AREAS)
         operation = await choose_operation(world, config, rng, area)
         gids = [CONTROLLER, *dict.fromkeys(operation.gids)]
-        steps = ["fault"] * rng.choices((1, 2, 3), (5, 4, 1))[0] + ["operation"] * rng.choice((1, 2))
+        steps = ["fault"] * rng.choices((1, 2, 3), (5, 4, 1))[0]
+        steps += ["operation"] * rng.randint(1, MAX_OPERATIONS)
         rng.shuffle(steps)
         for step in steps:
             if step == "fault":
@@ -101,6 +116,7 @@ class LivenessRun:
                 await asyncio.sleep(rng.choice((0.0, 0.3, 3.0)))
                 continue
             if self._command is not None:
+                # The command returns before its moves end. `faults/schedule.py` has concurrent requests.
                 await self._command
                 operation = await choose_operation(world, self._latest_map(config), rng, area)
                 gids += [gid for gid in operation.gids if gid not in gids]
