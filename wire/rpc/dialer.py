@@ -812,8 +812,11 @@ async def _refresh(tls: Callable[[], ssl.SSLContext] | None) -> None:
         await tls.refresh()
 
 
+BULK_SUFFIX = " bulk"
+
+
 class TcpDialer:
-    """A `Dialer` for TCP, with one `Connection` for each address."""
+    """A `Dialer` for TCP, with one `Connection` for each address, and a second one for bulk calls."""
 
     def __init__(
         self,
@@ -829,7 +832,7 @@ class TcpDialer:
         # The cluster id may be set after the first call, because every server accepts an empty one.
         self.cluster = cluster
         self.lookup_seconds = 0.0  # See `lookups.wait_for_lookup`.
-        self._connections: dict[str, Connection] = {}
+        self._connections: dict[str, Connection] = {}  # The key of a second connection ends in `BULK_SUFFIX`.
         self._with_quota: set[str] = set()  # The servers that limit the connections of our user.
         self._controller: tuple[int, int] | None = None  # The replica that has given the last current reply.
 
@@ -868,6 +871,21 @@ class TcpDialer:
     ) -> None:
         """See `wire.calls.StartCall`."""
         self._connection(address).start_call(method, payload, timeout, done)
+
+    def start_bulk_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None:
+        """Like `start_call`, on a second connection, so that no small call waits behind a large record.
+
+        That connection is optional. The first one serves until it is open to the same replica, and for a user
+        with a quota of connections.
+        """
+        connection = self._connection(address)
+        if connection.is_connected() and address not in self._with_quota:
+            second = self._connection(address + BULK_SUFFIX)
+            if second.is_connected() and second.connected_replica == connection.connected_replica:
+                connection = second
+        connection.start_call(method, payload, timeout, done)
 
     def withdraw_unsent(self, address: str) -> None:
         """See `Connection.withdraw_unsent`."""
@@ -921,6 +939,8 @@ class TcpDialer:
     def _on_message(self, address: str, payload: bytes) -> None:
         if payload == HAS_CONNECTION_QUOTA:
             self._with_quota.add(address)
+            if (second := self._connections.get(address + BULK_SUFFIX)) is not None:
+                second.drop_stream("the user has a quota of connections")
         # The cluster's own processes must still reach a replica that an operator has reinstated.
         elif payload.startswith(abandoned_replicas.PREFIX) and not isinstance(self._credentials, NodeLogin):
             self._learn_abandoned(address, payload)
@@ -945,19 +965,20 @@ class TcpDialer:
         connected = {connection.connected_replica for connection in self._connections.values()}
         return self._controller in disputed and not connected.isdisjoint(disputed)
 
-    def _connection(self, address: str) -> Connection:
-        connection = self._connections.get(address)
+    def _connection(self, key: str) -> Connection:
+        connection = self._connections.get(key)
         if connection is None:
+            address = key.removesuffix(BULK_SUFFIX) if key.endswith(BULK_SUFFIX) else key  # Keep a `Candidate`.
             connection = Connection(
                 address,
                 lambda: self.cluster,
-                partial(self._with_quota.discard, address),
+                partial(self._with_quota.discard, key),
                 self._tls,
                 self._credentials,
                 on_message=partial(self._on_message, address),
                 founding=self.founding,
             )
-            self._connections[address] = connection
+            self._connections[key] = connection
         return connection
 
     def log_in_again(self) -> None:
@@ -1022,6 +1043,11 @@ def adopt_founding_of(dialer: Dialer) -> Callable[[str], None]:
 def withdraw_unsent_of(dialer: Dialer) -> Callable[[str], None]:
     """Return the dialer's `withdraw_unsent`, or a function that does nothing."""
     return dialer.withdraw_unsent if isinstance(dialer, WithdrawingDialer) else lambda address: None
+
+
+def start_bulk_call_of(dialer: Dialer) -> StartCall:
+    """Return the dialer's `start_bulk_call`, or else the same as `start_call_of`."""
+    return getattr(dialer, "start_bulk_call", None) or start_call_of(dialer)
 
 
 def start_call_of(dialer: Dialer) -> StartCall:

@@ -7,7 +7,8 @@ waits.
 
 A narrow link (`bytes_per_second`) delivers in order, like a TCP stream, and a large Raft message arrives
 little by little. It keeps arriving if its sender dies, as it does from a socket buffer. An address in
-`uplinks` shares its bandwidth among all of its links instead (`uplinks.py`).
+`uplinks` shares its bandwidth among all of its links instead (`uplinks.py`). A clerk's bulk calls have a
+stream of their own, which the link's other messages overtake at half of the bandwidth.
 
 A call fails as one through `wire/rpc/dialer.py` does when its connection breaks: soon after the serving process
 dies, or after some seconds of silence if the request or the reply was lost.
@@ -22,12 +23,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from random import Random
+from types import SimpleNamespace
 
 from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
-from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, Unreachable
-from shardkv.wire.rpc.dialer import CONNECT_SECONDS
+from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, ReplyCallback, Unreachable
+from shardkv.wire.rpc.dialer import CONNECT_SECONDS, start_call_of
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
@@ -46,6 +48,7 @@ SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
 # A Raft message with this method takes the link's other stream, and so waits behind no other message.
 BYPASS = "raft bypass"
 PACKET_BYTES = 1500  # A larger message arrives in pieces, so its receiver sees that it is in transit.
+IS_BULK = contextvars.ContextVar("IS_BULK", default=False)  # Whether this task makes a bulk call.
 Note = Callable[[str, str, str, bytes], None]
 
 
@@ -94,6 +97,7 @@ class SimNetwork:
         self.work_seconds: dict[str, Callable[[str, bytes], float]] = {}
         # Busy links and processes are free again at these times.
         self._free_at: dict[tuple[str, str] | str, float] = {}
+        self._bulk_free_at: dict[tuple[str, str], float] = {}  # The same for the links' bulk streams.
         self._last_arrival: dict[tuple[str, str], float] = {}  # This keeps each narrow link in order.
         # The last large message on each narrow link arrives at this world time.
         self._transfer_ends_at: dict[tuple[str, str], float] = {}
@@ -182,6 +186,7 @@ class SimNetwork:
         lost: Callable[[], None] | None = None,
         size: int = 0,
         arriving: Callable[[], None] | None = None,
+        is_bulk: bool = False,
     ) -> None:
         """Deliver one message, subject to the network's faults. It may arrive twice, unless `once` is set.
 
@@ -196,9 +201,9 @@ class SimNetwork:
             delay += self.distance(source, target)
             if rng.random() < faults.long_delay:
                 delay *= rng.uniform(1, 20)
-            crossing, leaves_in = self._cross(link, size)
+            crossing, leaves_in = self._cross(link, size, is_bulk)
             delay += leaves_in
-            if crossing:
+            if crossing and not is_bulk:
                 delay = self._in_order(link, delay)
             if not vanishes and link not in self.blocked_links:
                 if crossing and size > PACKET_BYTES:
@@ -214,16 +219,26 @@ class SimNetwork:
     def is_narrow(self, source: str, target: str) -> bool:
         return source in self.uplinks or (source, target) in self.bytes_per_second
 
-    def _cross(self, link: tuple[str, str], size: int) -> tuple[float, float]:
+    def _cross(self, link: tuple[str, str], size: int, is_bulk: bool) -> tuple[float, float]:
         """Queue a message on its link. Returns for how long it crosses, and the seconds until it has."""
         uplink = self.uplinks.get(link[0])
         if uplink is not None:
             if not size:
                 return 0.0, uplink.queueing_seconds()
-            begins_in, ends_in = uplink.send(link, size)
+            begins_in, ends_in = uplink.send((link[0], f"{link[1]} bulk") if is_bulk else link, size)
             return ends_in - begins_in, ends_in
         crossing = size / self.bytes_per_second[link] if link in self.bytes_per_second else 0.0
-        return crossing, self._queue(link, crossing) if crossing else 0.0
+        if not crossing:
+            return 0.0, 0.0
+        now = asyncio.get_running_loop().time()
+        bulk_free_at = self._bulk_free_at.get(link, 0.0)
+        if is_bulk:
+            self._bulk_free_at[link] = max(now, bulk_free_at, self._free_at.get(link, 0.0)) + crossing
+            return crossing, self._bulk_free_at[link] - now
+        if bulk_free_at > now:
+            self._bulk_free_at[link] += crossing
+            crossing += min(crossing, bulk_free_at - now)
+        return crossing, self._queue(link, crossing)
 
     def _in_order(self, link: tuple[str, str], delay: float) -> float:
         """Return `delay`, or more if the message would overtake the previous one."""
@@ -326,6 +341,7 @@ class SimNetwork:
             raise Unreachable(f"{target}: the connection has timed out", was_sent=False)
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[bytes] = loop.create_future()
+        is_bulk = IS_BULK.get()
 
         def fail(reason: str, has_left: bool = True, kind: type[Unreachable] = Unreachable) -> None:
             if self._is_silent(source, target):  # The stream's pings go on if the call was cancelled.
@@ -356,7 +372,9 @@ class SimNetwork:
             finally:
                 del self._serving[number]
             if process.host.alive and (source, target) not in self.revoked_links:
-                self.transmit(target, source, lambda: reply(result), lost=broke, size=len(result))
+                self.transmit(
+                    target, source, lambda: reply(result), lost=broke, size=len(result), is_bulk=is_bulk
+                )
 
         def arrive() -> None:
             process = self._processes.get(target)
@@ -371,7 +389,7 @@ class SimNetwork:
                 self._serving[number] = task, target, source, broke
 
         # The interface guarantees that a request is delivered at most once.
-        self.transmit(source, target, arrive, once=True, lost=broke, size=len(payload))
+        self.transmit(source, target, arrive, once=True, lost=broke, size=len(payload), is_bulk=is_bulk)
         deadline, silent_since = loop.time() + timeout, loop.time()
 
         def look() -> None:
@@ -429,6 +447,15 @@ class SimDialer:
             raise
         self._connected.add(address)
         return reply
+
+    def start_bulk_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None:
+        async def call(*arguments) -> bytes:
+            IS_BULK.set(True)  # Unlike an argument, this passes through the subclasses that override `call`.
+            return await self.call(*arguments)
+
+        start_call_of(SimpleNamespace(call=call))(address, method, payload, timeout, done)
 
     async def _look_up(self, address: str, timeout: float) -> float:
         """Resolve a host as a dial does, and return how long that took."""
