@@ -3,7 +3,7 @@
 `submit` looks up the group in the cached shard map (`Router`), and queues the operation in a batcher for that
 group. If the shard has moved or no replica replies, the batcher returns the operation, and it is routed again.
 Transactions over several groups go to the two-phase commit `Coordinator`. All of this runs on one event loop.
-As admission control, more than `max_outstanding` operations at a time raise `Busy`.
+As admission control, more than `max_outstanding` operations at a time raise `Busy` (but see `Overflow`).
 
 A write has not finished when its caller gets OutcomeUnknown, or is cancelled after the write was sent: an
 attempt may still be on its way to a server. From then on, the clerk sends an *abandon* request with the write's
@@ -46,19 +46,24 @@ from shardkv.client.errors import (
 from shardkv.client.history import HistoryPager, PastChange
 from shardkv.client.limits import LimitLearner
 from shardkv.client.operations import (
-    CLAIM_TRAFFIC,
+    BULK_LANE,
     CONTROLLER,
     DETACHED,
+    GUARDED_LANE,
+    LOAD_LANE,
+    MAX_SMALL_CALL_OPERATIONS,
     MAX_UNACKED,
     PARTICIPANT_TRAFFIC,
     READ_TRAFFIC,
-    SLOWED_TRAFFIC,
+    SLOWED_LANE,
+    SPANNING_LANE,
+    TRAFFIC_CLASS_MASK,
     TRAFFIC_CLASSES,
     WRITE_TRAFFIC,
-    ClaimRenewal,
     GroupClocks,
     IdempotentTransaction,
     InSeveralGroups,
+    LoadWrite,
     Operation,
     OutcomeQuery,
     PinnedSession,
@@ -70,9 +75,11 @@ from shardkv.client.queues.clock import JobClock
 from shardkv.client.requests import quoted
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
-from shardkv.client.transport.batcher import Batcher
+from shardkv.client.transport.batcher import Batcher, LoadBatcher
 from shardkv.client.transport.direct import DirectPath
+from shardkv.client.transport.lanes import TTL_KINDS, LaneSelector, update_lane
 from shardkv.client.transport.options import BatcherOptions
+from shardkv.client.transport.overflow import Overflow
 from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.router import Router
 from shardkv.client.transport.slow_calls import SlowCallMonitor
@@ -88,10 +95,17 @@ from shardkv.shardctrler.client import (
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Dialer, Rejection
-from shardkv.wire.kv.frames import ABANDON, GET, RANGE_BACK, Status
+from shardkv.wire.kv.frames import ABANDON, GET, RANGE_BACK, READ, WRITE, Status
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import PREPARES
 from shardkv.wire.kv.watches import Span
-from shardkv.wire.rpc.dialer import TcpDialer, rtt_lookup_of, start_call_of, withdraw_unsent_of
+from shardkv.wire.rpc.dialer import (
+    TcpDialer,
+    rtt_lookup_of,
+    start_bulk_call_of,
+    start_call_of,
+    withdraw_unsent_of,
+)
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
@@ -154,13 +168,14 @@ class ClerkCore:
         self._clerk_id = rng.randbytes(16)
         self._sessions: dict[ShardId, Session] = {}
         self._session_count = 0  # The number of sessions created so far.
-        self._batchers: dict[tuple[Gid, int], Batcher] = {}
-        self._slowed_shards: set[ShardId] = set()  # Their groups slow their writers until they have moved.
+        self._batchers: dict[tuple[Gid, int], Batcher] = {}  # Keyed by group and lane.
+        self._lanes = LaneSelector(self._router.lookup)
         self.active_batchers = 0
         self._outstanding: dict[Operation, int] = {}  # Each unfinished operation, with its traffic class.
         self._last_writes: dict[bytes, Operation] = {}  # The last unfinished write to each key.
         self._max_outstanding = max_outstanding
         self.clocks = GroupClocks(self.loop.time)
+        self._overflow = Overflow(self._outstanding, self.locate, self.clocks.unreachable)
         if isinstance(dialer, TcpDialer):  # A simulated network has a time of its own.
             self.clocks.wall_clock = time.time
         self.reservations = ReservationClient(
@@ -202,7 +217,8 @@ class ClerkCore:
             self.check_process()
         if self._closed:
             raise ClerkClosed("the clerk is closed")
-        if len(self._outstanding) >= self._max_outstanding:
+        limit = self._max_outstanding
+        if len(self._outstanding) >= limit and not self._overflow.admits(operation, limit):
             raise Busy(
                 f"{len(self._outstanding)} operations of this clerk are outstanding, which is the limit: wait "
                 "until some are done"
@@ -351,7 +367,7 @@ class ClerkCore:
             self._sweep_timer = self.loop.call_later(SWEEP_SECONDS, self._sweep)
         shard, gid = self._router.lookup(operation.key)  # Hot path: runs twice per part.
         batcher = self._batchers.get((gid, traffic_class))
-        if batcher is None:
+        if batcher is None or operation.lane_bits or self._lanes.has_learned:
             self._route(operation, traffic_class)
         else:
             operation.shard = shard.id
@@ -415,11 +431,16 @@ class ClerkCore:
         return session
 
     def on_wrong_group(self, shard: ShardId, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
-        self._slowed_shards.discard(shard)
+        self._lanes.on_moved(shard)
         self._router.on_wrong_group(shard, gid, hint, addresses)
 
     def on_slowed(self, shard: ShardId) -> None:
-        self._slowed_shards.add(shard)
+        if self._lanes.on_slowed(shard):
+            self._change_lanes(WRITE)
+
+    def on_result_sizes(self, reads: list[Operation], statuses: bytes, values: list[bytes]) -> None:
+        if self._lanes.on_results(reads, statuses, values):
+            self._change_lanes(READ)
 
     def on_group_unavailable(self, gid: Gid, operations: Sequence[Operation], is_unreachable: bool) -> None:
         self.clocks.unreachable.add(gid)
@@ -605,8 +626,12 @@ class ClerkCore:
         if not isinstance(operation, TransactionOperation):
             return self._router.lookup(operation.key)
         operation.link(self._last_writes)
+        if self.reservations.active and self.reservations.may_overtake(operation.body):
+            operation.lane_bits |= GUARDED_LANE
         primary = self._router.lookup(operation.key)
         if self._lies_in_one_group(operation, primary[0]):
+            if not primary[0].contains_all(operation.written):
+                operation.lane_bits |= SPANNING_LANE
             operation.pack()
             return primary
         if operation.outcome_unknown:
@@ -646,10 +671,12 @@ class ClerkCore:
                 # The attempt that was in flight applied nothing.
                 self.fail(operation, DeadlineExceeded("not done"))
             elif not waiter.done() or self.should_send_cancelled(operation):
+                update_lane(operation)
                 self._route(operation, self._outstanding[operation])
 
     def _route(self, operation: Operation, traffic_class: int) -> None:  # Hot path: runs per operation.
-        if len(operation.value) > self.limits.max_operation_bytes and not operation.sent:
+        size = len(operation.value)
+        if size > self.limits.max_operation_bytes and not operation.sent:
             self._wait_for_limits(operation)
             return
         if operation.kind >= RANGE_BACK:
@@ -661,28 +688,67 @@ class ClerkCore:
             if found is None:
                 return
             shard, gid = found
-            if type(operation) is ClaimRenewal:
-                traffic_class = CLAIM_TRAFFIC
+            if operation.kind in TTL_KINDS:
+                self._divert_ttl_write(operation, gid)
+            must_select = True
         else:
             shard, gid = self._router.lookup(operation.key)
+            must_select = size > MAX_SMALL_BYTES or self._lanes.has_learned
         if gid == NO_GROUP:
             operation.reason = f"no group serves shard {shard.id}"
             self._router.refresh()
             self.loop.call_later(REROUTE_SECONDS, self._route_all, [operation])
             return
         operation.shard = shard.id
-        if self._slowed_shards and traffic_class == WRITE_TRAFFIC and shard.id in self._slowed_shards:
-            traffic_class = SLOWED_TRAFFIC
-        batcher = self._batchers.get((gid, traffic_class))
+        if must_select:
+            lane = self._lanes.select(operation, traffic_class)
+        else:
+            lane = traffic_class | operation.lane_bits
+        batcher = self._batchers.get((gid, lane))
         if batcher is None:
-            kind, method, is_spread, fallback_method = TRAFFIC_CLASSES[traffic_class]
-            leader = self._router.leader(gid, self._rng)
-            replicas = ReplicaSelector(self._rng, method, is_spread, fallback_method, self._rtt_to, leader)
-            batcher = Batcher(
-                self, gid, kind, self._send_request, self._rng, replicas, BATCHER_OPTIONS, self._withdraw_at
-            )
-            self._batchers[gid, traffic_class] = batcher
+            batcher = self._add_batcher(gid, lane)
         batcher.enqueue(operation)
+
+    def _add_batcher(self, gid: Gid, lane: int) -> Batcher:
+        traffic_class = lane & TRAFFIC_CLASS_MASK
+        kind, method, is_spread, fallback_method = TRAFFIC_CLASSES[traffic_class]
+        leader = self._router.leader(gid, self._rng)
+        replicas = ReplicaSelector(self._rng, method, is_spread, fallback_method, self._rtt_to, leader)
+        send, small_calls = self._send_request, None
+        if lane & BULK_LANE:
+            send = start_bulk_call_of(self._dialer)
+            small_calls = (self.batcher_of(gid, traffic_class) or self._add_batcher(gid, traffic_class)).flow
+        make = LoadBatcher if lane & LOAD_LANE else Batcher
+        batcher = make(
+            self, gid, kind, send, self._rng, replicas, BATCHER_OPTIONS, self._withdraw_at, small_calls
+        )
+        self._batchers[gid, lane] = batcher
+        return batcher
+
+    def _batcher_for(self, operation: Operation) -> Batcher | None:
+        """Return the batcher that an outstanding operation would be routed to, if it exists."""
+        _, gid = self.locate(operation.key)
+        return self._batchers.get((gid, self._lanes.select(operation, self._outstanding[operation])))
+
+    def _divert_ttl_write(self, write: Operation, gid: Gid) -> None:
+        """Keep lone writes with TTLs from filling frames, which the group would slow like those of a load."""
+        if not write.lane_bits and write.predecessor is None:
+            batcher = self._batchers.get((gid, WRITE_TRAFFIC))
+            if batcher is not None and len(batcher.queue) >= MAX_SMALL_CALL_OPERATIONS:
+                write.lane_bits = SLOWED_LANE
+
+    def _change_lanes(self, frame_kind: int) -> None:
+        """Move the queued reads or writes that the lane selector has just learned to be large or slowed."""
+        bit = BULK_LANE if frame_kind == READ else SLOWED_LANE
+        moving: list[Operation] = []
+        for (_, lane), batcher in self._batchers.items():
+            traffic_class = lane & TRAFFIC_CLASS_MASK
+            if not lane & bit and TRAFFIC_CLASSES[traffic_class][0] == frame_kind:
+                for _ in range(len(batcher.queue)):
+                    operation = batcher.queue.popleft()
+                    must_move = self._lanes.select(operation, traffic_class) & bit
+                    (moving if must_move else batcher.queue).append(operation)
+        self._route_all(moving)
 
     def _wait_for_limits(self, operation: Operation) -> None:
         """Hold back an operation that exceeds the limits known so far, or fail it if they are current."""
@@ -766,6 +832,12 @@ class ClerkCore:
             waiter = operation.waiter
             if waiter is None or (operation.deadline > now and not waiter.done()):
                 continue
+            if type(operation) is LoadWrite and not waiter.done():
+                batcher = self._batcher_for(operation)
+                if batcher is not None:
+                    operation.extend_deadline(batcher.flow.last_reply_at)
+                if operation.deadline > now:
+                    continue
             self._withdraw_and_time_out(operation, unparked)
         if parts_are_due:
             deadlines = [
@@ -775,7 +847,10 @@ class ClerkCore:
             ]
             self._next_part_deadline = min(deadlines, default=inf)
         self._route_all(unparked)
-        self._sweep_timer = self.loop.call_later(SWEEP_SECONDS, self._sweep) if self._outstanding else None
+        self._overflow.forget_counts()
+        # Beyond the limit, sweeps become rarer, so that their share of the CPU does not grow any further.
+        seconds = SWEEP_SECONDS * (1 + len(outstanding) // MAX_OUTSTANDING)
+        self._sweep_timer = self.loop.call_later(seconds, self._sweep) if outstanding else None
         self._slow_calls.on_sweep(now)
 
     def time_out_part(self, part: Operation) -> None:
@@ -798,7 +873,7 @@ class ClerkCore:
             operation = operation.unfinished_predecessor() or operation
         shard, gid = self.locate(operation.key)
         cause = operation.cause
-        batcher = self.batcher_of(gid, self._outstanding[operation])
+        batcher = self._batcher_for(operation)
         # The last reason is outdated if the leader has served other operations since.
         is_outdated = cause is WaitCause.NO_LEADER and batcher is not None and bool(batcher.steady_leader())
         reason = "" if is_outdated else str(operation.reason).strip()

@@ -29,11 +29,14 @@ from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import ABANDON, SETTLE, TRANSACT, TRANSACT_FULL, TRANSACT_OVER_RANGES
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import MAX_PART_BYTES, MAX_PART_KEYS, Body, pack
 
 # If this many sequence numbers lie between the oldest unacknowledged write and the next one, new writes use a
 # new session. The servers reject numbers that are too far above the lowest unacknowledged one.
 MAX_UNACKED = 4096
+# A call with more operations, or with more than `MAX_SMALL_BYTES`, is large (`transport/lanes.py`).
+MAX_SMALL_CALL_OPERATIONS = 64
 
 
 class Waiter(Protocol):
@@ -72,6 +75,7 @@ class Operation:
         "issued_ms",
         "key",
         "kind",
+        "lane_bits",
         "outcome_unknown",
         "predecessor",
         "reason",
@@ -100,6 +104,7 @@ class Operation:
         self.waiter: Waiter | None = waiter  # It is None once the operation has finished.
         self.issued_ms = 0  # For a write, the replicated time that the clerk knew when it first sent the write.
         self.shard = 0
+        self.lane_bits = 0  # The bits of its lane that it keeps in all further attempts.
         self.seq = 0
         # The session that `seq` belongs to. It is None for reads, and for writes that have no number yet.
         self.session: Session | None = None
@@ -175,6 +180,22 @@ class Operation:
         return unparked
 
 
+class LoadWrite(Operation):
+    """A write of a large batch with TTLs. The group slows such loads, so it may queue beyond its timeout."""
+
+    __slots__ = ("idle_timeout",)
+    idle_timeout: float  # It times out once its lane has had no reply for this long.
+
+    def extend_deadline(self, last_reply_at: float) -> None:
+        """Count the timeout from the lane's last reply, unless the write has met an obstacle of its own.
+
+        The wait stays bounded, because each reply advances the lane's queue.
+        """
+        only_queues = not self.reason or self.cause in (WaitCause.OVERLOAD, WaitCause.NO_LEADER)
+        if only_queues and self.kind != ABANDON:
+            self.deadline = max(self.deadline, last_reply_at + self.idle_timeout)
+
+
 def last_unfinished(predecessor: Operation | None, key: bytes) -> Operation | None:
     """Return `predecessor` if it is unfinished, or else the last unfinished write to `key` before it."""
     while predecessor is not None and predecessor.waiter is None:
@@ -240,7 +261,8 @@ class Session:
 # ---- Transactions
 #
 # A transaction is routed by one of its keys, the primary key (`Body.primary_key`). It waits for the clerk's
-# earlier writes to all of its keys, and later writes to these keys wait for it.
+# earlier writes to all of its keys, and later writes to these keys wait for it. A commit in `GUARDED_LANE` does
+# not wait, because all writes that were called before its transaction have finished (`txn/reservations.py`).
 #
 # If the outcome of a transaction is unknown, any process can query it later. The *claim* contains the sequence
 # number under which the shard remembers the transaction. So the clerk never acknowledges that number, and
@@ -289,6 +311,8 @@ class TransactionOperation(Operation):
         self.is_scattered = size > max_bytes or not has_few
         # A small transaction fits into one part together with the participant list.
         self.is_small = size <= max_bytes // 2 and has_few
+        if size > MAX_SMALL_BYTES or body.count > MAX_SMALL_CALL_OPERATIONS:
+            self.lane_bits = BULK_LANE
         self.written = {key for _, key, _ in body.writes}
         self.written.add(self.key)
         # The previous write for each key. It is None until the transaction has joined the chains.
@@ -342,7 +366,7 @@ class TransactionOperation(Operation):
         return self.predecessor if self._predecessors is None else self._predecessors.get(key)
 
     def may_send_or_park(self, frame: int = -1) -> bool:
-        if self.predecessor is None and not self._predecessors:
+        if (self.predecessor is None and not self._predecessors) or self.lane_bits & GUARDED_LANE:
             return True
         predecessors = map(self._unfinished_predecessor_at, sorted(self.written))
         return all(predecessor is None or self._may_follow(predecessor, frame) for predecessor in predecessors)
@@ -354,8 +378,9 @@ class TransactionOperation(Operation):
             self._predecessors[key] = predecessor
         return predecessor
 
-    def has_unfinished_predecessor(self) -> bool:
-        return any(self._unfinished_predecessor_at(key) is not None for key in self.written)
+    def unfinished_predecessor(self) -> Operation | None:
+        # This must leave `predecessor` set, which shows that there may be one at any of the keys.
+        return next(filter(None, map(self._unfinished_predecessor_at, sorted(self.written))), None)
 
     def park(self, operation: Operation) -> None:
         self._followers.append(operation)
@@ -427,6 +452,8 @@ class IdempotentTransaction(Operation):
     ) -> None:
         super().__init__(SETTLE, body.primary_key, b"", deadline, waiter)
         self.body, self.issued_ms, self.max_bytes = body, issued_ms, max_bytes
+        if body.size > MAX_SMALL_BYTES or body.count > MAX_SMALL_CALL_OPERATIONS:
+            self.lane_bits = BULK_LANE
         self.part_session_id = blake2b(
             session + seq.to_bytes(8, "big"), digest_size=16, person=b"shardkv parts"
         ).digest()
@@ -466,11 +493,14 @@ class LeaseSession(Session):
 
 # ---- Traffic classes
 #
-# A clerk has one batcher per group and traffic class, so that writes and reads do not wait for each other.
+# A clerk has separate batchers for each traffic class, so that writes and reads do not wait for each other.
 
 
 WRITE_TRAFFIC, READ_TRAFFIC, ANY_READ_TRAFFIC, STALE_READ_TRAFFIC, PARTICIPANT_TRAFFIC, LEASE_TRAFFIC = range(6)
-CLAIM_TRAFFIC, SLOWED_TRAFFIC = 6, 7
+CLAIM_TRAFFIC = 6
+# These bits lie above the traffic classes, and divide each of them into lanes (`transport/lanes.py`).
+BULK_LANE, LOAD_LANE, SLOWED_LANE, SPANNING_LANE, BLOCKED_LANE, GUARDED_LANE = (8 << bit for bit in range(6))
+TRAFFIC_CLASS_MASK = BULK_LANE - 1
 # For each class: the kind of its frames, its RPC method, whether every replica serves that method, and the
 # method for the follower-read fallback, if any.
 TRAFFIC_CLASSES = {
@@ -484,8 +514,6 @@ TRAFFIC_CLASSES = {
     LEASE_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
     # A `ClaimRenewal` is submitted and ordered as a write, but sent in this class, so no bulk load holds it up.
     CLAIM_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
-    # Likewise for the writes to shards whose group slows them, so that they hold up no write to another shard.
-    SLOWED_TRAFFIC: (frames.WRITE, "kv.write", False, ""),
 }
 Consistency = Literal["leader", "any", "stale"]
 TRAFFIC_BY_CONSISTENCY = {"leader": READ_TRAFFIC, "any": ANY_READ_TRAFFIC, "stale": STALE_READ_TRAFFIC}

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any, Self, TypeVar
 
@@ -20,6 +21,7 @@ from shardkv.client.errors import OutcomeUnknown, ShardKVError
 from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
+from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.txn.buffer import ContentionLocks
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
@@ -138,6 +140,22 @@ class AsyncDriver(ClerkBase):
         binding.clerk_core.submit(Operation(kind, key, value, deadline, future), traffic_class)
         return future
 
+    def _submit_bulk(
+        self,
+        make: OperationMaker,
+        kind: int,
+        key: bytes,
+        value: bytes,
+        traffic_class: int,
+        timeout: float | None,
+    ) -> asyncio.Future[tuple[int, bytes]]:
+        """Like `_submit`, for an operation of a large call."""
+        binding = self._bindings.current()
+        future: asyncio.Future[tuple[int, bytes]] = binding.loop.create_future()
+        deadline = binding.loop.time() + (self.timeout if timeout is None else check_seconds(timeout))
+        binding.clerk_core.submit(make(kind, key, value, deadline, future), traffic_class)
+        return future
+
     async def _on_loop(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine on the event loop of the clerk's core."""
         self._check_caller()
@@ -158,9 +176,13 @@ class AsyncDriver(ClerkBase):
     ) -> list[Any]:
         """Submit several operations, and return their results. With `return_errors`, errors are results."""
         futures: list[asyncio.Future[tuple[int, bytes]]] = []
+        requests = list(requests)
+        submit: Callable[..., asyncio.Future[tuple[int, bytes]]] = self._submit
+        if is_large_call(requests):
+            submit = partial(self._submit_bulk, bulk_maker(requests, self.timeout if timeout is None else None))
         for request in requests:
             try:
-                futures.append(self._submit(*request, traffic_class, timeout))
+                futures.append(submit(*request, traffic_class, timeout))
             except ShardKVError as error:  # This operation was not sent, but the earlier ones may have been.
                 futures.append(self._loop.create_future())
                 futures[-1].set_exception(error)

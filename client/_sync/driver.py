@@ -39,6 +39,7 @@ from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
 from shardkv.client.transport.direct import NOT_SENT, DirectPath, Reply
+from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.transport.options import DirectOptions
 from shardkv.client.txn.buffer import ContentionLocks
 from shardkv.client.waiting import LoopCall, Wakeup
@@ -256,10 +257,14 @@ class Driver(ClerkBase):
     ) -> list[Any]:
         """Submit several operations, and return their results. With `return_errors`, errors are results."""
         waiters: list[ThreadWaiter | ShardKVError] = []
+        requests = list(requests)
+        make: OperationMaker = Operation
+        if is_large_call(requests):
+            make = bulk_maker(requests, self.timeout if timeout is None else None)
         for request in requests:
             try:
                 self._check_caller()
-                waiters.append(self._begin(*request, traffic_class, timeout))
+                waiters.append(self._begin(*request, traffic_class, timeout, make))
             except ShardKVError as error:  # This operation was not sent, but the earlier ones may have been.
                 if not return_errors:
                     raise
@@ -317,13 +322,19 @@ class Driver(ClerkBase):
             self._wake()
 
     def _begin(  # Hot path: runs per operation.
-        self, kind: int, key: bytes, value: bytes, traffic_class: int, timeout: float | None
+        self,
+        kind: int,
+        key: bytes,
+        value: bytes,
+        traffic_class: int,
+        timeout: float | None,
+        make: OperationMaker = Operation,
     ) -> ThreadWaiter:
         waiter = ThreadWaiter(self._relay)
         # The deadline uses `time.monotonic`, because uvloop's clock has only millisecond resolution. It is
         # converted to the loop's clock on submission.
         deadline = time.monotonic() + (self.timeout if timeout is None else check_seconds(timeout))
-        self._enqueue(Operation(kind, key, value, deadline, waiter), traffic_class)
+        self._enqueue(make(kind, key, value, deadline, waiter), traffic_class)
         return waiter
 
     def _after_callers(self, send: Callable[[], None]) -> None:

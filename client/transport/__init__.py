@@ -1,9 +1,11 @@
 """How operations reach a group: routing, batching, flow control and the handling of replies.
 
-Begin with `batcher.py`. The clerk's core (`client/core.py`) has one batcher for each group and traffic class.
+Begin with `batcher.py`. The clerk's core (`client/core.py`) has one batcher for each group and lane.
 An operation passes these files in order:
 
+    overflow.py             admits or rejects the operation if the clerk is at its limit
     router.py               finds the operation's shard and group in the cached shard map
+    lanes.py                picks its lane, for a read with the help of `result_sizes.py`
     batcher.py              queues the operation until the next frame
     flow_control.py         decides when that frame may go and how large it is, and sheds load
     sections.py             groups the frame's operations by shard and session

@@ -1,4 +1,4 @@
-"""The batcher: it queues a clerk's operations of one traffic class for one group, and sends them in frames.
+"""The batcher: it queues a clerk's operations of one lane for one group, and sends them in frames.
 
 It resembles the record accumulator of a Kafka producer, but has no linger timer. The operations that queue up
 while earlier frames are in flight become the next frame, so the frame of a lone caller has one operation and
@@ -20,7 +20,7 @@ from random import Random
 from typing import Protocol
 
 from shardkv.client.legacy import leading_run
-from shardkv.client.operations import Operation, Session, WaitCause
+from shardkv.client.operations import LoadWrite, Operation, Session, WaitCause
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
@@ -66,7 +66,7 @@ class BatcherOwner(ReplyListener, Protocol):
 
 
 class Batcher:
-    """The queue of one traffic class for one group. `kind` is the kind of its frames: read or write."""
+    """The queue of one lane (`lanes.py`) for one group. `kind` is the kind of its frames: read or write."""
 
     def __init__(
         self,
@@ -78,8 +78,12 @@ class Batcher:
         replicas: ReplicaSelector,
         options: BatcherOptions,
         withdraw_at: Callable[[str], None] = lambda address: None,
+        small_calls: FlowControl | None = None,
     ) -> None:
-        """`withdraw_at` fails the calls that still wait for a connection to an address."""
+        """`withdraw_at` fails the calls that still wait for a connection to an address.
+
+        Only a bulk lane has `small_calls` (see `FlowControl`).
+        """
         self._clerk = clerk
         self._gid = gid
         self._kind = kind
@@ -92,8 +96,11 @@ class Batcher:
         # retry.
         self._reader_id = clerk.session_of(NO_SHARD).id if kind == frames.READ else frames.NO_SESSION
         self.queue: deque[Operation] = deque()
-        self.flow = FlowControl(options)
-        self._replies = ReplyHandler(clerk, gid, kind, rng, replicas, self.flow, options, self._release_slot)
+        self.flow = FlowControl(options, small_calls)
+        is_bulk = small_calls is not None
+        self._replies = ReplyHandler(
+            clerk, gid, kind, rng, replicas, self.flow, options, self._release_slot, is_bulk
+        )
         self._is_first_frame = True
         self._is_flush_scheduled = False
         self._is_pacing = False  # Whether the next frame to a slow group must wait (`_begin_pacing`).
@@ -389,3 +396,16 @@ class Batcher:
         self._take_slot(operations)
         sections = group_into_sections(operations)
         self._replies.on_reply(operations, sections, addresses, address, now - rtt, size, reply)
+
+
+class LoadBatcher(Batcher):
+    """The batcher of a `LOAD_LANE`, whose writes wait for as long as the group keeps replying."""
+
+    def _shed_if_late(self, operation: Operation) -> bool:
+        return False
+
+    def _take_batch(self) -> tuple[Operation, ...]:
+        for operation in islice(self.queue, self._options.max_frame_operations):
+            if type(operation) is LoadWrite:
+                operation.extend_deadline(self.flow.last_reply_at)
+        return super()._take_batch()

@@ -24,8 +24,10 @@ from shardkv.wire.util.rtt import update_min_rtt
 class FlowControl:
     """The measurements of one batcher, and the limits that follow from them."""
 
-    def __init__(self, options: BatcherOptions) -> None:
+    def __init__(self, options: BatcherOptions, small_calls: FlowControl | None = None) -> None:
+        """For a bulk lane, `small_calls` belongs to the lane of the small calls to the same group."""
         self._options = options
+        self._small_calls = small_calls
         # A frame is in flight until its reply has been delivered to the callers.
         self.frames_in_flight = self.operations_in_flight = 0
         # The limit on frames in flight. It grows with the number of replicas that share the frames.
@@ -81,6 +83,10 @@ class FlowControl:
         elif rtt < self._lowest_rtt:
             self._lowest_rtt = rtt
         lowest = min(self._previous_lowest_rtt, self._lowest_rtt)
+        small = self._small_calls
+        if small is not None and now - small.last_reply_at < options.rtt_period_seconds:
+            # Large frames take long on any path. More of them would only queue ahead of the small calls.
+            lowest = min(lowest, small._previous_lowest_rtt, small._lowest_rtt)
         self.long_path_frames = min(int(lowest / options.rtt_per_frame_seconds), options.max_long_path_frames)
         delay = rtt - max(self.min_rtt, self.base_latency)  # The frame has spent this time in queues.
         self.min_rtt = update_min_rtt(self.min_rtt, rtt)

@@ -56,6 +56,7 @@ from shardkv.wire.kv.frames import (
     Status,
     busy_seconds,
 )
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.rpc.retries import describe_redirect
 from shardkv.wire.upgrades import NO_VERSIONS_REASON, NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
@@ -104,6 +105,9 @@ class ReplyListener(Protocol):
     def on_slowed(self, shard: int) -> None:
         """Record that the shard's group is slowing its writers."""
 
+    def on_result_sizes(self, reads: list[Operation], statuses: bytes, values: list[bytes]) -> None:
+        """Learn from results whose sizes may not suit their lane."""
+
     def on_group_unavailable(self, gid: Gid, operations: Sequence[Operation], is_unreachable: bool) -> None:
         """Drop the redirects to a group that did not serve these operations, and refresh the shard map.
 
@@ -145,6 +149,7 @@ class ReplyHandler:
         flow: FlowControl,
         options: BatcherOptions,
         release_slot: Callable[[tuple[Operation, ...]], None],
+        is_bulk: bool,
     ) -> None:
         """`release_slot` is called with a frame's operations when the frame is no longer in flight."""
         self._clerk = clerk
@@ -155,6 +160,7 @@ class ReplyHandler:
         self._flow = flow
         self._options = options
         self._release_slot = release_slot
+        self._is_bulk = is_bulk
         self._clock = asyncio.get_running_loop().time
         # These count what went unanswered since the last reply.
         self._unanswered_frames = self._unanswered_operations = 0
@@ -258,6 +264,8 @@ class ReplyHandler:
         if self._kind == frames.READ:
             served = sum(len(reply.statuses) - reply.statuses.count(Status.NOT_ANSWERED) for reply in replies)
             self._flow.on_read_reply(size, served)
+            if size > MAX_SMALL_BYTES or self._is_bulk:
+                self._report_result_sizes(sections, replies)
             if served > 1 and not _is_one_slice(sections, served, size):
                 for operation in chain.from_iterable(sections.values()):
                     operation.on_sliced_reply()
@@ -265,6 +273,11 @@ class ReplyHandler:
             self.rejects_conditions = False  # This server has accepted a condition.
         for ((shard, _), members), reply in zip(sections.items(), replies, strict=True):
             self._on_section(shard, members, reply)
+
+    def _report_result_sizes(self, sections: Sections, replies: list[SectionReply]) -> None:
+        for reads, reply in zip(sections.values(), replies, strict=True):
+            if reply.values and (self._is_bulk or max(map(len, reply.values)) > MAX_SMALL_BYTES):
+                self._clerk.on_result_sizes(reads, reply.statuses, reply.values)
 
     def _on_unanswered(
         self,
@@ -433,7 +446,7 @@ class ReplyHandler:
             self.retry(tuple(expired), f"the clerk's time was behind that of group {self._gid}")
         for status, waiting in delayed.items():
             cause = WaitCause.LOCKED_KEY if status == Status.LOCKED else None
-            self.retry(tuple(waiting), DELAYED[status], cause=cause)
+            self.retry(tuple(waiting), DELAYED[status], min_delay=self._crowd_backoff(waiting), cause=cause)
         if scattered:
             self._clerk.on_wrong_group(shard, self._gid, 0, ())
             self.retry(
@@ -461,6 +474,15 @@ class ReplyHandler:
         return type(error)(f"{subject}: {error}")
 
     # ---- Retries
+
+    def _crowd_backoff(self, waiting: Sequence[Operation]) -> float:
+        """The backoff of postponed operations that keeps thousands of them from using up the leader's CPU.
+
+        It grows with their number and their attempts, as that for an unreachable group does.
+        """
+        options = self._options
+        attempts = sum(operation.failures for operation in waiting)
+        return min(options.unreachable_backoff_seconds * attempts, options.max_unreachable_backoff_seconds)
 
     def _retry_when_free(
         self, operations: tuple[Operation, ...], rejection: Rejection, cause: WaitCause | None

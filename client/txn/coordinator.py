@@ -51,6 +51,7 @@ from shardkv.client.errors import (
     with_certificate_reason,
 )
 from shardkv.client.operations import (
+    BULK_LANE,
     DETACHED,
     GroupClocks,
     IdempotentTransaction,
@@ -67,6 +68,7 @@ from shardkv.client.txn.reservations import Reservation, ReservationClient, foot
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Reason, Rejection
 from shardkv.wire.kv.frames import FIRST_KEY, PREPARE, PREPARE_FULL, SETTLE, MalformedFrame, Status
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import (
     MAX_PART_KEYS,
     MAX_PARTS,
@@ -189,6 +191,7 @@ class Coordinator:
             return
         deadline = transaction.deadline
         state = CommitState(transaction.waiter, deadline)
+        state.lane_bits = transaction.lane_bits & BULK_LANE
         # From here on `state` notifies the caller. The operation stays outstanding until `finish_transaction`,
         # even past the caller's deadline, so that later writes to its keys keep waiting.
         transaction.waiter = DETACHED
@@ -651,6 +654,8 @@ class Coordinator:
         if not state.is_decided:
             key = state.attempt.participants.span(seq)[0]
             request = PartRequest(self._vote_callback, state, seq, kind, key, value, until)
+            if state.lane_bits and kind in PREPARES:
+                request.lane_bits = state.lane_bits
             state.requests.append(request)
             self._submit(state.attempt, seq, request)
 
@@ -718,6 +723,8 @@ class Coordinator:
     ) -> tuple[Operation, asyncio.Future[tuple[int, bytes]]]:
         future: asyncio.Future[tuple[int, bytes]] = self._loop.create_future()
         operation = Operation(kind, key, value, until, future)
+        if len(value) > MAX_SMALL_BYTES:
+            operation.lane_bits = BULK_LANE
         self._submit(attempt, seq, operation)
         return operation, future
 
@@ -885,6 +892,7 @@ class CommitState:
         "give_up_at",
         "is_decided",
         "is_open",
+        "lane_bits",
         "losses",
         "reason",
         "rejection",
@@ -904,6 +912,7 @@ class CommitState:
         # The caller's error names this if the deadline passes now.
         self.reason: str | Rejection = NO_REPLY_REASON
         self.give_up_at = 0.0  # The deadline of the queries.
+        self.lane_bits = 0  # Those of its prepares. Queries and decisions are small, and unlock keys.
         self.losses = 0  # The number of attempts that found a key locked.
         self.reservation: Reservation | None = None  # Only a contended transaction has one.
         # The requests to cancel when the attempt ends. A timer stands for a query that is about to be repeated.

@@ -5,6 +5,8 @@ turn. The clerk then remembers these keys as *hot*, so that its next transaction
 of overtaking it. A key is no longer hot once a transaction has found nobody waiting for it.
 
 A turn orders only those who queue. With a *guard*, the leader also holds back all other writes to the keys.
+That includes the writes of the transaction's own clerk, so a guarded commit overtakes them. This keeps the
+order of the calls, provided that the writes that were called before the transaction have finished.
 
 A *wide* transaction, which has more than `MAX_KEYS` keys or ranges, reserves ranges that cover its keys
 (`covers.py`). Its rivals rarely lose to it, so they do not queue, and it always requests a guard.
@@ -16,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
@@ -27,6 +29,7 @@ from weakref import WeakValueDictionary
 
 from shardkv.client import forks
 from shardkv.client.errors import ShardKVError
+from shardkv.client.operations import Operation, last_unfinished
 from shardkv.client.transport.router import Router
 from shardkv.client.txn.covers import pack_footprint
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
@@ -108,9 +111,9 @@ class ReservationClient:
         router: Router,
         rng: Random,
         load_map: Callable[[float], Awaitable[None]],
-        unfinished_writes: Container[bytes],
+        unfinished_writes: Mapping[bytes, Operation],
     ) -> None:
-        """`unfinished_writes` has the keys that the clerk is writing."""
+        """`unfinished_writes` has the clerk's last unfinished write to each key."""
         self.send_request = send_request
         self.router = router
         self.rng = rng
@@ -156,6 +159,10 @@ class ReservationClient:
         """Whether a commit of this body must not wait for a turn, because the clerk has it."""
         return any(reservation.covers(body) for reservation in self.active)
 
+    def may_overtake(self, body: Body) -> bool:
+        """Whether the commit of this body goes before the clerk's unfinished writes to its keys."""
+        return any(reservation.body is body and reservation.may_overtake for reservation in self.active)
+
     def close(self) -> None:
         self.is_closed = True
         for reservation in list(self.active):
@@ -188,6 +195,11 @@ class Reservation:
         self.has_waited = False  # Whether others were ahead of it in the last `wait`.
         self.is_rejected = False  # Whether a group gives this clerk no reservations.
         self.body: Body | None = None  # What it is committing.
+        self.may_overtake = False  # Whether that commit goes before the clerk's unfinished writes.
+        self._has_lost_in_turn = False
+        # The clerk's last unfinished write to each key when that was first reserved. Any later write to the key
+        # was called after the transaction.
+        self._earlier_writes: dict[bytes, Operation | None] = {}
 
     def on_conflict(self, footprint: Footprint) -> None:
         self._is_contended = True
@@ -202,6 +214,9 @@ class Reservation:
         self.footprint = footprint if self._may_cover else footprint._replace(whole=None)
         is_wide = self.footprint.whole is not None
         self._is_guarded = guard or is_wide
+        self._has_lost_in_turn = guard
+        for key in self._writes:
+            self._earlier_writes.setdefault(key, self._client.unfinished_writes.get(key))
         self.body = None
         self.has_turn = self.has_waited = False
         attempt_seconds = min(self._loop.time(), self._commit_began) - self._attempt_began
@@ -226,13 +241,19 @@ class Reservation:
         self.body = body
         self._commit_began = self._loop.time()
         await self.open_guard(body)
-        if any(key in self._client.unfinished_writes for _, key, _ in body.writes):
+        busy_keys = [key for _, key, _ in body.writes if key in self._client.unfinished_writes]
+        self.may_overtake = self._has_lost_in_turn and all(map(self._has_only_later_writes, busy_keys))
+        if busy_keys and not self.may_overtake:
             # The commit will wait for an earlier write of this clerk, which therefore must not wait for it.
             for other in list(self._client.active):
                 if other._is_for_commit and not other.has_turn and other._writes_any(self._writes):
                     other.leave()
             if self._is_guarded:  # A JOIN ends the guard, which would hold back that write.
                 await self._request(Action.JOIN, self._parts())
+
+    def _has_only_later_writes(self, key: bytes) -> bool:
+        """Whether all writes to the key that were called before the transaction are known to have finished."""
+        return key in self._earlier_writes and last_unfinished(self._earlier_writes[key], key) is None
 
     def covers(self, body: Body) -> bool:
         """Whether the body is being committed in this turn, or may be a write for which that commit waits."""
@@ -332,15 +353,20 @@ class Reservation:
         return False
 
     async def _acquire_slots(self) -> None:
-        """Wait inside the clerk until it may have one more reservation at the servers."""
+        """Wait inside the clerk until it may have one more reservation at the servers. Raises TimeoutError.
+
+        The clerk's slots may all belong to transactions that wait for a dead group or a locked key. So a
+        transaction waits for one only briefly, and then tries without a turn.
+        """
         client = self._client
         key = next(self.footprint.hot_keys, b"")
         of_key = client.slots_by_key.setdefault(key, asyncio.Semaphore(MAX_RESERVATIONS_PER_KEY))
-        for slots in (of_key, client.slots):
+        for slots, timeout in ((of_key, None), (client.slots, POLL_SECONDS)):
             if slots.locked():
                 self.has_waited = True
-            await slots.acquire()
-            self._slots.append(slots)
+            async with asyncio.timeout(timeout):
+                await slots.acquire()
+                self._slots.append(slots)
         client.active[self] = None
 
     def _parts(self) -> dict[Gid, bytes]:

@@ -8,6 +8,8 @@ A connection has one batch in flight, and a batch is a run of consecutive single
 - Reads are sent together. The leading results that one server evaluated in order are accepted. The others are
   accepted too if a second pass proves that all values were current at one instant. Otherwise those reads are
   repeated.
+
+A large batch takes a bulk lane of the clerk, so it does not delay the commands of other connections.
 """
 
 from __future__ import annotations

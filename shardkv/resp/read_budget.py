@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 
 from shardkv.client.errors import ShardKVError
-from shardkv.client.operations import Operation
+from shardkv.client.operations import BULK_LANE, MAX_SMALL_CALL_OPERATIONS, Operation
 from shardkv.client.requests import Request
 from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError
 
@@ -94,6 +94,9 @@ class ReadBatch:
 
     def __init__(self, requests: Iterable[Request], deadline: float) -> None:
         self.reads = [Read(self, request, deadline) for request in requests]
+        if len(self.reads) > MAX_SMALL_CALL_OPERATIONS:
+            for read in self.reads:
+                read.lane_bits = BULK_LANE
         self._budget, self._arrived = ReadBudget.current.get(), 0
         self._finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 

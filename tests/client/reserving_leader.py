@@ -32,7 +32,7 @@ class Leader:
     """The leader of the only group, and one clerk's `client` for it. While `reply` is None, it is silent."""
 
     def __init__(self, replicas=("g:1",)):
-        self.reply, self.requests, self.unfinished_writes = FREE, [], set()
+        self.reply, self.requests, self.unfinished_writes = FREE, [], {}
         self.router = Router(controller_double(last_address="c:1"))
         self.router.config = Config.of(1, [Shard(1, b"", b"", 1, 1, 1)], [Group(1, replicas)])
         self.router.learn_addresses(1, replicas)

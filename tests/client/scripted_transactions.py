@@ -96,7 +96,7 @@ class Queues:
         self.router.refresh = create_autospec(self.router.refresh)
         self.replies = defaultdict(lambda: [FREE])  # The script of each group.
         self.polls = []
-        self.unfinished_writes = set()
+        self.unfinished_writes = {}
         self.client = ReservationClient(
             self._receive, self.router, Random(1), lambda timeout: asyncio.sleep(0), self.unfinished_writes
         )

@@ -7,10 +7,12 @@ import asyncio
 import pytest
 
 from shardkv.client import forks
+from shardkv.client.operations import DETACHED, Operation
 from shardkv.client.txn import reservations
 from shardkv.client.txn.interruptions import WaitGuard
 from shardkv.client.txn.reservations import BACKOFF_SECONDS, MAX_KEYS, Reservation, call_on_loop, footprint_of
 from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.reservations import NO_TICKET, TURN_SECONDS, Outcome, pack_reply
 from shardkv.wire.kv.transactions import unpack
 from tests.client.scripted_transactions import (
@@ -246,10 +248,23 @@ async def test_a_wait_takes_at_most_half_of_the_timeout(timeout, actions):
 @in_virtual_time
 async def test_a_commit_ends_its_guard_for_an_earlier_write_of_its_clerk(guard, actions):
     queues = Queues()
+    queues.unfinished_writes[b"a"] = Operation(PUT, b"a", b"", 0.0, DETACHED)
     reservation = await queues.reserve(ONE_KEY, guard)
-    queues.unfinished_writes.add(b"a")
     await reservation.begin_commit(ONE_KEY)
     assert queues.actions() == actions
+
+
+@pytest.mark.parametrize(
+    ("guard", "key", "overtakes"), [(True, b"a", True), (True, b"b", False), (False, b"a", False)]
+)
+@in_virtual_time
+async def test_only_a_guarded_commit_overtakes_and_only_writes_known_to_be_later(guard, key, overtakes):
+    queues, body = Queues(), body_of([key])
+    reservation = await queues.reserve(ONE_KEY, guard)
+    queues.unfinished_writes[key] = Operation(PUT, key, b"", 0.0, DETACHED)
+    await reservation.begin_commit(body)
+    assert queues.client.may_overtake(body) == overtakes
+    assert not queues.client.may_overtake(body_of([key]))
 
 
 @in_virtual_time
@@ -323,12 +338,13 @@ async def test_a_reservation_leaves_when_its_interrupted_transaction_is_collecte
 @in_virtual_time
 async def test_reservations_beyond_a_limit_wait_inside_the_clerk(monkeypatch, limit, key, waits):
     monkeypatch.setattr(reservations, limit, 1)
+    seconds = 0.2 if limit == "MAX_RESERVATIONS" else 1  # The wait for other keys is limited.
     queues = Queues()
     first = Reservation(queues.client)
     for _ in range(2):  # A second attempt keeps the slot of the first.
         assert await first.wait(footprint_of(ONE_KEY), 10)
-    asyncio.get_running_loop().call_later(1, first.leave)
+    asyncio.get_running_loop().call_later(seconds, first.leave)
     second = await queues.reserve(body_of([key]))
     assert second.has_turn
     assert second.has_waited == waits
-    assert (now() > 1) == waits
+    assert (now() > seconds) == waits

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from shardkv.client.operations import DETACHED, Operation
 from shardkv.client.txn.covers import MAX_BYTES, MAX_COVERS, MAX_EXACT, cover, pack_footprint
 from shardkv.client.txn.reservations import (
     MAX_KEYS,
@@ -191,7 +192,7 @@ async def test_a_commit_takes_out_of_the_queue_only_the_writes_that_it_waits_for
     ]
     await asyncio.sleep(0.01)
     if is_behind_a_write:
-        leader.unfinished_writes.add(b"k")
+        leader.unfinished_writes[b"k"] = Operation(PUT, b"k", b"", 0.0, DETACHED)
     await committing.begin_commit(NARROW)
     await asyncio.sleep(0.01)
     assert earlier_write.done() == is_behind_a_write

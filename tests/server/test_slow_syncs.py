@@ -10,7 +10,7 @@ from statistics import mean
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.operations import WRITE_TRAFFIC
+from shardkv.client.operations import BULK_LANE, WRITE_TRAFFIC
 from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.wire.kv import frames
 from tests.cases import cases
@@ -87,7 +87,7 @@ async def test_a_slow_group_gets_only_a_window_of_writes(world: World) -> None:
     set_syncs(world.of(1), 1.0)
     leader, clerk = await world.leader(1), world.clerk(timeout=8.0)
     await clerk.put("k", bytes(100_000))
-    flow = clerk._core.batcher_of(1, WRITE_TRAFFIC).flow
+    flow = clerk._core.batcher_of(1, WRITE_TRAFFIC | BULK_LANE).flow
     leader.host.pause()
     puts = asyncio.gather(*(clerk.put(f"{n}", bytes(100_000)) for n in range(30)), return_exceptions=True)
     await asyncio.sleep(0.5)
