@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import shardkv_pb2 as kv
 from shardkv.client.core import ClerkCore
-from shardkv.client.operations import Operation
+from shardkv.client.operations import BULK_LANE, Operation
 from shardkv.client.requests import ScanPager
 from shardkv.client.transport.batcher import Batcher
 from shardkv.client.transport.replies import ReplyHandler
@@ -178,6 +178,15 @@ def a_cancelled_write_is_sent_later(patch: pytest.MonkeyPatch) -> None:
 
 def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Operation, "may_send_or_park", lambda self, frame=-1: True)
+
+
+def writes_are_ordered_only_within_a_lane(patch: pytest.MonkeyPatch) -> None:
+    original = Operation._may_follow
+
+    def may_follow(self: Operation, predecessor: Operation, frame: int) -> bool:
+        return bool((self.lane_bits ^ predecessor.lane_bits) & BULK_LANE) or original(self, predecessor, frame)
+
+    patch.setattr(Operation, "_may_follow", may_follow)
 
 
 def the_journal_has_an_item_for_each_write(patch: pytest.MonkeyPatch) -> None:

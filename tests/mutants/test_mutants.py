@@ -416,6 +416,7 @@ MUTANTS: dict[Patch, Finder] = {
     sessions.a_later_write_does_not_wait: invariant(
         test_order_of_writes.test_writes_of_one_clerk_to_a_key_end_in_order, 0
     ),
+    sessions.writes_are_ordered_only_within_a_lane: walk(cluster_scenario, 60),
     sessions.the_journal_has_an_item_for_each_write: invariant(
         test_journal.test_a_hot_key_is_in_the_journal_once, 0
     ),

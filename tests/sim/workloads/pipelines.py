@@ -3,17 +3,23 @@ timeouts.
 
 Each writer has keys of its own. Every token is unique and numbered in the order of the calls, so the value of a
 key shows which writes took effect, and in which order.
+
+Some writes are large, or part of a large batch, so the writes to one key take different lanes. Beside some
+bursts, a transaction rewrites the key's value. Its commit may overtake them, which must change nothing.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import OutcomeUnknown, ShardKVError
+from shardkv.client.errors import BatchError, OutcomeUnknown, ShardKVError
+from shardkv.client.operations import MAX_SMALL_CALL_OPERATIONS
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from tests.sim.loop import Host
 
 DONE, UNKNOWN, NOT_DONE = "done", "unknown", "not done"
@@ -27,6 +33,26 @@ class Write:
 
 class OutOfOrder(AssertionError):
     """No order of the calls explains a value."""
+
+
+async def _write_in_batch(clerk: AsyncShardClerk, kind: str, key: bytes, token: bytes) -> None:
+    batch = clerk.batch()
+    getattr(batch, kind)(key, token)
+    for _ in range(MAX_SMALL_CALL_OPERATIONS):
+        batch.delete(key + b"-absent")
+    with suppress(BatchError):
+        await batch.execute()
+    if isinstance(batch.results[0], ShardKVError):
+        raise batch.results[0]
+
+
+async def _rewrite(clerk: AsyncShardClerk, key: bytes) -> None:
+    async def rewrite(tx) -> None:
+        if (value := await tx.get(key)) is not None:
+            tx.put(key, value)
+
+    with suppress(ShardKVError):
+        await clerk.transact(rewrite)
 
 
 class Pipelines:
@@ -64,7 +90,7 @@ class Pipelines:
             self.writes[key] = []
         while not self._stop:
             key = rng.choice(keys)
-            burst = []
+            burst = [asyncio.create_task(_rewrite(clerk, key))] if rng.random() < 0.1 else []
             for _ in range(rng.choice([1, 2, 2, 5, 20])):
                 burst.append(self._write(clerk, key))
                 if rng.random() < 0.5:
@@ -84,6 +110,9 @@ class Pipelines:
         write = Write(rng.choices(["put", "append"], [1, 4])[0])
         token = b"%d;" % len(writes)
         writes.append(write)
+        (shape,) = rng.choices(["small", "large", "batch"], [30, 1, 2])
+        if shape == "large":
+            token = token.rjust(MAX_SMALL_BYTES + 1)
         timeout = rng.choice([None, None, None, 0.05, 0.5])
         leave_after = rng.choice([None, None, None, 0.0, 0.02, 0.3])
 
@@ -91,7 +120,9 @@ class Pipelines:
             write.outcome = UNKNOWN  # Set this first, so that it is already right if the write is cancelled.
             try:
                 async with asyncio.timeout(leave_after):
-                    if write.kind == "put":
+                    if shape == "batch":
+                        await _write_in_batch(clerk, write.kind, key, token)
+                    elif write.kind == "put":
                         await clerk.put(key, token, timeout=timeout)
                     else:
                         await clerk.append(key, token, timeout=timeout)
@@ -110,6 +141,7 @@ class Pipelines:
     def _check(self, key: bytes, value: bytes | None) -> None:
         """Raise OutOfOrder unless some subset of the writes with unknown outcome explains the value."""
         writes = self.writes[key]
+        value = value and value.replace(b" ", b"")
         seen = [int(token) for token in (value or b"").split(b";")[:-1]]
         first = seen[0] if seen else -1
         wrong = (
