@@ -150,8 +150,8 @@ class AsyncKeys(AsyncUndo):
         deleted although nobody got it: `settle` tells whether it was. Use a `queue` if no value may be lost.
 
         The call is a transaction that is retried until `timeout`. So it raises TransactionMisused inside
-        another transaction, and it is not ordered with the clerk's unfinished writes. The writes of other
-        clerks cannot starve it, but those of this clerk can: if they never pause, pop with a second clerk.
+        another transaction, and it is not ordered with the clerk's unfinished writes. Other writes to the key
+        cannot starve it.
         """
         return await pop_and_convert(self, key, lambda value: default if value is None else value, timeout)
 
@@ -771,7 +771,8 @@ class AsyncKeys(AsyncUndo):
         """Return a batch, which collects writes and sends them together. A batch is not atomic.
 
         Example: `async with clerk.batch() as batch: batch.put(key, value)`. The clerk's timeout applies
-        to each page of up to 16,384 writes.
+        to each page of up to 16,384 writes. If more than 64 of them set a TTL, the group may slow the page,
+        and the timeout counts from that group's last reply to such a page.
         """
         return AsyncBatch(self)
 

@@ -174,7 +174,7 @@ class AsyncTransactions(AsyncSnapshots):
         - A reservation lasts at most 0.5 s. After an attempt that took longer, the next one does not queue.
         - Plain reads and writes do not queue, and wait for a few commits at most. But once a plain write has
           made a transaction fail, the leader holds back such writes during that transaction's next reservation.
-          The plain writes of the transaction's own clerk must stay in order, so they can use up its `attempts`.
+          The commit then overtakes the writes of its own clerk that were called after the transaction.
         - With more than 64 keys or ranges, a reservation lasts up to 0.9 s, and always holds back other writes.
           With more than 192 reads and writes in one group, or very long keys, the transaction reserves ranges
           that cover its keys. Writes to the keys in between then wait too.
