@@ -157,4 +157,5 @@ class Pipelines:
         )
         if wrong:
             lines = [f"{n}:{write.kind} {write.outcome}" for n, write in enumerate(writes)][max(first - 5, 0) :]
-            raise OutOfOrder(f"{key!r} is {value!r} after {lines}")
+            problem = "applied twice" if len(set(seen)) < len(seen) else "lost or misplaced"
+            raise OutOfOrder(f"a write was {problem}: {key!r} is {value!r} after {lines}")
