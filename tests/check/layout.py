@@ -154,6 +154,7 @@ PURE = {
     "wire/kv/entries.py",
     "wire/kv/features.py",
     "wire/kv/frames.py",
+    "wire/kv/small_frames.py",
     "wire/security/secret_strength.py",
     "wire/security/secrets.py",
     "wire/kv/transactions.py",
