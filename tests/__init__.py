@@ -19,6 +19,7 @@ The others span several packages:
     cluster/      whole clusters, and the gRPC API
     compat/       earlier releases and their data
     majority/     every command and call while a part of the cluster is unavailable
+    neighbours/   healthy calls beside those that wait or are slowed, on the same clerk, proxy or channel
     chaos/        faults in a real cluster under load
     mutants/      planted bugs, which the tests must find
     scenarios/    the scripts of the tour, with their recorded output

@@ -33,6 +33,7 @@ from shardkv.raft.errors import Busy
 from shardkv.server.service import Service, StatusRequest
 from shardkv.wire.calls import busy_text
 from shardkv.wire.kv.frames import FRAME, NO_SESSION, SECTION, FrameHeader
+from shardkv.wire.rpc.held_calls import holding_call
 from shardkv.wire.status import ReplicaStatus, SlowedWrites
 
 # A frame that would have to wait longer is rejected. Each rejection costs another upload, and halves the frames
@@ -195,7 +196,7 @@ class WriteThrottle(Service):
             if until <= began:
                 continue
             self._slowed_until[bucket.reason, bucket.shard] = until
-            with suppress(TimeoutError):
+            with suppress(TimeoutError), holding_call():
                 async with asyncio.timeout_at(until):
                     await bucket.lifted.wait()
             self.held_seconds[bucket.reason] += self._now() - began

@@ -19,6 +19,7 @@ A new stream passes these:
 Special cases:
 
     blocking_stream.py      a stream that a blocking caller uses from its own thread
+    held_calls.py           keeps the calls that a server holds back from blocking their stream
     handoff.py              passes gRPC connections from a node to its replicas
     ready_connection.py     replies to a readiness probe
     abandoned_replicas.py   keeps a client from returning to the replicas that a recovery has abandoned

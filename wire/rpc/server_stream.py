@@ -18,6 +18,7 @@ from shardkv.wire.calls import LONG_POLLS, METHODS, BatchHandler, Code, Handler,
 from shardkv.wire.rpc.acceptor import OVER_QUOTA, Inbound
 from shardkv.wire.rpc.fairness import CONNECTION, OWNER
 from shardkv.wire.rpc.handshake import Authenticator, Channel, Greeting
+from shardkv.wire.rpc.held_calls import HeldCalls
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
     CALL,
@@ -129,7 +130,7 @@ class ServerStream(Stream):
         self._authorizer: Authorizer = authorizer or AllowAll()
         self._inbound = inbound or Inbound("?", "?", self._loop.time())
         self._audit = audit or NoAudit()
-        self._connection_id = object()  # Handlers may keep it, which must not keep the buffers alive.
+        self._held = HeldCalls(self._on_hold)
         self._greeting: Greeting | None = None  # This is set only while the client's proof is awaited.
         self._channel = Channel()
         self.caller = UNAUTHENTICATED_CALLER
@@ -488,6 +489,10 @@ class ServerStream(Stream):
         if not self._reading:
             self._resume_reading()
 
+    def _on_hold(self) -> None:
+        if not self._reading:  # No other call may start in the middle of the handler that holds this one.
+            self._loop.call_soon(self._resume_reading)
+
     def _stop_reading(self) -> None:
         if self._reading and self._transport is not None:
             self._reading = False
@@ -506,7 +511,7 @@ class ServerStream(Stream):
             return False
         if self._throttle_timer is not None or self.queued_bytes > MAX_UNREAD_BYTES:
             return False
-        if self._running >= MAX_CONCURRENT_CALLS:
+        if self._running - self._held.count >= MAX_CONCURRENT_CALLS:
             return False
         # While memory is tight, a stream that holds some waits for its running calls, whose end resumes it.
         holds_memory = self._running and self._inbound.buffered_bytes
@@ -514,7 +519,7 @@ class ServerStream(Stream):
 
     async def _run_call(self, number: int, method: str, payload: bytes) -> None:
         OWNER.set(self._inbound.owner)
-        CONNECTION.set(self._connection_id)
+        CONNECTION.set(self._held)
         try:
             reply = await self._handler(method, payload)
         except Exception:
@@ -559,6 +564,7 @@ class ServerStream(Stream):
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
         cancel(self._throttle_timer)
+        self._held.detach()
         if self._greeting is not None:
             # The client has left because our proof showed that we do not have its secret.
             self._audit_login(self._greeting.caller, "it left without logging in")

@@ -24,6 +24,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import ABANDON, RENEW, TRANSACTIONS, WRITE, MalformedFrame
 from shardkv.wire.kv.reservations import unpack_checksums
 from shardkv.wire.kv.transactions import TWO_PHASE_KINDS, Body, unpack
+from shardkv.wire.rpc.held_calls import holding_call
 from shardkv.wire.util.tasks import resolve
 
 # Two-phase commit must never wait, and the other two kinds change no value.
@@ -79,7 +80,8 @@ class Guards:
         holder.guard.held_writes[write] = self._loop.time()
         timer = self._loop.call_later(holder.turn_seconds, resolve, write)
         try:
-            await write
+            with holding_call():
+                await write
         finally:
             timer.cancel()
             holder.guard.held_writes.pop(write, None)

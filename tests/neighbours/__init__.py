@@ -1,0 +1,1 @@
+"""One caller's trouble does not reach the others that share its clerk, proxy or channel."""
