@@ -25,6 +25,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
+from shardkv.gateway.retry_pacing import Groups, RetryPacer
 from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
@@ -162,6 +163,7 @@ class Dispatcher:
         # Sessions that no call has borrowed, with their next numbers. One call at a time uses a session, so
         # each write acknowledges all earlier ones, and the session entries stay minimal.
         self._idle_sessions: list[WriteIdentity] = []
+        self.pacer = RetryPacer(OPTIONS.backoff_seconds)
 
     @property
     def server(self) -> GroupServer:
@@ -249,30 +251,46 @@ class _Execution:
                 operation.fail(CallFailed.from_status(Status.VALUE_SIZE))
         pending = [operation for operation in operations if not operation.is_done]
         failures = 0  # This counts the consecutive rounds that have completed no operation.
+        awaited: Groups | None = None  # The groups for which it has slept before this round.
         while pending:
-            sends = [self._send(target, frame) for target, frame in self._route(pending).items()]
+            routed = self._route(pending)
+            sends = [self._send(target, frame) for target, frame in routed.items()]
             if len(sends) == 1:
                 await sends[0]  # This saves the task that `gather` would create.
             else:
                 await asyncio.gather(*sends)
             count_before = len(pending)
             pending = [operation for operation in pending if not operation.is_done]
+            failures = 0 if len(pending) < count_before else failures + 1
+            if awaited is not None and not failures:
+                self._dispatcher.pacer.on_success(awaited)
             if not pending:
                 return
-            if len(pending) < count_before:
-                failures = 0
-                delay = 0.0
-            else:
-                delay = backoff.delay_after(failures, OPTIONS.backoff_seconds)
-                failures += 1
-            delay = backoff.with_jitter(delay, self._dispatcher.rng) + self._retry_after
-            self._retry_after = 0.0
-            # Leave time for the attempt itself, because one that is cut off has an unknown outcome.
-            if 2 * delay >= self._call.remaining or (failures and self._is_probably_partitioned()):
+            awaited = frozenset(target.gid for target in routed) if failures else None
+            if not await self._back_off(failures, awaited):
                 break
-            await asyncio.sleep(delay)
         for operation in pending:
             operation.fail(operation.error or CallFailed(ErrorCode.LATE, "the deadline has passed"))
+
+    async def _back_off(self, failures: int, awaited: Groups | None) -> bool:
+        """Wait for the next round. Returns False at once if there is to be none."""
+        pacer, call = self._dispatcher.pacer, self._call
+        requested, self._retry_after = self._retry_after, 0.0
+        jitter = backoff.with_jitter(1.0, self._dispatcher.rng)
+        min_delay = jitter * backoff.delay_after(failures - 1, OPTIONS.backoff_seconds) if failures else 0.0
+        # Leave time for the attempt itself, because one that is cut off has an unknown outcome.
+        if 2 * (requested + min_delay) >= call.remaining or (failures and self._is_probably_partitioned()):
+            return False
+        if requested or awaited is None:
+            await asyncio.sleep(requested)
+        if awaited is not None:
+            # However many calls wait, each makes an attempt when it would otherwise have to give up.
+            max_delay = call.remaining - 2 * OPTIONS.backoff_seconds[1]
+            if (leaderless_in := call.leaderless_deadline - asyncio.get_running_loop().time()) > 0:
+                max_delay = min(max_delay, leaderless_in)
+            delay = jitter * pacer.delay_after(failures - 1, awaited)
+            await pacer.sleep(max(min_delay, min(delay, max_delay)), awaited)
+        return True
 
     def _is_probably_partitioned(self) -> bool:
         is_overdue = asyncio.get_running_loop().time() >= self._call.leaderless_deadline
