@@ -16,6 +16,7 @@ from shardkv.access.login_advice import LOGIN_NOT_UNDERSTOOD
 from shardkv.access.unary import has_identity, login_in, permission_for
 from shardkv.gateway.errors import TEMPORARY, CallFailed, ErrorCode, abort, is_repetition
 from shardkv.gateway.open_calls import OpenCalls
+from shardkv.gateway.parking import OpenCall
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
@@ -69,7 +70,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             request = None
             try:
                 try:
-                    caller = await self._admit_caller(path, context, handler.response_streaming)
+                    caller, call = await self._admit_caller(path, context, handler.response_streaming)
                 except CallFailed as error:
                     if error.code in TEMPORARY and GRPC_PERMISSIONS[path] is Permission.WRITE:
                         # The error depends on whether the write has an identity. Its request is read within
@@ -80,7 +81,8 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 request = await _read_request(handler, context)
                 self._admit_request(caller, path, request, context)
                 if not handler.response_streaming:
-                    return self._charged(caller, await handler.unary_unary(request, context))
+                    with call.executing(partial(_is_write, path, request), request.ByteSize):
+                        return self._charged(caller, await handler.unary_unary(request, context))
                 async with self.calls.until_stop(), aclosing(handler.unary_stream(request, context)) as replies:
                     async for reply in replies:
                         PRINCIPAL.get().recheck()
@@ -129,7 +131,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             self._access.charge_reply(caller, len(reply) if isinstance(reply, bytes) else reply.ByteSize())
         return reply
 
-    async def _admit_caller(self, path: str, context: Any, is_stream: bool) -> Caller:
+    async def _admit_caller(self, path: str, context: Any, is_stream: bool) -> tuple[Caller, OpenCall]:
         """Authenticate and authorize the caller, and wait for the call's turn. Raises CallFailed."""
         access = self._access
         connections = self._connections
@@ -151,8 +153,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         _check(access.grpc_rejection(caller, path, None))
         if not owner:
             raise CallFailed.busy(OVER_QUOTA, OVER_QUOTA_SECONDS)
-        await self.calls.enter(peer, owner, is_stream)
-        return caller
+        return caller, await self.calls.enter(peer, owner, is_stream)
 
     def _admit_request(self, caller: Caller, path: str, request: Any, context: Any) -> None:
         """Authorize and charge the request, and set the call's principal. Raises CallFailed."""
@@ -222,10 +223,12 @@ def failure_of(path: str, error: Exception, request: Any, is_repeated: bool) -> 
     if not isinstance(error, CallFailed):
         log.error("the gRPC call %s failed unexpectedly", path, exc_info=error)
         error = CallFailed(ErrorCode.INTERNAL, "the call failed unexpectedly: see the server's log")
+    return error.for_whole_write(has_identity(request), is_repeated) if _is_write(path, request) else error
+
+
+def _is_write(path: str, request: Any) -> bool:
     permission = GRPC_PERMISSIONS.get(path) if request is None else permission_for(path, request)
-    if permission in (Permission.WRITE, Permission.ADMIN):
-        return error.for_whole_write(has_identity(request), is_repeated)
-    return error
+    return permission in (Permission.WRITE, Permission.ADMIN)
 
 
 def _rejecting(path: str, error: CallFailed) -> Any:

@@ -31,13 +31,14 @@ DESCRIPTOR_LIMIT_PER_SERVER = 128
 # The size limit of a request, which is that of a whole transaction, unless single values may be larger. One MiB
 # is added for keys and fields.
 MAX_REQUEST_BYTES = 16 << 20
+MAX_OPEN_CALLS = LIMITS.calls_per_connection + LIMITS.parked_per_connection + LIMITS.streams_per_connection
 GRPC_OPTIONS = (
     # These limits bound the memory of a connection: its open calls, and a small read-ahead for each. A client
     # queues the calls beyond the first limit without an error, so watches must never be able to reach it.
-    ("grpc.max_concurrent_streams", LIMITS.calls_per_connection + LIMITS.streams_per_connection),
+    ("grpc.max_concurrent_streams", MAX_OPEN_CALLS),
     # By default, gRPC cancels calls at random once 1,000 wait for Python, and those have no reason.
-    ("grpc.server.max_pending_requests", 4 * LIMITS.calls_per_owner),
-    ("grpc.server.max_pending_requests_hard_limit", 4 * LIMITS.calls_per_owner),
+    ("grpc.server.max_pending_requests", 8 * LIMITS.calls_per_owner),
+    ("grpc.server.max_pending_requests_hard_limit", 8 * LIMITS.calls_per_owner),
     ("grpc.http2.lookahead_bytes", 64 << 10),
     ("grpc.max_metadata_size", 8 << 10),
     ("grpc.max_connection_idle_ms", 600_000),

@@ -7,6 +7,7 @@ user therefore affects no other user.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
@@ -27,12 +28,16 @@ from shardkv.wire.kv.frames import DELETE, FIRST_KEY, GET, PUT, TTL
 class HttpClerk(ProxyClerk):
     """A clerk whose `service` shares its connections, which count toward the user's quota."""
 
-    def __init__(self, controllers: Sequence[str], timeout: float, dialer: Dialer) -> None:
-        super().__init__(controllers, timeout, dialer=dialer)
+    def __init__(
+        self, controllers: Sequence[str], timeout: float, dialer: Dialer, rng: Random | None = None
+    ) -> None:
+        super().__init__(controllers, timeout, dialer=dialer, rng=rng)
         internals = ClerkInternals(self)
         internals.clerk_core.disable_write_order()
         self.known_limits = internals.limits  # The clerk updates them when it learns the servers' limits.
-        self._gateway = Gateway(controllers, internals.limits, lambda _: BorrowedDialer(dialer), clerk=self)
+        self._gateway = Gateway(
+            controllers, internals.limits, lambda _: BorrowedDialer(dialer), rng, clerk=self
+        )
         self.service = ProxyService(self._gateway, internals)
 
     def prefetch_map(self) -> None:

@@ -16,6 +16,7 @@ from shardkv.access.unary import has_identity, permission_for
 from shardkv.client.errors import ShardKVError
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.interceptor import failure_of
+from shardkv.gateway.parking import OpenCall
 from shardkv.http.clerk import HttpClerk
 from shardkv.http.connection import JSON, LIMITS, SECURITY_HEADERS, Connection, json_line, response
 from shardkv.http.errors import (
@@ -38,6 +39,8 @@ MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadl
 
 class Exchange:
     """Reads a request, calls the service for it, and writes the response. Its methods raise CallFailed."""
+
+    open_call: OpenCall  # The proxy sets this when it admits the request.
 
     def __init__(self, request: Any, timeout: float) -> None:
         """`timeout` is in seconds, for each call of the service, unless the request has a timeout itself."""
@@ -131,7 +134,8 @@ class Exchange:
             self._set_identity(method, request)
             self.has_sent_write = True
         try:
-            return await getattr(self.clerk.service, method)(request, self)
+            with self.open_call.executing(lambda: self.has_sent_write):
+                return await getattr(self.clerk.service, method)(request, self)
         except Exception as error:
             raise failure_of(path, error, request, is_repeated=False) from None
 

@@ -189,7 +189,7 @@ class HttpProxy(Proxy):
             return await route.serve(exchange)
         exchange.read_timeout()
         PRINCIPAL.set(await self._authenticate(exchange, route))
-        self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
+        exchange.open_call = self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
         if not route.is_stream:
             return await route.serve(exchange)
         self._metrics.watches += 1

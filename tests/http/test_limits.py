@@ -14,6 +14,7 @@ import psutil
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from shardkv.gateway import open_calls
 from shardkv.http import exchange
 from shardkv.testing import ThrowawayCluster
 from tests.http import clients
@@ -322,6 +323,29 @@ def test_an_address_may_have_4096_requests_and_as_many_watches(
     until(lambda: Client(stepped.port)("GET", f"{limited}&limit=1").status == 200)
     callers(stepped).begin(line, headers=headers)
     assert callers(stepped, ELSEWHERE).status_of(limited) == 200
+
+
+@pytest.mark.parametrize("line", ["GET /v1/kv/%01", "DELETE /v1/kv/%01", "GET /v1/scan?prefix=%01"])
+def test_requests_that_wait_make_room_for_a_healthy_one(monkeypatch, callers, line):
+    monkeypatch.setattr(open_calls, "LIMITS", open_calls.CallLimits(calls_per_owner=1))
+    with ThrowawayCluster(groups=2, shards=2) as cluster, SteppedProxy(cluster.controllers) as stepped:
+        oldest, newer, healthy = (callers(stepped).log_in() for _ in range(3))
+        calls, patient = stepped.proxy._calls, "Connect-Timeout-Ms: 500000\r\n"
+        until(lambda: not calls._calls.used)
+        with cluster.pause_leader(1):
+            with stepped.stopped_clock():
+                for count, caller in enumerate([oldest, newer], 1):
+                    caller.send(line, patient)
+                    until(lambda count=count: calls._calls.used + calls._parked.used == count)
+                    stepped.advance(1)
+                assert healthy.status_of() == 429
+                stepped.advance(1.1)
+            assert healthy.status_of() == 404
+            evicted = oldest.reply()
+            assert evicted.status == 503 and "too many calls are waiting" in evicted.json["message"]
+            assert evicted.json["may_be_applied"] == line.startswith("DELETE")
+        assert newer.reply().status in (200, 204, 404)
+        assert oldest.status_of() == 404
 
 
 def test_the_address_with_the_most_connections_loses_one_beyond_half_of_the_ulimit(small, callers):

@@ -1,0 +1,120 @@
+"""Many gRPC calls wait for a simulated group: what they cost, and how they end."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.gateway.open_calls import LIMITS
+from shardkv.wire.calls import Code, reject
+from tests.cluster.grpc_world import failure, identity
+from tests.neighbours.ways import Grpc
+from tests.neighbours.world import DOOMED, NEAR, make_world, now
+from tests.sim.loop import run
+
+pytestmark = pytest.mark.costly
+
+PER_CONNECTION = LIMITS.calls_per_connection + LIMITS.parked_per_connection
+
+
+class Outage:
+    """A channel, and a group that has no leader until `end`."""
+
+    async def begin(self):
+        self.world = await make_world()
+        self.way, self.attempts = Grpc(self.world), 0
+        await self.way.put(DOOMED, b"0")
+        self._leader = self.world.network._processes["g3-1:1"]
+        self._handler, self._leader.handler = self._leader.handler, self._reject
+        return self
+
+    async def _reject(self, method, payload):
+        self.attempts += method in ("kv.read", "kv.any", "kv.write")
+        return reject(Code.NOT_LEADER, "")
+
+    def end(self):
+        self._leader.handler = self._handler
+
+    def start(self, count, method="Get", seconds=60.0, **fields):
+        request = getattr(pb, f"{method}Request")(key=DOOMED, **fields)
+        return [asyncio.create_task(self.way.front.call(method, request, seconds)) for _ in range(count)]
+
+
+@pytest.mark.parametrize(("count", "recovery_seconds"), [(1, 0.1), (10, 0.3), (500, 0.3)])
+def test_waiting_calls_share_their_retries_and_all_follow_the_first_success(count, recovery_seconds):
+    async def scenario():
+        outage = await Outage().begin()
+        calls = outage.start(count)
+        await asyncio.sleep(30)
+        outage.attempts = 0
+        await asyncio.sleep(10)
+        assert 150 < outage.attempts < 300
+        outage.end()
+        await asyncio.wait_for(asyncio.gather(*calls), recovery_seconds)
+        assert not outage.way.service._dispatcher.pacer._sleepers
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_each_of_many_calls_tries_until_shortly_before_its_deadline(returns):
+    async def scenario():
+        outage = await Outage().begin()
+        calls, deadline = outage.start(100, "Put", seconds=10.0), now() + 10
+        await asyncio.sleep(9.6)
+        assert not any(call.done() for call in calls)
+        if returns:
+            outage.end()
+            await asyncio.gather(*calls)
+        else:
+            assert {await failure(call) for call in calls} == {("UNAVAILABLE", "not-reachable")}
+        assert now() < deadline - 0.15
+
+    run(scenario())
+
+
+def test_many_waiting_calls_fail_before_their_process_has_stopped():
+    async def scenario():
+        outage = await Outage().begin()
+        calls = outage.start(300)
+        await asyncio.sleep(20)
+        outage.way.front.interceptor.calls.begin_stop()
+        async with asyncio.timeout(LIMITS.call_grace_seconds + 0.5):
+            assert {await failure(call) for call in calls} == {("UNAVAILABLE", "not-reachable")}
+
+    run(scenario())
+
+
+def test_an_election_fails_no_call_of_a_burst_beyond_the_limit():
+    async def scenario():
+        outage = await Outage().begin()
+        calls = outage.start(2 * PER_CONNECTION, "Incr", by=1)
+        await asyncio.sleep(2.5)
+        outage.end()
+        assert sorted([(await call).value for call in calls]) == list(range(1, len(calls) + 1))
+
+    run(scenario())
+
+
+def test_an_evicted_write_has_an_unknown_outcome_and_its_repetition_is_applied_once():
+    async def scenario():
+        outage = await Outage().begin()
+        outage.end()
+        host = outage.world.network._processes["g3-1:1"].host
+        host.pause()
+        evicted = outage.start(1, "Incr", by=1, identity=identity(1)) + outage.start(1, "Append")
+        evicted += outage.start(2)
+        others = outage.start(PER_CONNECTION - 1)
+        await asyncio.sleep(4)
+        await asyncio.wait_for(outage.way.get(NEAR), 0.1)
+        assert Counter([(await failure(call))[1] for call in evicted]) == {
+            "outcome-unknown": 2,
+            "not-reachable": 2,
+        }
+        host.resume()
+        await asyncio.gather(*others)
+        (repeated,) = outage.start(1, "Incr", by=1, identity=identity(1))
+        assert (await repeated).value == 1
+
+    run(scenario())
