@@ -1,6 +1,6 @@
 # Deploys three controllers and one group. First build the image, push it to a registry that your nodes can
 # reach, and set its name under `images` below:
-#   docker build -t registry.example/shardkv:0.12.0 . && docker push registry.example/shardkv:0.11.0
+#   docker build -t registry.example/shardkv:0.12.0 . && docker push registry.example/shardkv:0.12.0
 # Then create the secret, and apply everything:
 #   kubectl create secret generic shardkv --from-literal=secret="$(head -c 32 /dev/urandom | base64)"
 #   kubectl apply -k deploy/kubernetes
