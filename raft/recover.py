@@ -37,6 +37,7 @@ async def force_single_voter(
     known: Membership,
     command: Callable[[Sequence[Entry]], bytes] = lambda entries: b"",
     check: Callable[[Membership], None] = lambda before: None,
+    is_recovering: bool = False,
 ) -> tuple[Index, Membership]:
     """Append a membership to the log of a stopped replica that makes it the only voter.
 
@@ -45,6 +46,7 @@ async def force_single_voter(
     - `applied` is the last entry that its state machine has applied, and `known` the membership stored there.
     - `command` is given the log's entries, and returns a timestamped command to append next, or nothing.
     - `check` is called with the previous membership before anything is written.
+    - `is_recovering` sets that flag of the membership, for a group that will clear it again.
 
     Returns the index of the new entry, and the previous membership. Raises StorageError, or ValueError if no
     address is known.
@@ -68,6 +70,7 @@ async def force_single_voter(
             Membership.of({id: address}),
             incarnations={id: incarnation},
             abandoned={**before.abandoned, **abandoned},
+            is_recovering=is_recovering,
         )
         entry = Entry(recovered.last_index + 1, term, EntryKind.MEMBERSHIP, single_voter.encode())
         extra_command = command(entries)

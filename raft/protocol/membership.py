@@ -30,6 +30,9 @@ class Membership:
     membership yet. `incarnations` lacks the replicas that have not been in contact yet
     (`raft/incarnations.py`). `abandoned` maps the replicas that an operator gave up permanently
     (`raft/recover.py`) to their last incarnations, or to 0 if unknown.
+
+    `is_recovering` means that such a recovery may have lost committed entries, and that the group has yet to
+    deal with that. Raft only passes it on. Releases before 0.12 ignore it.
     """
 
     voters: frozenset[NodeId]
@@ -38,6 +41,7 @@ class Membership:
     addresses: Mapping[NodeId, str] = field(default_factory=dict, hash=False)
     incarnations: Mapping[NodeId, int] = field(default_factory=dict, hash=False)
     abandoned: Mapping[NodeId, int] = field(default_factory=dict, hash=False)
+    is_recovering: bool = False
 
     def __post_init__(self) -> None:
         assert not self.learners & (self.voters | self.outgoing), (
@@ -92,6 +96,8 @@ class Membership:
             fields["gone"] = {
                 str(node): format_incarnation(self.abandoned[node]) for node in sorted(self.abandoned)
             }
+        if self.is_recovering:
+            fields["recovering"] = True
         return json.dumps(fields).encode()
 
     @classmethod
@@ -109,6 +115,7 @@ class Membership:
                 {int(node): str(address) for node, address in fields["addresses"].items()},
                 disks,
                 {int(node): int(disk, 16) for node, disk in fields.get("gone", {}).items()},
+                bool(fields.get("recovering")),
             )
         except (KeyError, TypeError, AttributeError, AssertionError, RecursionError) as error:
             raise ValueError(f"not a membership: {error!r}") from None
