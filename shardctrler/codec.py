@@ -143,6 +143,7 @@ def encode_change(change: Change) -> Steps[pb.Change]:
         reason=change.reason,
         retention=retention_to_pb(change.retention),
         voided=[pb.VoidedChain(shard=each.shard, epoch=each.epoch) for each in change.voided],
+        reassigned=change.reassigned,
     )
     yield from map_batches(partial(_add_moves, message), change.moves, MOVES_PER_STEP)
     if change.split is not None:
@@ -243,4 +244,5 @@ def _change_with(moves: Iterable[Move], message: pb.Change) -> Change:
         reason=message.reason,
         retention=retention_in(message),
         voided=tuple(VoidedChain(each.shard, each.epoch) for each in message.voided[:]),
+        reassigned=tuple(message.reassigned[:]),
     )

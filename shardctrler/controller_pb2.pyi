@@ -217,7 +217,7 @@ class Merge(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., right: _Optional[int] = ..., holder: _Optional[int] = ...) -> None: ...
 
 class Change(_message.Message):
-    __slots__ = ("num", "joined", "left", "moves", "split", "merge", "initial", "readdressed", "reason", "at_ms", "user", "retention", "voided", "wall_ms")
+    __slots__ = ("num", "joined", "left", "moves", "split", "merge", "initial", "readdressed", "reason", "at_ms", "user", "retention", "voided", "wall_ms", "reassigned")
     NUM_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
@@ -232,6 +232,7 @@ class Change(_message.Message):
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     VOIDED_FIELD_NUMBER: _ClassVar[int]
     WALL_MS_FIELD_NUMBER: _ClassVar[int]
+    REASSIGNED_FIELD_NUMBER: _ClassVar[int]
     num: int
     joined: _containers.RepeatedCompositeFieldContainer[Group]
     left: _containers.RepeatedScalarFieldContainer[int]
@@ -246,7 +247,8 @@ class Change(_message.Message):
     retention: Retention
     voided: _containers.RepeatedCompositeFieldContainer[VoidedChain]
     wall_ms: int
-    def __init__(self, num: _Optional[int] = ..., joined: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., moves: _Optional[_Iterable[_Union[Move, _Mapping]]] = ..., split: _Optional[_Union[Split, _Mapping]] = ..., merge: _Optional[_Union[Merge, _Mapping]] = ..., initial: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., readdressed: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., voided: _Optional[_Iterable[_Union[VoidedChain, _Mapping]]] = ..., wall_ms: _Optional[int] = ...) -> None: ...
+    reassigned: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, num: _Optional[int] = ..., joined: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., moves: _Optional[_Iterable[_Union[Move, _Mapping]]] = ..., split: _Optional[_Union[Split, _Mapping]] = ..., merge: _Optional[_Union[Merge, _Mapping]] = ..., initial: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ..., readdressed: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., voided: _Optional[_Iterable[_Union[VoidedChain, _Mapping]]] = ..., wall_ms: _Optional[int] = ..., reassigned: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class VoidedChain(_message.Message):
     __slots__ = ("shard", "epoch")

@@ -67,10 +67,11 @@ NODES_LEVEL = 6  # The state can have nodes. It has them only if `shardkv init` 
 POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule.
 PLACEMENT_LEVEL = 8  # The leader can choose the moves of a redistribution, and a loss can void migrations.
 WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.py`).
+REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can be reassigned.
 # An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
 # LEVEL right after its first entry.
 AUTOMATIC_LEVEL = LOSS_LEVEL
-LEVEL = PLACEMENT_LEVEL  # The highest level that this release supports.
+LEVEL = REASSIGNMENT_LEVEL  # The highest level that this release supports.
 
 
 class ControllerMachine(InMemoryMachine):
@@ -454,6 +455,8 @@ class ControllerMachine(InMemoryMachine):
             change = self._with_addresses(change_from_pb(loss.change))
             self._append_change(change, user)
             self.auto.record_manual_change("leave", change, self.clock_ms)
+            if change.reassigned:
+                self.auto.keep_only(self.config.by_id.keys())
             self.nodes.record_leave(change.left, len(self.config.groups), is_forced=True)
         for claim in loss.lost:
             self._claims.mark_lost(claim.gid, claim.joined)

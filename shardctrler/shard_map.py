@@ -209,6 +209,13 @@ class Change:
     # A new rule. A join repeats the current one, because a group learns only the changes from its join on.
     retention: Retention | None = None
     voided: tuple[VoidedChain, ...] = ()
+    # These shards of `initial` replace all that the groups have of their keys (`recovery/reassignment.py`).
+    reassigned: tuple[ShardId, ...] = ()
+
+    @property
+    def reassigned_shards(self) -> list[Shard]:
+        ids = set(self.reassigned)
+        return [shard for shard in self.initial if shard.id in ids]
 
 
 @dataclass
@@ -411,6 +418,9 @@ def summarize_change(change: Change) -> str:
     ]
     if change.initial:
         clauses.append(f"the key space has {plural(len(change.initial), 'shard')}")
+    if change.reassigned:
+        count = plural(len(change.reassigned), "shard is", "shards are")
+        clauses.append(f"{count} reassigned: {_list_shards(change.reassigned)}")
     if change.split is not None:
         clauses.append(
             f"shard {change.split.shard} is split at {quote_key(change.split.key)}, where shard "

@@ -173,7 +173,7 @@ class LoadReply(_message.Message):
     def __init__(self, next_ms: _Optional[int] = ...) -> None: ...
 
 class Holdings(_message.Message):
-    __slots__ = ("group", "config_num", "shards", "hand_overs", "last_shard", "accounts", "busy", "retention", "level")
+    __slots__ = ("group", "config_num", "shards", "hand_overs", "last_shard", "accounts", "busy", "retention", "level", "knows_level", "held", "is_recovering")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CONFIG_NUM_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -183,6 +183,9 @@ class Holdings(_message.Message):
     BUSY_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_LEVEL_FIELD_NUMBER: _ClassVar[int]
+    HELD_FIELD_NUMBER: _ClassVar[int]
+    IS_RECOVERING_FIELD_NUMBER: _ClassVar[int]
     group: _controller_pb2.Claim
     config_num: int
     shards: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Shard]
@@ -192,7 +195,44 @@ class Holdings(_message.Message):
     busy: bool
     retention: _controller_pb2.Retention
     level: int
-    def __init__(self, group: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[_controller_pb2.Shard, _Mapping]]] = ..., hand_overs: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., last_shard: _Optional[int] = ..., accounts: _Optional[bytes] = ..., busy: bool = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., level: _Optional[int] = ...) -> None: ...
+    knows_level: int
+    held: _containers.RepeatedCompositeFieldContainer[HeldShard]
+    is_recovering: bool
+    def __init__(self, group: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., config_num: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[_controller_pb2.Shard, _Mapping]]] = ..., hand_overs: _Optional[_Iterable[_Union[HandOver, _Mapping]]] = ..., last_shard: _Optional[int] = ..., accounts: _Optional[bytes] = ..., busy: bool = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., level: _Optional[int] = ..., knows_level: _Optional[int] = ..., held: _Optional[_Iterable[_Union[HeldShard, _Mapping]]] = ..., is_recovering: bool = ...) -> None: ...
+
+class HeldShard(_message.Message):
+    __slots__ = ("shard", "start", "end", "extent_end", "epoch", "is_complete", "is_outgoing", "is_served", "source", "is_blocked", "halted_for")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    EXTENT_END_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    IS_COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    IS_OUTGOING_FIELD_NUMBER: _ClassVar[int]
+    IS_SERVED_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    IS_BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    HALTED_FOR_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    start: bytes
+    end: bytes
+    extent_end: bytes
+    epoch: int
+    is_complete: bool
+    is_outgoing: bool
+    is_served: bool
+    source: int
+    is_blocked: bool
+    halted_for: int
+    def __init__(self, shard: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., extent_end: _Optional[bytes] = ..., epoch: _Optional[int] = ..., is_complete: bool = ..., is_outgoing: bool = ..., is_served: bool = ..., source: _Optional[int] = ..., is_blocked: bool = ..., halted_for: _Optional[int] = ...) -> None: ...
+
+class Halt(_message.Message):
+    __slots__ = ("num", "shards")
+    NUM_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    num: int
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, num: _Optional[int] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class HandOver(_message.Message):
     __slots__ = ("epoch", "move", "closed", "foreign_change")

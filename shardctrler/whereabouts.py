@@ -17,7 +17,7 @@ from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel
 
 STATUS_TIMEOUT_SECONDS = 1.0  # The timeout of a status call to a replica.
-STATES_WITH_DATA = ("SERVING", "RESTORING", "LENDING", "FROZEN")
+STATES_WITH_DATA = ("SERVING", "RESTORING", "RECOVERING", "LENDING", "FROZEN")
 
 
 class Location(NamedTuple):

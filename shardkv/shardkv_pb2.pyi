@@ -111,7 +111,7 @@ class Cursor(_message.Message):
     def __init__(self, phase: _Optional[int] = ..., key: _Optional[bytes] = ..., position: _Optional[int] = ...) -> None: ...
 
 class ShardRow(_message.Message):
-    __slots__ = ("shard", "state", "epoch", "start", "end", "peer", "served_epoch", "journal", "cursor", "queue", "attempt", "given_up", "fence", "restored", "inherits", "folds", "inherited", "cut", "rests_until", "floors")
+    __slots__ = ("shard", "state", "epoch", "start", "end", "peer", "served_epoch", "journal", "cursor", "queue", "attempt", "given_up", "fence", "restored", "inherits", "folds", "inherited", "cut", "rests_until", "floors", "halted_for")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -132,6 +132,7 @@ class ShardRow(_message.Message):
     CUT_FIELD_NUMBER: _ClassVar[int]
     RESTS_UNTIL_FIELD_NUMBER: _ClassVar[int]
     FLOORS_FIELD_NUMBER: _ClassVar[int]
+    HALTED_FOR_FIELD_NUMBER: _ClassVar[int]
     shard: int
     state: int
     epoch: int
@@ -152,7 +153,8 @@ class ShardRow(_message.Message):
     cut: int
     rests_until: int
     floors: _containers.RepeatedCompositeFieldContainer[Floor]
-    def __init__(self, shard: _Optional[int] = ..., state: _Optional[int] = ..., epoch: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., served_epoch: _Optional[int] = ..., journal: _Optional[int] = ..., cursor: _Optional[_Union[Cursor, _Mapping]] = ..., queue: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., attempt: _Optional[int] = ..., given_up: _Optional[_Iterable[int]] = ..., fence: _Optional[_Union[RestoreFence, _Mapping]] = ..., restored: _Optional[int] = ..., inherits: _Optional[int] = ..., folds: bool = ..., inherited: _Optional[bytes] = ..., cut: _Optional[int] = ..., rests_until: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ...) -> None: ...
+    halted_for: int
+    def __init__(self, shard: _Optional[int] = ..., state: _Optional[int] = ..., epoch: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., peer: _Optional[_Union[Peer, _Mapping]] = ..., served_epoch: _Optional[int] = ..., journal: _Optional[int] = ..., cursor: _Optional[_Union[Cursor, _Mapping]] = ..., queue: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., attempt: _Optional[int] = ..., given_up: _Optional[_Iterable[int]] = ..., fence: _Optional[_Union[RestoreFence, _Mapping]] = ..., restored: _Optional[int] = ..., inherits: _Optional[int] = ..., folds: bool = ..., inherited: _Optional[bytes] = ..., cut: _Optional[int] = ..., rests_until: _Optional[int] = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., halted_for: _Optional[int] = ...) -> None: ...
 
 class Floor(_message.Message):
     __slots__ = ("start", "version")
@@ -428,7 +430,7 @@ class PullRequest(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., can_finish: bool = ..., level: _Optional[int] = ..., is_busy: bool = ..., table_pages: _Optional[int] = ..., **kwargs) -> None: ...
 
 class PullReply(_message.Message):
-    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables", "table_bytes", "has_log_readers", "floors", "written")
+    __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables", "table_bytes", "has_log_readers", "floors", "written", "min_attempt", "recovering")
     READY_FIELD_NUMBER: _ClassVar[int]
     ITEMS_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
@@ -455,6 +457,8 @@ class PullReply(_message.Message):
     HAS_LOG_READERS_FIELD_NUMBER: _ClassVar[int]
     FLOORS_FIELD_NUMBER: _ClassVar[int]
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
+    MIN_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    RECOVERING_FIELD_NUMBER: _ClassVar[int]
     ready: bool
     items: _containers.RepeatedCompositeFieldContainer[_kv_pb2.Item]
     next: Cursor
@@ -481,37 +485,43 @@ class PullReply(_message.Message):
     has_log_readers: bool
     floors: _containers.RepeatedCompositeFieldContainer[Floor]
     written: int
-    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ..., has_log_readers: bool = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., written: _Optional[int] = ...) -> None: ...
+    min_attempt: int
+    recovering: bool
+    def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ..., has_log_readers: bool = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., written: _Optional[int] = ..., min_attempt: _Optional[int] = ..., recovering: bool = ...) -> None: ...
 
 class ServesRequest(_message.Message):
-    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen")
+    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen", "restart")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     GID_FIELD_NUMBER: _ClassVar[int]
     JOINED_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     FROZEN_FIELD_NUMBER: _ClassVar[int]
+    RESTART_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     gid: int
     joined: int
     attempt: int
     frozen: bool
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., frozen: bool = ...) -> None: ...
+    restart: bool
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., frozen: bool = ..., restart: bool = ...) -> None: ...
 
 class ServesReply(_message.Message):
-    __slots__ = ("yes", "incarnation", "other_group", "attempt", "given_up")
+    __slots__ = ("yes", "incarnation", "other_group", "attempt", "given_up", "restarted")
     YES_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     OTHER_GROUP_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
+    RESTARTED_FIELD_NUMBER: _ClassVar[int]
     yes: bool
     incarnation: int
     other_group: bool
     attempt: int
     given_up: bool
-    def __init__(self, yes: bool = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., attempt: _Optional[int] = ..., given_up: bool = ...) -> None: ...
+    restarted: bool
+    def __init__(self, yes: bool = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., attempt: _Optional[int] = ..., given_up: bool = ..., restarted: bool = ...) -> None: ...
 
 class ViewRequest(_message.Message):
     __slots__ = ("id", "cursor", "close", "check")

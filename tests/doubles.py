@@ -7,6 +7,7 @@ from types import MethodType, SimpleNamespace
 from unittest.mock import create_autospec
 
 from shardkv.admin.session import Session
+from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
@@ -36,6 +37,7 @@ def replica_double(**members):
         "term": 1,
         "is_stalled": False,
         "state_lost": False,
+        "membership": Membership.of({1: "replica:1"}),
         "check_serving": lambda: None,
         "read_barrier": lambda: None,
         "guard_read": nullcontext,

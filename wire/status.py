@@ -53,7 +53,7 @@ LEASE_SECONDS = 120.0
 class ShardStatus(Document):
     """The state of one shard at one replica."""
 
-    state: str = ""  # The name of an `ownership.State`, or RESTORING.
+    state: str = ""  # The name of an `ownership.State`, RESTORING or RECOVERING.
     restoring: str = ""  # The name of the restore lock.
     epoch: int = 0
     # The boundaries with which the group serves the shard, in hex. Servers before 0.11 send none.
@@ -332,6 +332,15 @@ class SizeLimits(Document):
     frame_bytes: int = 0
 
 
+class RecoveryStatus(Document):
+    """What keeps a group from agreeing with the others on its shards (`shardkv/server/recovery/`)."""
+
+    awaits_map: bool = False  # The group has not learned a map yet that is known to be complete.
+    awaited_groups: list[int] = []  # These may have taken shards, and have not said yet whether they have.
+    needs_reassignment: bool = False  # Only `admin rebuild-map` can end the disagreement.
+    shards: list[int] = []  # The shards that are held back meanwhile.
+
+
 class Undecided(Document):
     """The number of transactions that cannot be resolved, and the oldest of them."""
 
@@ -503,6 +512,7 @@ class ReplicaStatus(Document):
     controllers: list[str] = []
     # A leader sends this once its request for changes of the map is overdue: how long it has had no reply.
     map_overdue_seconds: float = 0.0
+    recovery: RecoveryStatus | None = None  # A leader sends this until its shards are no longer in doubt.
     incarnation: Hex | None = ""  # A replica sends null until it has applied its log, which reads as "".
     joined: int = 0  # The configuration of the group's last join.
     level: int = 0

@@ -24,13 +24,14 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
-from shardkv.shardctrler.recovery.rebuild import describe_rebuild, plan
+from shardkv.shardctrler.recovery.reassignment import Reassignment
+from shardkv.shardctrler.recovery.rebuild import describe_rebuild, plan_with_reassignment
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.rpc.attempts import attempt
 from shardkv.wire.rpc.lookups import unanswered_lookup
-from shardkv.wire.rpc.retries import CallResult
+from shardkv.wire.rpc.retries import CallResult, call_once
 from shardkv.wire.security.sealing import Sealing
 from shardkv.wire.status import ForeignGroup
 from shardkv.wire.util.text import plural
@@ -42,6 +43,8 @@ FORGET_SECONDS = 60.0  # A foreign group is forgotten this long after its last r
 DISCOVERY_SECONDS = 10.0
 MAX_FOREIGN_GROUPS = 1000  # The maximum number of foreign groups that are remembered.
 JUST_STARTED = "this controller has just started, and knows neither groups nor users yet: try again"
+NOTHING_TO_REBUILD = "the groups follow this map, so there is nothing to rebuild"
+CHANGED_MEANWHILE = "the groups' shards have changed meanwhile: repeat the command"
 MAP_IS_LOST = (
     "these controllers have lost the map and the users: nobody can log in until an operator has run "
     "`shardkv admin rebuild-map`, with the cluster's secret (`--secret-file`) or a controller's certificate"
@@ -113,6 +116,11 @@ class ForeignGroups:
         """Whether groups wait for a map that these controllers have lost, so no admin may begin a new one."""
         return not self._machine.has_claims and bool(self._recent())
 
+    @property
+    def is_map_intact(self) -> bool:
+        """Whether the groups follow this history, and it lacks none of their changes."""
+        return self._machine.has_claims and not self._machine.in_doubt
+
     def login_failure_reason(self) -> str:
         """Why these controllers cannot verify logins, or an empty string if they can."""
         if self.await_lost_map:
@@ -122,7 +130,7 @@ class ForeignGroups:
 
     # ---- Rebuilding the map
 
-    async def rebuild(self, request: pb.RebuildRequest) -> bytes:
+    async def rebuild(self, request: pb.RebuildRequest, has_halted: bool = False) -> bytes:
         """Plan a map from the groups' holdings, and propose it if `request.confirmed` is the plan's digest.
 
         Returns JSON with "lines" for the operator, the "lost" ranges in hexadecimal, and one of "refused",
@@ -130,14 +138,11 @@ class ForeignGroups:
         """
         await self._replica.read_barrier()
         self._replica.check_leader()
-        if self._machine.has_claims and not self._machine.in_doubt:
-            reason = "the groups follow this map, so there is nothing to rebuild"
-            return as_json([], refused=reason)
-        if not self._machine.in_doubt and (left := self._started_at + DISCOVERY_SECONDS - self._clock()) > 0:
+        if self.is_map_intact:
+            return as_json([], refused=NOTHING_TO_REBUILD)
+        if not self._machine.in_doubt and (reason := self._discovery_reason()):
             # A group without shards leaves no gap in the map, so its absence would go unnoticed.
-            return as_json(
-                [], refused=f"groups are still reporting to this controller: repeat the command in {left:.0f} s"
-            )
+            return as_json([], refused=reason)
         known = {group.gid: tuple(group.addresses) for group in self._recent()}
         if self._machine.in_doubt:
             known = {gid: group.addresses for gid, group in self._machine.known_groups.items()} | known
@@ -169,18 +174,23 @@ class ForeignGroups:
             for addresses, holdings in zip(queried, replies, strict=True):
                 if isinstance(holdings, str):
                     check_lookups(self._dialer, addresses)
-            message = plan(reports, self._machine.config.num, self._machine.next_shard, request.data_is_lost)
+            message, reassignment = plan_with_reassignment(
+                reports, self._machine.config.num, self._machine.next_shard, request.data_is_lost
+            )
+            if reassignment.shards or any(holdings.is_recovering for holdings in reports):
+                self._check_all_replied(message, request.data_is_lost)
         except AdminRejection as rejected:
             lines = [f"{addresses} {reason}" for addresses, reason in sorted(missing.items())]
             return as_json(lines, refused=str(rejected))
-        lines = describe_rebuild(message, reports, missing)
+        lines = describe_rebuild(message, reports, missing) + reassignment.lines
         users, text = self._newest_users(reports)
         lines.append(text)
         message.accounts = users
         message.nodes, node_lines = self.recovered_nodes()
         lines += node_lines
-        lost = change_from_pb(message.changes[-1]).moves  # These moves create the empty shards.
-        digest = blake2b(message.SerializeToString(deterministic=True), digest_size=16).hexdigest()
+        creations = change_from_pb(message.changes[-1]).moves  # These moves create the empty shards.
+        lost = [*creations, *reassignment.lost]
+        digest = plan_digest(message, reassignment)
         if request.confirmed != digest:
             return as_json(lines, lost, plan=digest)
         try:
@@ -188,6 +198,9 @@ class ForeignGroups:
                 await self.allow_retention()
             if Accounts.decode(users).revoked:
                 await self.allow_revocations()
+            if reassignment.missing_halts():
+                await halt_groups(self._dialer, reassignment, has_halted)
+                return await self.rebuild(request, has_halted=True)
         except AdminRejection as rejected:
             return as_json(lines, refused=str(rejected))
         reply = pb.AdminReply.FromString(
@@ -197,6 +210,32 @@ class ForeignGroups:
             return as_json(lines, refused=reply.message)
         self._last_seen.clear()
         return as_json(lines, lost, done=reply.num)
+
+    def _discovery_reason(self) -> str:
+        """Why some groups may not have called this controller yet, or an empty string."""
+        left = self._started_at + DISCOVERY_SECONDS - self._clock()
+        if left <= 0:
+            return ""
+        return f"groups are still reporting to this controller: repeat the command in {left:.0f} s"
+
+    def _check_all_replied(self, message: pb.Rebuild, data_is_lost: bool) -> None:
+        """Raises AdminRejection unless all groups are in the plan.
+
+        A recovered group may claim keys that a silent one has taken, and then no gap reveals the absence.
+        """
+        if reason := self._discovery_reason():
+            raise AdminRejection(RejectionCode.OUTDATED, reason)
+        last = message.changes[-1]
+        expected = {*self._machine.config.groups, *(each.gid for each in self._recent())}
+        expected.update(group.gid for group in last.readdressed)
+        silent = expected - {group.gid for group in last.joined}
+        if silent and not data_is_lost:
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"group {min(silent)} may have taken keys that another group claims, so it must reply first. "
+                "Start it. If it lacks a majority, let the replica with the newest log continue alone "
+                "(`shardkv recover`). Only if all of its disks are lost, continue with --data-is-lost",
+            )
 
     def _newest_users(self, reports: Iterable[pb.Holdings]) -> tuple[bytes, str]:
         """The newest accounts of any group or of this history, encoded as the next version, and a summary."""
@@ -236,6 +275,37 @@ async def fetch_holdings(dialer: Dialer, addresses: Iterable[str]) -> pb.Holding
         except (Unreachable, ValueError, DecodeError) as error:
             reason = str(error)
     return f"{REJECTS_LOGIN}: {rejection}" if rejection else f"does not answer: {reason}"
+
+
+async def halt_groups(dialer: Dialer, reassignment: Reassignment, has_halted: bool) -> None:
+    """Halt the shards of a reassignment, whose plan must then be made again. Raises AdminRejection.
+
+    `has_halted` says that this is the second plan already.
+    """
+    if has_halted:
+        raise AdminRejection(RejectionCode.OUTDATED, CHANGED_MEANWHILE)
+    for group, halt in reassignment.missing_halts():
+        reasons = []
+        for address in group.addresses:  # Only the leader accepts the call.
+            result = await call_once(
+                dialer, address, "kv.holdings", halt.SerializeToString(), CALL_TIMEOUT_SECONDS
+            )
+            if result.code is Code.OK:
+                break
+            if result.code is not Code.NOT_LEADER:
+                reasons.append(result.detail)
+        else:
+            reason = "; ".join(reasons) or "it has no leader"
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"group {group.gid} cannot prepare the reassignment ({reason}): repeat the command once it can",
+            )
+
+
+def plan_digest(command: pb.Rebuild | pb.Loss, reassignment: Reassignment) -> str:
+    """Identifies what an operator confirms."""
+    encoded = command.SerializeToString(deterministic=True) + bytes([reassignment.discards_data])
+    return blake2b(encoded, digest_size=16).hexdigest()
 
 
 def check_lookups(dialer: Dialer, silent: Iterable[str]) -> None:

@@ -15,6 +15,9 @@ those migrations (`VoidedChain`), which is safe for these reasons:
   has learned the change of the same log entry (`StallTracker.is_peer_lost`), which makes it give up its copy.
 - Older releases do neither. So all groups of the chain must be at a feature level that rules them out.
 
+The keys of any other broken chain are reassigned (`reassignment.py`). So are those on which the groups disagree
+after a recovery, if the request names no lost group.
+
 No two groups may serve a shard afterwards. So all other groups must first report their holdings. A replica of a
 lost group that comes back queries the controllers before it serves, and exits
 (`shardkv/process/serving/user_sources.py`).
@@ -25,30 +28,51 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
-from hashlib import blake2b
+from typing import NamedTuple
 
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb
-from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.machine import PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, ControllerMachine
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.recovery.foreign_groups import (
     CALL_TIMEOUT_SECONDS,
+    NOTHING_TO_REBUILD,
     as_json,
     check_lookups,
     fetch_holdings,
+    halt_groups,
+    plan_digest,
 )
+from shardkv.shardctrler.recovery.former_owners import possible_holders
+from shardkv.shardctrler.recovery.reassignment import Reassignment, can_reassign, disputed_keys, with_copies
 from shardkv.shardctrler.recovery.rebuild import PendingMigration, pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
-from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, KeyRange, Move, ShardId, VoidedChain
+from shardkv.shardctrler.shard_map import (
+    NO_GROUP,
+    Change,
+    Config,
+    Gid,
+    Group,
+    KeyRange,
+    Move,
+    ShardId,
+    VoidedChain,
+)
 from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.status import request_status
+from shardkv.wire.status import Span
 from shardkv.wire.util.key_text import range_arguments
 from shardkv.wire.util.shield import shielded
+from shardkv.wire.util.steps import run_in_steps
 
 Join = tuple[Gid, int]  # A group's number, and the configuration in which it joined.
+NOTHING_IS_LOST = (
+    "a replica still has the data, or nobody waits for it: start the group's other replicas, or let that one "
+    "continue alone (`shardkv recover`). Without --data-is-lost, a group that runs hands its shards over"
+)
 
 
 def plan(
@@ -63,6 +87,7 @@ def plan(
     `VoidedChain`. Raises AdminRejection if data of a lost shard remains where the map cannot assign it again.
     """
     loss = _LossPlan(config, set(lost), pending, able_to_void)
+    loss.check_unbroken()
     return loss.request(), loss.lines(), list(loss.lost_ranges.values())
 
 
@@ -85,6 +110,9 @@ class _LossPlan:
         self._cancelled: set[PendingMigration] = set()  # These end without a copy, so they lose nothing.
         self._outcomes: dict[ShardId, str] = {}
         self.lost_ranges: dict[ShardId, KeyRange] = {}
+        # The migrations whose source has keys that only a reassignment can keep.
+        self._broken: list[PendingMigration] = []
+        self._reassignment: Reassignment | None = None
         for migration in pending:
             if migration not in self._cancelled:
                 self._add_migration(migration)
@@ -94,13 +122,67 @@ class _LossPlan:
                 self._outcomes[shard.id] = f"is LOST, and begins empty at group {target.gid}"
                 self.lost_ranges[shard.id] = shard
 
+    @property
+    def has_effect(self) -> bool:
+        return bool(self._leaving or self._outcomes or self._reassignment)
+
+    def check_unbroken(self) -> None:
+        """Raises AdminRejection if the plan needs a reassignment."""
+        for migration in self._broken:
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"{_situation(migration)}, but was split, merged or moved on since: upgrade all groups to "
+                f"version {Feature.REASSIGNMENTS.release} or later, and repeat this command",
+            )
+
+    def reassign(
+        self, found: Sequence[pb.Holdings], disputed: Iterable[Span], next_shard: ShardId
+    ) -> Reassignment:
+        """Replace the plan for the broken chains and the `disputed` keys. Raises AdminRejection."""
+        if not can_reassign(found):
+            self.check_unbroken()
+        config = self._config
+        broken = [(each.move.start, each.move.end) for each in self._broken]
+        kept = {each.move.shard for each in self._pending if self._is_lost(each.target)}
+        emptied = [(keys.start, keys.end) for id, keys in self.lost_ranges.items() if id not in kept]
+        default_owner = min(config.groups.keys() - set(self._leaving), default=NO_GROUP)
+        reassignment = Reassignment(
+            found,
+            [*disputed, *broken, *with_copies(emptied, found)],  # A recovered group may have an older copy.
+            config.in_order,
+            num=config.num + 1,
+            next_shard=next_shard,
+            default_owner=default_owner,
+        )
+        if not reassignment.shards:
+            return reassignment
+        if default_owner == NO_GROUP:
+            raise AdminRejection(RejectionCode.UNSAFE, "the map has no group: run `shardkv admin join` first")
+        self._reassignment = reassignment
+        replaced = {shard.id for shard in config.in_order if reassignment.includes(shard)}
+        replaced |= {each.move.shard for each in self._pending if reassignment.includes(each.move)}
+        self._voided = [chain for chain in self._voided if chain.shard not in replaced]
+        for id in replaced:
+            self._moves.pop(id, None)
+            self._outcomes.pop(id, None)
+            self.lost_ranges.pop(id, None)
+        for shard in reassignment.shards:
+            if shard.gid not in config.groups:  # A group that has left passes its copy on at once.
+                source, target = Group(shard.gid, ()), config.groups[default_owner]
+                self._moves[shard.id] = Move(shard.id, shard.start, shard.end, source, target)
+        return reassignment
+
     def request(self) -> pb.Loss:
         loss = pb.Loss(num=self._config.num)
         for gid, joined in sorted(self._lost):
             loss.lost.add(gid=gid, joined=joined)
-        if self._leaving or self._moves:
+        if self._leaving or self._moves or self._reassignment:
             moves, voided = tuple(self._moves.values()), tuple(self._voided)
             change = Change(self._config.num + 1, left=tuple(self._leaving), moves=moves, voided=voided)
+            if self._reassignment:
+                shards = self._reassignment.applied_to(self._config.in_order)
+                reassigned = tuple(shard.id for shard in self._reassignment.shards)
+                change = replace(change, initial=shards, reassigned=reassigned)
             loss.change.CopyFrom(change_to_pb(change))
         return loss
 
@@ -133,12 +215,10 @@ class _LossPlan:
         move, shard = migration.move, self._config.by_id.get(migration.move.shard)
         source, target = _route(move)
         later = [each for each in self._pending if each.epoch > migration.epoch and each.move.overlaps(move)]
-        if shard is not None and later and _returns(later[0], migration):
+        if shard is not None and later and later[0].returns(migration):
             self._cancelled.add(later[0])  # The source takes the shard back by itself.
             return
-        situation = (
-            f"group {source.gid} still has shard {move.shard}, which was on its way to group {target.gid}"
-        )
+        situation = _situation(migration)
         if source.gid not in self._config.groups:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
@@ -147,11 +227,8 @@ class _LossPlan:
         is_whole = shard is not None and (shard.start, shard.end) == (move.start, move.end)
         is_moved_on = shard is None or shard.epoch != migration.epoch
         if not is_whole or (is_moved_on and not self._is_only_copy(migration, later)):
-            raise AdminRejection(
-                RejectionCode.UNSAFE,
-                f"{situation}, but was split, merged or moved on since: only a new cluster can have all of its "
-                "keys, from a backup (`shardkv restore`)",
-            )
+            self._broken.append(migration)
+            return
         if is_moved_on:
             self._check_able_to_void([migration, *later], situation)
             self._voided.append(VoidedChain(move.shard, migration.epoch))
@@ -160,7 +237,7 @@ class _LossPlan:
 
     def _is_only_copy(self, migration: PendingMigration, later: Sequence[PendingMigration]) -> bool:
         """Whether the source has the only data of a shard, and all its later owners are lost or wait for it."""
-        if migration.closed or any(_shape(each.move) != _shape(migration.move) for each in later):
+        if migration.closed or any(each.shape != migration.shape for each in later):
             return False
         waiting = {_route(migration.move)[0].gid}
         for each in later:
@@ -189,19 +266,18 @@ def _route(move: Move) -> tuple[Group, Group]:
     return move.source, move.target
 
 
-def _shape(move: Move) -> tuple[ShardId, bytes, bytes]:
-    return move.shard, move.start, move.end
+def _situation(migration: PendingMigration) -> str:
+    source, target = migration.source.gid, migration.target.gid
+    return f"group {source} still has shard {migration.move.shard}, which was on its way to group {target}"
 
 
-def _returns(following: PendingMigration, migration: PendingMigration) -> bool:
-    """Whether `following` cancels `migration` at its source, as in `ShardDescriptor.is_returning`."""
-    source, target = _route(migration.move)
-    next_source, next_target = _route(following.move)
-    return (
-        (next_source.gid, next_source.joined, next_target.gid) == (target.gid, target.joined, source.gid)
-        and _shape(following.move) == _shape(migration.move)
-        and following.foreign_change <= migration.epoch
-    )
+class _Proposal(NamedTuple):
+    """A complete plan, which the operator has yet to confirm."""
+
+    loss: pb.Loss
+    reassignment: Reassignment
+    lines: list[str]
+    lost_ranges: list[KeyRange]
 
 
 class GroupLossRecovery:
@@ -213,13 +289,13 @@ class GroupLossRecovery:
         machine: ControllerMachine,
         dialer: Dialer,
         nodes: NodeService,
-        allow_voiding: Callable[[], Awaitable[object]],
+        require_level: Callable[[int], Awaitable[object]],
     ) -> None:
-        """`allow_voiding` raises the controllers' feature level. It raises AdminRejection and RaftError."""
-        self._allow_voiding = allow_voiding
+        """`require_level` raises the controllers' feature level. It raises AdminRejection and RaftError."""
+        self._require_level = require_level
         self._replica, self._machine, self._dialer, self._nodes = replica, machine, dialer, nodes
 
-    async def rebuild(self, request: pb.RebuildRequest) -> bytes:
+    async def rebuild(self, request: pb.RebuildRequest, has_halted: bool = False) -> bytes:
         """Plan the loss of the groups `request.lost`, and propose it if `request.confirmed` is its digest.
 
         Returns JSON like `ForeignGroups.rebuild`. Raises RaftError.
@@ -227,29 +303,21 @@ class GroupLossRecovery:
         await self._replica.read_barrier()
         self._replica.check_leader()
         try:
-            lost, found = await self._survey(set(request.lost))
-            config = self._machine.config
-            able_to_void = {
-                holdings.group.gid
-                for holdings in found
-                if holdings.level >= Feature.VOIDED_CHAINS.level and holdings.config_num >= config.num
-            }
-            loss, lines, ranges = plan(config, lost, pending_migrations(found), able_to_void)
-            if not lines and not loss.HasField("change"):
-                raise AdminRejection(
-                    RejectionCode.UNSAFE,
-                    "a replica still has the data, or nobody waits for it: start the group's other replicas, "
-                    "or let that one continue alone (`shardkv recover`). Without --data-is-lost, a group "
-                    "that runs hands its shards over",
-                )
+            loss, reassignment, lines, ranges = await self._plan(set(request.lost))
+            reassignment.check_consent(request.data_is_lost)
         except AdminRejection as rejected:
             return as_json([], refused=str(rejected))
-        digest = blake2b(loss.SerializeToString(deterministic=True), digest_size=16).hexdigest()
+        digest = plan_digest(loss, reassignment)
         if request.confirmed != digest:
             return as_json(lines, ranges, plan=digest)
         try:
-            if loss.change.voided:
-                await self._allow_voiding()
+            if loss.change.reassigned:
+                await self._require_level(REASSIGNMENT_LEVEL)
+            elif loss.change.voided:
+                await self._require_level(PLACEMENT_LEVEL)
+            if reassignment.missing_halts():
+                await halt_groups(self._dialer, reassignment, has_halted)
+                return await self.rebuild(request, has_halted=True)
         except AdminRejection as rejected:
             return as_json(lines, refused=str(rejected))
         # Both entries must be proposed, even if the caller disconnects between them.
@@ -264,39 +332,85 @@ class GroupLossRecovery:
         reply = pb.AdminReply.FromString(await self._replica.propose(request.SerializeToString()))
         return reply, "" if reply.refusal else await self._nodes.replace_lost_groups(before)
 
-    async def _survey(self, gids: set[Gid]) -> tuple[set[Join], list[pb.Holdings]]:
-        """The joins of these groups whose data no replica has, and the holdings of all other groups.
+    async def _plan(self, gids: set[Gid]) -> _Proposal:
+        """Raises AdminRejection."""
+        machine = self._machine
+        lost = await self._lost_joins(gids)
+        if gids and not lost:
+            raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST)
+        found, silent = await self._survey(lost)
+        config = machine.config
+        able_to_void = {
+            holdings.group.gid
+            for holdings in found
+            if holdings.level >= Feature.VOIDED_CHAINS.level and holdings.config_num >= config.num
+        }
+        plan = _LossPlan(config, lost, pending_migrations(found), able_to_void)
+        # A loss that changes nothing else may be what a reassignment was waiting for.
+        disputed = () if plan.has_effect else disputed_keys(config, found)
+        reassignment = plan.reassign(found, disputed, machine.next_shard)
+        loss, lines = plan.request(), plan.lines() + reassignment.lines
+        if not plan.has_effect:
+            raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST if gids else NOTHING_TO_REBUILD)
+        ranges = [*plan.lost_ranges.values(), *reassignment.lost]
+        holders = await run_in_steps(possible_holders(machine.history, ranges, found, silent))
+        if holders:
+            named = " ".join(map(str, sorted(gids | holders)))
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"group {', '.join(map(str, sorted(holders)))} has left, but may still have some of the keys, "
+                f"and does not reply. Start it. If its disks are gone, run `shardkv admin leave {named} "
+                "--data-is-lost`",
+            )
+        return _Proposal(loss, reassignment, lines, ranges)
+
+    async def _lost_joins(self, gids: set[Gid]) -> set[Join]:
+        """The joins of these groups whose data no replica has. Raises AdminRejection."""
+        machine = self._machine
+        for gid in gids - machine.known_groups.keys():
+            raise unknown_group(gid, machine.config.num)
+        lost: set[Join] = set()
+        for gid in sorted(gids):
+            group = machine.known_groups[gid]
+            held = await asyncio.gather(*map(self._held_at, group.addresses))
+            present = {number for pair in held for number in pair if number}
+            joins = [claim for claim in machine.claims() if claim.gid == gid]
+            lost |= {(gid, claim.joined) for claim in joins if not present & {claim.joined, claim.incarnation}}
+        return lost
+
+    async def _survey(self, lost: set[Join]) -> tuple[list[pb.Holdings], set[Gid]]:
+        """The holdings of the groups that are not lost, and the silent ones among those that have left.
 
         Raises AdminRejection.
         """
         machine = self._machine
-        for gid in gids - machine.known_groups.keys():
-            raise unknown_group(gid, machine.config.num)
-        groups = [group for gid, group in sorted(machine.known_groups.items()) if gid not in gids]
+        alive = {(claim.gid, claim.joined) for claim in machine.claims() if not claim.lost} - lost
+        groups = [group for gid, group in sorted(machine.known_groups.items()) if (gid, group.joined) in alive]
         replies = await asyncio.gather(*(fetch_holdings(self._dialer, group.addresses) for group in groups))
-        found = []
+        found, silent = [], set()
         for group, holdings in zip(groups, replies, strict=True):
-            if isinstance(holdings, pb.Holdings):
-                found.append(holdings)
-            if group.gid not in machine.config.groups:
-                continue  # It has left, and may be gone for good.
-            if isinstance(holdings, str):
+            # Another group, or one on empty disks, may have the addresses of one that has left.
+            has_replied = (
+                not isinstance(holdings, str) and holdings.group.gid == group.gid and holdings.group.joined
+            )
+            if group.gid not in machine.config.groups and not has_replied:
+                # The nodes' planner deletes a group only after it has given away all of its shards.
+                is_deleted = machine.nodes.founding and not machine.nodes.as_group(group.gid).addresses
+                if not is_deleted:
+                    silent.add(group.gid)
+            elif isinstance(holdings, str):
                 raise AdminRejection(
                     RejectionCode.UNSAFE,
                     f"group {group.gid} may still have some of the keys, so it must reply first. It {holdings}",
                 )
-            if holdings.config_num < machine.config.num:
+            elif holdings.config_num < machine.config.num:
                 raise AdminRejection(
                     RejectionCode.OUTDATED,
                     f"group {group.gid} is still learning the map: repeat the command in some seconds",
                 )
-        lost: set[Join] = set()
-        for gid in sorted(gids):
-            held = await asyncio.gather(*map(self._held_at, machine.known_groups[gid].addresses))
-            present = {number for pair in held for number in pair if number}
-            joins = [claim for claim in machine.claims() if claim.gid == gid]
-            lost |= {(gid, claim.joined) for claim in joins if not present & {claim.joined, claim.incarnation}}
-        return lost, found
+            else:
+                found.append(holdings)
+        return found, silent
 
     async def _held_at(self, address: str) -> tuple[int, int]:
         """The incarnation and the last join whose data a replica has, or zeros if it is new or does not reply.

@@ -10,9 +10,9 @@ The last of the new changes has a number that no group or client can have seen. 
 clients with any older map can follow, and every group joins again in it. If the old controllers come back,
 their history lacks these joins, so no group can follow it (`foreign_groups.py`).
 
-There are two limitations. A split that no group had learned is gone, which loses no data. If a group has not
-learned of a split, and another group was to get the new shard, both claim its keys. The plan is then rejected
-until the first group has been started and has learned more, or is left out.
+A split that no group had learned is gone, which loses no data. A group that lags, or was recovered, may also
+lack changes that others have completed. Their holdings then contradict each other, and the last change
+reassigns those keys (`reassignment.py`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,11 @@ from itertools import pairwise
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb, group_from_pb, retention_in, shard_from_pb
 from shardkv.shardctrler.machine import ANY_INCARNATION
+from shardkv.shardctrler.recovery.reassignment import Reassignment, can_reassign, overlapping
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import Change, Gid, Group, Move, Shard, ShardId, quote_key
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.status import Span
 from shardkv.wire.util.key_text import range_arguments
 from shardkv.wire.util.text import plural
 
@@ -49,8 +52,43 @@ class PendingMigration:
         decoded = Move(move.shard, move.start, move.end, source, target)
         return cls(message.epoch, decoded, message.closed, message.foreign_change)
 
+    @property
+    def id(self) -> tuple[ShardId, int]:
+        return self.move.shard, self.epoch
+
+    @property
+    def source(self) -> Group:
+        assert self.move.source is not None
+        return self.move.source
+
+    @property
+    def target(self) -> Group:
+        assert self.move.target is not None
+        return self.move.target
+
+    @property
+    def shape(self) -> tuple[ShardId, bytes, bytes]:
+        return self.move.shard, self.move.start, self.move.end
+
+    def returns(self, earlier: PendingMigration) -> bool:
+        """Whether this migration cancels `earlier` at its source, as in `ShardDescriptor.is_returning`."""
+        return (
+            (self.source.gid, self.source.joined) == (earlier.target.gid, earlier.target.joined)
+            and self.target.gid == earlier.source.gid
+            and self.shape == earlier.shape
+            and self.foreign_change <= earlier.epoch < self.epoch
+        )
+
 
 def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: bool = False) -> pb.Rebuild:
+    """Like `plan_with_reassignment`, but returns only the log command."""
+    message, _ = plan_with_reassignment(found, num, next_shard, data_is_lost)
+    return message
+
+
+def plan_with_reassignment(
+    found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: bool
+) -> tuple[pb.Rebuild, Reassignment]:
     """Plan the changes that rebuild the map. `num` is the controllers' own configuration, which they replace.
 
     With `data_is_lost`, keys that no group has become empty shards. Raises AdminRejection.
@@ -63,26 +101,27 @@ def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: 
     learned = {gid: holdings.config_num for gid, holdings in groups.items()}
     last = max(num, *learned.values()) + SKIPPED_CONFIGS
     live = {gid: Group(gid, tuple(holdings.group.addresses), last) for gid, holdings in sorted(groups.items())}
-    owned = {
-        (gid, shard.id): shard_from_pb(shard) for gid, holdings in groups.items() for shard in holdings.shards
-    }
+    pending = pending_migrations(groups.values())
+    claimed, disputed = _claimed_shards(groups, pending)
+    reports, unclaimed = list(groups.values()), _unclaimed(claimed)
+    extents = KeyRanges.of((each.start, each.extent_end) for holdings in reports for each in holdings.held)
+    disputed += [span for span in unclaimed if extents.overlaps(*span)]
+    reassignment = Reassignment(
+        reports,
+        disputed if can_reassign(reports) else (),
+        [*claimed, *(Shard(0, start, end) for start, end in unclaimed)],
+        num=last,
+        next_shard=max([next_shard, *(holdings.last_shard + 1 for holdings in found)]),
+        default_owner=min(groups),
+    )
     later: dict[int, list[Move]] = {}
-    for migration in pending_migrations(groups.values()):
-        move, source, target = migration.move, migration.move.source, migration.move.target
-        assert source is not None and target is not None
-        for group in (source, target):
-            if group.gid not in live:
-                # The group does not reply. It stays in the map until it does, or is removed.
-                live[group.gid] = group
-        if target.gid not in groups or migration.epoch > learned[target.gid]:
-            owned[target.gid, move.shard] = Shard(
-                move.shard, move.start, move.end, target.gid, migration.epoch, target.gid
-            )
-        if source.gid not in groups or migration.epoch > learned[source.gid]:
-            owned.pop((source.gid, move.shard), None)
-        later.setdefault(migration.epoch, []).append(move)
-    shards = sorted(owned.values(), key=lambda shard: shard.start)
-    next_shard = max([next_shard, *(holdings.last_shard + 1 for holdings in found)])
+    for migration in pending:
+        for group in (migration.source, migration.target):
+            # A group that does not reply stays in the map until it does, or is removed.
+            live.setdefault(group.gid, group)
+        if not reassignment.includes(migration.move):
+            later.setdefault(migration.epoch, []).append(migration.move)
+    shards, next_shard = reassignment.applied_to(claimed), reassignment.next_shard
     gaps = list(_gaps(shards))
     if gaps and not data_is_lost:
         ranges = "; ".join(
@@ -94,6 +133,7 @@ def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: 
             "majority, let the replica with the newest log continue alone (`shardkv recover`). Only if all "
             "of its disks are lost, make these keys empty with --data-is-lost, and restore them from a backup",
         )
+    reassignment.check_consent(data_is_lost)
     empty = [Shard(next_shard + n, *gap) for n, gap in enumerate(gaps)]
     initial = tuple(sorted([*shards, *empty], key=lambda shard: shard.start))
     new_owner = live[min(groups)]
@@ -107,7 +147,18 @@ def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: 
     absent = tuple(group for group in named if group.gid not in groups)
     rules = [retention_in(holdings) for holdings in sorted(groups.values(), key=lambda each: -each.config_num)]
     rule = next(filter(None, rules), None)
-    changes.append(Change(last, joined, moves=creations, initial=initial, readdressed=absent, retention=rule))
+    reassigned = tuple(shard.id for shard in reassignment.shards)
+    changes.append(
+        Change(
+            last,
+            joined,
+            moves=creations,
+            initial=initial,
+            readdressed=absent,
+            retention=rule,
+            reassigned=reassigned,
+        )
+    )
     message = pb.Rebuild(num=num, changes=map(change_to_pb, changes), next_shard=next_shard + len(empty))
     for group in named:
         if group.gid not in groups:
@@ -116,7 +167,38 @@ def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: 
         claim = groups[group.gid].group
         for join in (claim.joined, last):
             message.claims.add(gid=claim.gid, incarnation=claim.incarnation, joined=join)
-    return message
+    return message, reassignment
+
+
+def _claimed_shards(
+    groups: Mapping[Gid, pb.Holdings], pending: Sequence[PendingMigration]
+) -> tuple[list[Shard], list[Span]]:
+    """The groups' shards once they have learned all pending migrations, and the keys on which they disagree."""
+    owned = {gid: {shard.id: shard_from_pb(shard) for shard in each.shards} for gid, each in groups.items()}
+    disputed = []
+    for migration in pending:
+        move, source, target = migration.move, migration.source.gid, migration.target.gid
+        span = (move.start, move.end)
+        if source not in groups or migration.epoch > groups[source].config_num:
+            given = owned.get(source, {}).pop(move.shard, None)
+            if source in groups and (given is None or (given.start, given.end) != span):
+                disputed.append(span)  # The source lacks an earlier change of this shard.
+        if target not in groups or migration.epoch > groups[target].config_num:
+            at_target = owned.setdefault(target, {})
+            if target in groups and any(shard.overlaps(move) for shard in at_target.values()):
+                disputed.append(span)  # The target lacks the change in which it lost these keys.
+            at_target[move.shard] = Shard(move.shard, move.start, move.end, target, migration.epoch, target)
+    shards = [shard for of_group in owned.values() for shard in of_group.values()]
+    disputed += overlapping((shard.start, shard.end) for shard in shards)
+    held = (each for holdings in groups.values() for each in holdings.held)
+    disputed += [(each.start, each.extent_end) for each in held if each.is_blocked]
+    return shards, disputed
+
+
+def _unclaimed(shards: Iterable[Shard]) -> list[Span]:
+    """The ranges that no shard has. Unlike for `_gaps`, the shards may overlap."""
+    claimed = KeyRanges.of((shard.start, shard.end) for shard in shards)
+    return list(_gaps([Shard(0, start, end) for start, end in claimed]))
 
 
 def _by_number(found: Sequence[pb.Holdings]) -> dict[Gid, pb.Holdings]:

@@ -266,6 +266,7 @@ async def _make_only_voter(
             applied=machine.applied,
             known=known,
             command=command,
+            is_recovering=isinstance(machine, ShardMachine),
         )
     finally:
         machine.close()

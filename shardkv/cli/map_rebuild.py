@@ -41,9 +41,12 @@ def preview_or_rebuild(
     async def run(session: Session) -> dict[str, Any]:
         preview = await session.controller.rebuild(group_addresses, data_is_lost, "", timeout, lost)
         if yes and "plan" in preview:
-            return await session.controller.rebuild(
+            reply = await session.controller.rebuild(
                 group_addresses, data_is_lost, preview["plan"], timeout, lost
             )
+            if "plan" in reply:
+                reply["refused"] = "the plan has changed meanwhile, so it is not written: repeat the command"
+            return reply
         return preview
 
     reply = with_session(controllers, run, login)

@@ -16,6 +16,7 @@ The calls of clients:
 The work in the background:
 
     migration/                moves shards between groups; `peers.py` calls the other groups
+    recovery/                 finds out which shards the group still owns after `shardkv recover`
     expiry/                   proposes the ticks that delete expired keys
     transaction_recovery.py   resolves the transactions of dead clerks, with `participant_client.py`
     participant_collector.py  deletes the committed participants that no clerk has acknowledged
@@ -29,5 +30,5 @@ The calls of operators and controllers:
     replication.py            membership changes, leadership transfer and readiness
     backups.py                reads the whole state (`state_views.py`) and the log (`log_readers.py`)
     restore.py                proposes the steps of a restore
-    holdings.py               lists the shards, so that lost controllers can rebuild the map
+    holdings.py               lists the shards, so that the controllers can rebuild the map
 """

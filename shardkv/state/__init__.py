@@ -18,9 +18,11 @@ lie in the storage engine. A client's write passes these files in order:
                     the tables that arrive. `codec.py` encodes shard descriptors and chunks.
     Read snapshots  `read_snapshots.py` opens and closes them, and `barriers.py` pauses writes for that.
     Restores        `restore_steps.py` locks shards, fills them from a backup, and reopens them.
+    Disasters       `reassignment.py` replaces the shards on which the groups disagree.
 
 These files change no replicated state:
 
+    projection.py       follows the shards through their queued events
     shard_load.py       measures each shard's load, for the balancer
     read_sets.py        predicts what a frame will read, for prefetching
     digests.py          hashes the state, to compare replicas and backups

@@ -121,6 +121,7 @@ def encode_descriptor(descriptor: ShardDescriptor) -> bytes:
         cut=descriptor.foreign_change,
         rests_until=descriptor.grace_until_ms,
         floors=floors_to_pb(descriptor.floors),
+        halted_for=descriptor.halted_for,
     )
     for pending in descriptor.queue:
         message.queue.add(
@@ -172,4 +173,5 @@ def decode_descriptor(data: bytes) -> ShardDescriptor:
         foreign_change=message.cut,
         grace_until_ms=message.rests_until,
         floors=floors_from_pb(message.floors),
+        halted_for=message.halted_for,
     )

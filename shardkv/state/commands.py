@@ -29,12 +29,12 @@ RESTORE, RESTORE_CHUNK, COPY_SESSIONS = 13, 14, 15
 TAKE_BACK_UNFROZEN, ENDED, EMPTY = 16, 17, 18
 RAISE_LEVEL, TICK, SKIP_TOKENS = 19, 20, 21
 READ_SNAPSHOT, WITH_TABLE = 22, 23
-TRIM_CHANGES = 24
+TRIM_CHANGES, HALT = 24, 25
 FRAME_HEADER = struct.Struct("<BI")
 TABLE_HEADER = struct.Struct("<BI")
 HAS_ELAPSED = 1 << 31
 ELAPSED = struct.Struct("<H")
-PROTOBUF_KINDS = frozenset((*range(LEARN, TICK + 1), WITH_TABLE)) - {CHECK, RAISE_LEVEL}
+PROTOBUF_KINDS = frozenset((*range(LEARN, TICK + 1), WITH_TABLE, HALT)) - {CHECK, RAISE_LEVEL}
 
 
 def frame(frame_bytes: bytes, max_value_bytes: int) -> bytes:
@@ -160,6 +160,11 @@ def empty(shard: int, epoch: int) -> bytes:
 def release(shard: int, epoch: int) -> bytes:
     """The source deletes its copy of a shard, because the target serves it."""
     return bytes([RELEASE]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
+
+
+def halt(encoded: bytes) -> bytes:
+    """Halt shards for a reassignment (`reassignment.py`): an encoded Halt of the controllers."""
+    return bytes([HALT]) + encoded
 
 
 def copy_sessions(shard: int, start: bytes) -> bytes:

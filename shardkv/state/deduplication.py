@@ -138,6 +138,13 @@ class SessionStore:
         theirs = self._cache[other].encode() if other in self._changed else self._batch.get(session_key(*other))
         return own if theirs is None else _merge_encoded(own, theirs)
 
+    def copy_all(self, shard: int, source: int) -> None:
+        """Copy all session entries of `source` to a new shard. The caller invalidates the cache."""
+        for key, encoded in self._batch.scan(*session_range(source)):
+            _, session = layout.parse_session_key(key)
+            self._batch.put(session_key(shard, session), encoded)
+            self._add_debt(CHECKS_PER_NEW_SESSION)
+
     def copy_page(self, descriptor: ShardDescriptor) -> bool:
         """Copy the next session entries from the shard that this one was split from, or has merged with.
 

@@ -26,6 +26,8 @@ A group learns no configuration before its first claim, begins with the join tha
 later join of its id only after claiming that one too. So a group that lost its disks has no descriptors, and
 serves nothing.
 
+A group that loses the end of its log breaks these promises, and `shardkv/server/recovery/` repairs that.
+
 `TRANSITIONS` is the table, and the diagram in `docs/tour/6-migration.md` is drawn from it.
 """
 
@@ -174,10 +176,17 @@ class ShardDescriptor(KeyRange):
     grace_until_ms: int = 0  # The end of the expiry grace period, by the group's counted time (`expiry.py`).
     # The lowest versions of its keys. Empty if the group has no versions, or while a copy lacks some of them.
     floors: Floors = ()
+    # The configuration of the reassignment until which no event fires (`reassignment.py`), or 0.
+    halted_for: int = 0
 
     @property
     def serves(self) -> bool:
         return self.state in SERVED
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether we have all data of the shard."""
+        return self.state not in (State.ABSENT, State.PULLING)
 
     @property
     def is_passing_through(self) -> bool:
@@ -229,6 +238,14 @@ class CopySessions:
 
 
 @dataclass(frozen=True, slots=True)
+class InheritSessions:
+    """After a reassignment, copy all session entries at once from the shard that had these keys."""
+
+    shard: ShardId
+    other: ShardId
+
+
+@dataclass(frozen=True, slots=True)
 class SplitParticipants:
     """After a split, move each transaction participant to the shard that has its keys."""
 
@@ -268,7 +285,15 @@ class DropJournal:
     shard: ShardId
 
 
-Effect = CopySessions | SplitParticipants | MergeParticipants | JournalParticipants | DropShard | DropJournal
+Effect = (
+    CopySessions
+    | InheritSessions
+    | SplitParticipants
+    | MergeParticipants
+    | JournalParticipants
+    | DropShard
+    | DropJournal
+)
 
 
 # ---- The rules
@@ -288,12 +313,22 @@ def _readdressed(peer: Group, group: Group) -> Group:
 
 
 def _is_unblocked(descriptor: ShardDescriptor, occupied: OccupiedRanges) -> bool:
-    """Whether queued events may fire: the shard is part of neither a restore nor a session copy."""
+    """Whether queued events may fire: the shard is not halted, being restored, or part of a session copy."""
     return (
         descriptor.restore_lock is None
+        and not descriptor.halted_for
         and not descriptor.session_source
         and not occupied.is_session_source(descriptor.shard)
     )
+
+
+def _has_expected_boundaries(
+    descriptor: ShardDescriptor, pending: QueuedEvent, partner: ShardDescriptor
+) -> bool:
+    """Whether a split or merge is possible. It is, unless a recovery has lost earlier ones for good."""
+    if pending.event is Event.SPLIT:
+        return descriptor.contains(pending.key)
+    return descriptor.end == partner.start
 
 
 class Ownership:
@@ -660,6 +695,8 @@ class Ownership:
         descriptor = self.descriptors.get(shard)
         if descriptor is None or descriptor.epoch != epoch or (descriptor.state, event) not in TRANSITIONS:
             return None
+        if descriptor.halted_for:
+            return None
         descriptor.state = TRANSITIONS[descriptor.state, event]
         if descriptor.serves:
             descriptor.grace_until_ms = self.grace_until_ms
@@ -700,6 +737,7 @@ class Ownership:
                     and partner.queue[0].other == descriptor.shard
                     and (partner.state, mirror) in TRANSITIONS
                     and _is_unblocked(partner, occupied)
+                    and _has_expected_boundaries(descriptor, pending, partner)
                 )
             case Event.BORN | Event.MERGED:
                 return False  # It fires together with its partner.

@@ -17,11 +17,13 @@ CRITICAL_KINDS = frozenset(
     (
         ProblemKind.LOST_GROUP,
         ProblemKind.LOST_MAP,
+        ProblemKind.LOST_SHARD,
         ProblemKind.NO_GROUP,
         ProblemKind.NO_LEADER,
         ProblemKind.NO_MAJORITY,
         ProblemKind.NO_WRITES,
         ProblemKind.READ_ONLY,
+        ProblemKind.RECOVERING,
         ProblemKind.RESTORING,
         ProblemKind.SILENT_GROUP,
         ProblemKind.UNDECIDED,

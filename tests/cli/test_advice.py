@@ -267,6 +267,35 @@ async def a_recovered_replica_is_alone(operator: Operator) -> None:
     await operator.follow(line, **{"HOST:PORT": new.address})
 
 
+async def recover_without_a_move(operator: Operator, gid: int, silent: Iterable[Process] = ()) -> None:
+    """Recover a group from a replica that has missed the move of a shard from group 1 to group 2."""
+    world, survivor = operator.world, operator.of(gid, 2)
+    await world.converge(SECONDS)
+    world.kill(survivor, power=False)
+    await world.move(next(shard.id for shard in (await world.config()).in_order if shard.gid == 1), 2)
+    await world.settle()
+    for process in silent:
+        world.kill(process)
+    await world.recover(survivor)
+
+
+@scenario_for(ProblemKind.RECOVERING, controllers=1)
+async def a_recovered_source_waits_for_its_target(operator: Operator) -> None:
+    await recover_without_a_move(operator, 1, silent=operator.world.of(2))
+    await asyncio.sleep(5.0)
+    assert "Start group 2" in await operator.wait_for_problem(ProblemKind.RECOVERING)
+    for process in operator.world.of(2):
+        await operator.world.start(process)
+
+
+@scenario_for(ProblemKind.LOST_SHARD, controllers=1)
+async def a_recovered_target_has_lost_a_shard(operator: Operator) -> None:
+    await recover_without_a_move(operator, 2)
+    done = await operator.follow(await operator.wait_for_problem(ProblemKind.LOST_SHARD), "--yes")
+    assert done.output.count("is LOST, and begins empty at group 2") == 1
+    assert "shardkv backup put-back URL" in done.output
+
+
 @scenario_for(ProblemKind.GIVEN_UP)
 async def a_replica_comes_back_after_the_others_went_on_alone(operator: Operator) -> None:
     await operator.world.recover(operator.of(2, 2))

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from unittest import mock
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.retention import RetentionLeases
 from shardkv.server.migration import target, tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
@@ -170,6 +171,7 @@ class Target:
     """The leader of group 2. It also stands in for its `Replica`. Use it with `async with`."""
 
     is_leader, guard_read = True, nullcontext
+    membership = Membership.of(dict(enumerate(TWO.addresses, 1)))
 
     def __init__(self, options=DEFAULT_OPTIONS, level=LEVEL):
         self.options, self.machine = options, target_machine(level)

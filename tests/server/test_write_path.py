@@ -12,6 +12,7 @@ import pytest
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.server.migration.catch_up import CatchUpMeter
 from shardkv.server.migration.options import DEFAULT_OPTIONS
+from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.writes import large_writes
 from shardkv.server.writes.admission import Admission
 from shardkv.server.writes.backpressure import WriteBacklog
@@ -29,6 +30,7 @@ from shardkv.wire.kv.frames import DELETE, IF_VERSION, PUT, TRANSACT, WITH_TTL, 
 from shardkv.wire.kv.transactions import MAX_PARTS, Body
 from shardkv.wire.kv.ttl import pack_with_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version, pack_if_version
+from tests.doubles import replica_double
 from tests.server.one_replica import OneReplica, sections_in
 from tests.server.sample_frames import frame_of
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -128,7 +130,16 @@ class Server(OneReplica):
         waiters = Waiters(lambda payload: None)
         catch_ups = CatchUpMeter(self, self.machine, DEFAULT_OPTIONS)
         self.path = WritePath(
-            self, self.machine, Limits(), self, full_quorum, waiters, queues, WriteBacklog(), catch_ups
+            self,
+            self.machine,
+            Limits(),
+            self,
+            full_quorum,
+            waiters,
+            queues,
+            WriteBacklog(),
+            catch_ups,
+            gate=RecoveryGate(replica_double()),
         )
 
     def request(self):

@@ -24,6 +24,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.state.ownership import State
 from shardkv.wire.kv.features import Feature
 from tests.cases import cases
+from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
 from tests.server.migrations import freeze, state_at
 from tests.sim.environment.network import SimDialer
 from tests.sim.faults.lost_data import give_up
@@ -223,17 +224,16 @@ async def test_moves_are_voided_only_if_their_groups_have_the_level(world: World
 
 
 @four_groups
-async def test_a_shard_that_was_split_behind_a_lost_group_is_not_given_up(world: World) -> None:
+async def test_a_shard_that_was_split_behind_a_lost_group_keeps_its_keys(world: World) -> None:
     await stall(world, 2)
     await world.split(1, b"1", force=True)
     await asyncio.sleep(1)
-    world.wipe_group(3)
-    assert "only a new cluster" in (await world.controller.rebuild((), True, "", 10.0, [3]))["refused"]
+    await lose_group_3(world)
 
 
 @pytest.mark.parametrize("is_passed_on", [False, True])
 def test_no_move_is_voided_once_a_later_group_has_begun_empty(is_passed_on: bool) -> None:
-    """The source had left and was down at the first loss, so nobody knew of its copy."""
+    """The source had left and was down at the first loss, which version 0.11 ignored."""
 
     @four_groups
     async def scenario(world: World) -> None:
@@ -244,7 +244,9 @@ def test_no_move_is_voided_once_a_later_group_has_begun_empty(is_passed_on: bool
         await world.crash(source)
         world.invariants.forget(1)
         world.wipe_group(3)
-        await give_up(world, 3)
+        with pytest.MonkeyPatch.context() as patch:
+            a_loss_ignores_silent_departed_groups(patch)
+            await give_up(world, 3)
         await world.settle()
         if is_passed_on:
             await world.crash(world.of(4)[0])
@@ -254,14 +256,14 @@ def test_no_move_is_voided_once_a_later_group_has_begun_empty(is_passed_on: bool
         emptied = holdings(world.of(2)[0].group.machine.ownership, 0, [])
         pending = pending_migrations([report, emptied])
         lost = [(3, pending[0].move.target.joined)]
-        with pytest.raises(AdminRejection, match="only a new cluster"):
+        with pytest.raises(AdminRejection, match="was split, merged or moved on"):
             loss.plan(await world.config(), lost, pending, able_to_void={1, 2, 4})
 
     scenario()
 
 
 @pytest.mark.parametrize("is_checked", [False, True])
-def test_a_frozen_shard_survives_the_loss_of_its_target_only_if_it_has_returned(is_checked: bool) -> None:
+def test_a_frozen_shard_survives_the_loss_of_its_target(is_checked: bool) -> None:
     @in_world(groups=(1, 2, 3), controllers=1, replicas=1)
     async def scenario(world: World) -> None:
         shard, keys, values = await freeze(world)
@@ -270,9 +272,6 @@ def test_a_frozen_shard_survives_the_loss_of_its_target_only_if_it_has_returned(
             use_preflight(world)
         await world.move(shard, 3)
         await asyncio.sleep(1)
-        if not is_checked:
-            assert "only a new cluster" in (await world.controller.rebuild((), True, "", 10.0, [2]))["refused"]
-            return
         await give_up(world, 2)
         await world.settle()
         assert await world.clerk().get(keys[1]) == values[keys[1]]

@@ -19,7 +19,7 @@ from random import Random
 from shardkv.client.errors import ShardKVError
 from shardkv.shardctrler.client import AdminRefused
 from tests.sim import loop
-from tests.sim.faults.lost_data import NotGivenUp, give_up, rebuild_map, record_losses
+from tests.sim.faults.lost_data import give_up, rebuild_map, record_losses
 from tests.sim.loop import world_time
 from tests.sim.processes import Settings
 from tests.sim.seeds import (
@@ -113,10 +113,7 @@ async def _abandon_lost_data(world: World, rng: Random, work: Workload, gid: int
         await world.leave(gid)  # An admin would try this first.
         await asyncio.sleep(rng.uniform(0, 3.0))
     shards = (await world.config()).by_id
-    try:
-        lines = await give_up(world, gid)
-    except NotGivenUp:
-        return
+    lines = await give_up(world, gid)
     await world.settle(SETTLE_SECONDS)
     record_losses(work, shards, lines, lost_at)
 

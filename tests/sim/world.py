@@ -261,6 +261,7 @@ class World(Inspection):
                 server.host.use_preflight(server, dialer, rng)
         else:
             server = build_group_server(replica, interfaces, settings, SimGroupHost())
+            self.invariants.watch_gate(server.machine, server.gate)
         # Ignore a dead process that is still shutting down. Its group ID may belong to another group by then.
         replica.on_ready.append(lambda: self.invariants.on_ready(process.gid, replica) if host.alive else None)
         replica.node.on_fault = lambda error: self._faulted(process, host, directory, error)
@@ -413,7 +414,15 @@ class World(Inspection):
             return recovery_command(machine, entries, wall_ms) if isinstance(machine, ShardMachine) else doubt
 
         index, before = await force_single_voter(
-            directory, self.rng, survivor.replica, disk, "", applied, known, command
+            directory,
+            self.rng,
+            survivor.replica,
+            disk,
+            "",
+            applied,
+            known,
+            command,
+            is_recovering=survivor.gid != CONTROLLER,
         )
         self.invariants.skip_replay(survivor.gid, index)
         await self.start(survivor)

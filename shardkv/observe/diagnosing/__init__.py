@@ -6,6 +6,7 @@ Begin with `diagnosis.py`:
     diagnosis.py        lists the cluster's problems
     availability.py     which shards clients can use
     migrations.py       the progress of migrations, and what blocks them
+    ownership.py        the shards whose owner a recovery has left in doubt
     lookup_problems.py  processes whose host names could not be resolved
     folding.py          folds the messages that repeat for many groups
 

@@ -28,8 +28,9 @@ def unavailable_shards(overview: Overview) -> Steps[list[ShardId]]:
     for leader in leaders.values():
         for shard, row in leader.shards.items():
             lacks_source = row.state == "PULLING" and row.peer in asked and row.peer not in leaders
-            if row.is_served or row.state == "RESTORING" or row.stuck_seconds or lacks_source:
+            if row.is_served or row.state in ("RESTORING", "RECOVERING") or row.stuck_seconds or lacks_source:
                 blocked.add(shard)
+        blocked.update(leader.recovery.shards if leader.recovery else ())
         yield
     working = {gid for gid, leader in leaders.items() if leader.knows_users}
     return [

@@ -30,6 +30,7 @@ from shardkv.observe.diagnosing.node_summary import (
     planner_notes,
 )
 from shardkv.observe.diagnosing.old_disks import abandoned_replicas
+from shardkv.observe.diagnosing.ownership import ownership_problems
 from shardkv.observe.diagnosing.recovery_advice import rebuild_problems, recovery_problems
 from shardkv.observe.symptoms.backup_problems import backup_problems
 from shardkv.observe.symptoms.login_problems import has_expired_certificate, has_invalid_certificate
@@ -155,7 +156,7 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
     for gid in sorted(overview.groups):
         found += _wrong_incarnation(overview, gid) + _undecided_transactions(overview, gid)
     if overview.failure is None:
-        found += restore_problems(overview)
+        found += restore_problems(overview) + ownership_problems(overview)
         yield
         found += stuck_migrations(overview) + outdated_groups(overview)
         found += backup_problems(overview.controllers)
@@ -185,7 +186,7 @@ def unserved_reasons(overview: Overview) -> list[str]:
         for address, status in reachable(replicas).items()
         if status.is_leader and not status.knows_users
     ]
-    return [*lines, *stuck_migrations(overview), *outdated_groups(overview)]
+    return [*lines, *ownership_problems(overview), *stuck_migrations(overview), *outdated_groups(overview)]
 
 
 def unwritable_groups(overview: Overview) -> dict[Gid, str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from shardkv.observe.collecting.overview import AwaitedShards, Overview
+from shardkv.observe.diagnosing.ownership import orphaned_pulls
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
 from shardkv.observe.symptoms.phrases import Phrase, Quotation
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, lost_group_advice, no_leader_problem
@@ -276,8 +277,10 @@ def blocked_migrations(overview: Overview) -> dict[ShardId, BlockedMigration]:
 def stuck_migrations(overview: Overview) -> list[Problem]:
     """Report each migration that has made no progress for a while."""
     found = []
+    orphaned = {(gid, shard) for gid, shard, _ in orphaned_pulls(overview)}
     for gid, shard, status in overview.all_shards():
-        if status.stuck_seconds:
+        # `ownership.py` reports what a recovery has caused, because no advice for a migration helps there.
+        if status.stuck_seconds and status.reason != "recovering" and (gid, shard) not in orphaned:
             advice = _advice(overview, shard, gid, status)
             text = (
                 f"shard {shard} is stuck at group {gid} ({status.state.lower()}) "

@@ -40,6 +40,7 @@ class StallReason(StrEnum):
     TAKEN_BACK = "taken_back"  # The source took the shard back, in a configuration that the target lacks.
     NEEDS_UPGRADE = "needs_upgrade"  # The shard needs a higher feature level than the target has.
     RESTORING = "restoring"  # The source holds a restore lock on the shard.
+    RECOVERING = "recovering"  # The source was recovered, and does not know yet whether it owns the shard.
     NO_SPACE = "no_space"  # The target has no disk space for the remaining data.
     ARCHIVER_LAGS = "archiver_lags"  # More data would push entries that are not archived out of the log.
     NOT_SERVING = "not_serving"  # The source is frozen, and the target has not installed the shard yet.
@@ -61,6 +62,7 @@ PEER_PROBLEMS = {
         "keeps it until a restore ends. If the restore was interrupted, repeat `shardkv restore`, "
         "or run `shardkv admin abort-restore`"
     ),
+    StallReason.RECOVERING: "was recovered, and does not know yet whether it still owns the shard",
     StallReason.NOT_SERVING: "does not serve the shard yet",
 }
 

@@ -17,7 +17,7 @@ from shardkv.server.peers import CALL_SECONDS
 from shardkv.server.service import CallHandler, Service
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
-from shardkv.state.ownership import JOURNAL, ShardDescriptor
+from shardkv.state.ownership import JOURNAL, ShardDescriptor, State
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.util.shield import shielded
 
@@ -50,6 +50,8 @@ class MigrationService(Service):
         """At the source: serve a pull, after freezing the shard if it is time to."""
         request = pb.PullRequest.FromString(payload)
         self._replica.check_serving()
+        if self._replica.membership.is_recovering and not self._is_out_of_doubt(request):
+            return ok_reply(pb.PullReply(recovering=True).SerializeToString())
         if self._catching_up(request) is not None and not self._replica.is_leader:
             # Only the leader can slow the shard's writers, and freeze it.
             return reject(Code.NOT_LEADER, self._replica.leader_address)
@@ -69,6 +71,13 @@ class MigrationService(Service):
         if has_readers(self._replica):  # The reply ends with a message, and concatenated messages are merged.
             reply += pb.PullReply(has_log_readers=True).SerializeToString()
         return ok_reply(reply)
+
+    def _is_out_of_doubt(self, request: pb.PullRequest) -> bool:
+        """Whether a recovering group may answer this pull. An absent shard has no keys to doubt."""
+        descriptor = self._machine.ownership.descriptors.get(request.shard)
+        if descriptor is None or descriptor.state is State.ABSENT:
+            return True
+        return not self._tasks.gate.holds_back(descriptor)
 
     def _catching_up(self, request: pb.PullRequest) -> ShardDescriptor | None:
         """The shard's descriptor, if the request is for the journal of a shard that is still served."""
@@ -114,19 +123,36 @@ class MigrationService(Service):
     async def serves(self, payload: bytes) -> bytes:
         """At the target: report to the source whether this group serves the shard.
 
-        A yes remains true forever, so any replica may reply. A no may be outdated.
+        A yes remains true, so any replica may reply. A no may be outdated.
         """
         request = pb.ServesRequest.FromString(payload)
+        shard, epoch = request.shard, request.epoch
         self._replica.check_serving()
+        if request.restart:
+            await self._replica.read_barrier()
+            self._replica.check_leader()
         ownership = self._machine.ownership
         is_this_group = ownership.is_us(request.gid, request.joined)
         reply = pb.ServesReply(
-            yes=is_this_group and ownership.serves_epoch(request.shard, request.epoch),
+            yes=is_this_group and ownership.serves_epoch(shard, epoch),
             incarnation=self._machine.incarnation,
             other_group=ownership.is_other(request.gid, request.joined),
-            attempt=ownership.attempt_at(request.shard, request.epoch) if is_this_group else 0,
-            given_up=is_this_group and ownership.has_given_up(request.shard, request.epoch),
         )
-        if is_this_group and request.frozen:
-            self._tasks.on_source_frozen(request.shard, request.epoch, request.attempt)
+        if request.restart:
+            reply.restarted = False  # The field's presence tells the source that this group knows `restart`.
+        # Each of the following lets the source serve again, which is wrong if a third group has the keys.
+        if is_this_group and not self._tasks.gate.may_have_passed_on(shard, epoch):
+            reply.attempt = ownership.attempt_at(shard, epoch)
+            reply.given_up = ownership.has_given_up(shard, epoch)
+            if request.restart:
+                reply.restarted = not reply.yes and await self._delete_partial_copy(shard, epoch)
+            elif request.frozen:
+                self._tasks.on_source_frozen(shard, epoch, request.attempt)
         return ok_reply(reply.SerializeToString())
+
+    async def _delete_partial_copy(self, shard: int, epoch: int) -> bool:
+        """Make sure that no chunk which was pulled so far has any effect. Returns False if that has failed."""
+        descriptor = self._machine.ownership.descriptors.get(shard)
+        if descriptor is None or descriptor.state is not State.PULLING or descriptor.epoch != epoch:
+            return True
+        return bool(await self._replica.propose(commands.abandon(shard, epoch, descriptor.attempt)))

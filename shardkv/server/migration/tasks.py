@@ -17,13 +17,15 @@ from random import Random
 from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.errors import RaftError
+from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica, committed_voters
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
 from shardkv.server.migration.progress import MigrationLog, StallReason, StallTracker
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.server.peers import CALL_SECONDS, PeerClient
+from shardkv.server.recovery.gate import RecoveryGate
+from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import (
     AccessDenied,
@@ -35,14 +37,14 @@ from shardkv.shardctrler.client import (
 from shardkv.shardctrler.codec import encode_change
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import describe_change
-from shardkv.state import commands
+from shardkv.shardctrler.shard_map import Change, describe_change
+from shardkv.state import commands, reassignment
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import Dialer
-from shardkv.wire.kv.features import new_incarnation
+from shardkv.wire.kv.features import Feature, new_incarnation
 from shardkv.wire.kv.frames import MalformedFrame
-from shardkv.wire.status import ShardStatus
+from shardkv.wire.status import RecoveryStatus, ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.steps import run_in_steps
@@ -81,6 +83,10 @@ class LeaderTasks:
         self._fetcher = ShardFetcher(
             replica, machine, self._peers, self._tracker, pacer, options, levels, self._back_off
         )
+        self.gate = RecoveryGate(replica)
+        self.reconciler = Reconciler(
+            replica, machine, self.gate, controller, dialer, self._peers, options, self.reconcile
+        )
 
     def reconcile(self) -> None:
         """Start the tasks that the shard descriptors call for, or cancel all if this replica does not lead."""
@@ -89,6 +95,8 @@ class LeaderTasks:
             self._asking_since = None
             return
         self._start(("learn", 0, 0), self._learn_forever)
+        if self.gate.is_recovering:
+            self._start(("recover", 0, 0), self.reconciler.run)
         if self._unregistered_addresses():
             self._start(("register", 0, 0), self._register_addresses)
         if self._machine.has_versions and self._machine.change_log.ignored_rule is not None:
@@ -96,10 +104,12 @@ class LeaderTasks:
         descriptors = self._machine.ownership.descriptors
         for descriptor in descriptors.values():
             shard, epoch = descriptor.shard, descriptor.epoch
-            if descriptor.state is State.PULLING:
-                self._start(("fetch", shard, epoch), partial(self._fetcher.fetch, shard, epoch))
-            elif descriptor.session_source:
+            if descriptor.session_source:
                 self._start(("copy sessions", shard, epoch), partial(self._copy_sessions, shard))
+            elif descriptor.peer is None or descriptor.halted_for or self.gate.holds_back(descriptor):
+                continue
+            elif descriptor.state is State.PULLING:
+                self._start(("fetch", shard, epoch), partial(self._fetcher.fetch, shard, epoch))
             elif descriptor.state is State.FROZEN or descriptor.is_returning:
                 self._start(("release", shard, epoch), partial(self._release, shard, epoch))
         migrating = [descriptor for descriptor in descriptors.values() if descriptor.state in MIGRATING_STATES]
@@ -112,6 +122,15 @@ class LeaderTasks:
         if copy is None or descriptor.state is not State.PULLING:
             return stall
         return copy.status() | stall
+
+    def recovery_status(self) -> RecoveryStatus | None:
+        """What holds up the group's shards after a recovery or an unfinished reassignment, if anything."""
+        if not self._replica.is_leader:
+            return None
+        if self.gate.is_recovering:
+            return self.reconciler.status()
+        halted = sorted(each.shard for each in self._machine.ownership.descriptors.values() if each.halted_for)
+        return RecoveryStatus(needs_reassignment=True, shards=halted) if halted else None
 
     def map_overdue_seconds(self) -> float:
         """How long this leader has waited for the controllers, if a long poll cannot explain it. Else 0."""
@@ -152,6 +171,7 @@ class LeaderTasks:
                     # A new group is about to reach its level. Before that, it would ignore the retention rule.
                     await self._back_off(options.backoff_seconds[0])
                 elif learnable:
+                    learnable = await self._prepare_reassignment(learnable)
                     messages = [await run_in_steps(encode_change(change)) for change in learnable]
                     encoded = [message.SerializeToString() for message in messages]
                     await self._replica.propose(commands.learn(encoded))
@@ -161,6 +181,25 @@ class LeaderTasks:
                     )
                 elif changes:
                     await self._claim(changes[0].num)
+
+    async def _prepare_reassignment(self, changes: list[Change]) -> list[Change]:
+        """Return those of the changes that may be learned next. A reassignment is learned alone.
+
+        It needs a feature level, which the controllers have checked. But a recovery may have lost it.
+        """
+        ordinary = list(takewhile(lambda change: not change.reassigned, changes))
+        if ordinary:
+            return ordinary
+        if reassignment.concerns(self._machine.ownership, changes[0]):
+            await self.require_level(Feature.REASSIGNMENTS.level)
+        return changes[:1]
+
+    async def require_level(self, level: int) -> None:
+        """Raise the group's feature level to at least `level`. Raises Busy if a member rules that out."""
+        if self._machine.level < level:
+            if obstacles := await self._levels.find_obstacles(level):
+                raise Busy("; ".join(obstacles))
+            await self._replica.propose(commands.raise_level(level))
 
     async def _has_learned_map(self) -> bool:
         """Whether the group has learned the latest configuration, or learns no more because another group has
@@ -299,7 +338,7 @@ class LeaderTasks:
     def _releasable(self, shard: int, epoch: int) -> ShardDescriptor | None:
         """The descriptor of an outgoing shard, if it is frozen or a later configuration cancelled the move."""
         descriptor = self._machine.ownership.descriptors.get(shard)
-        if descriptor is None or descriptor.epoch != epoch:
+        if descriptor is None or descriptor.epoch != epoch or descriptor.halted_for:
             return None
         is_cancelled = descriptor.state is State.LENDING and descriptor.is_returning
         return descriptor if descriptor.state is State.FROZEN or is_cancelled else None
@@ -350,5 +389,6 @@ class LeaderTasks:
         for task in self._tasks.values():
             task.cancel()
         self._tasks.clear()
+        self.reconciler.reset()
         self._tracker.stalls.clear()
         self._log.active.clear()

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from math import inf
 
@@ -14,6 +15,7 @@ from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.replica import Replica
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.reads.reader import Reader
+from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.writes.admission import Admission, not_served
@@ -48,14 +50,15 @@ class ReadPath(Service):
         waiters: Waiters,
         snapshots: SnapshotStore,
         reply_with_latency: Callable[[bytes], bytes],
+        gate: RecoveryGate,
     ) -> None:
         """`reply_with_latency` is `WritePath.ok_reply`, which adds the base latency to a frame's reply."""
         self._reply_with_latency = reply_with_latency
         self._replica, self._machine, self._limits = replica, machine, limits
-        self._waiters, self._snapshots = waiters, snapshots
+        self._waiters, self._snapshots, self._gate = waiters, snapshots, gate
         self._read_slots = FairSlots(MAX_READS)
         self._reader = Reader(
-            machine, replica.guard_read, replica.wall_ms, self._log_after, levels.will_upgrade_soon
+            machine, self._guard_read, replica.wall_ms, self._log_after, levels.will_upgrade_soon
         )
         self.batched_gets = BatchedGets(replica, machine, limits, self._read_slots, self._get)
 
@@ -93,6 +96,11 @@ class ReadPath(Service):
             return False
         # A retry is served however slowly, because its caller may be unable to reach the leader.
         return not self._replica.is_slow_follower or not frames.is_first_attempt(frame)
+
+    def _guard_read(self) -> AbstractContextManager[None]:
+        """The guard for each slice of a read. A recovered group's gate may close between two of them."""
+        self._gate.check()
+        return self._replica.guard_read()
 
     def _log_after(self, index: int) -> Sequence[Entry] | None:
         """The entries applied after `index`, or None if there are too many or some have been compacted."""
@@ -170,6 +178,7 @@ class ReadPath(Service):
 
     def _get(self, frame: bytes, shard: int, key: bytes) -> bytes:  # Hot path: runs per frame.
         """The reply to a frame with a single get, after its read barrier."""
+        self._gate.check()
         reply = self._reader.get(shard, key)
         if self._machine.participants.by_shard or self._waiters:
             self._waiters.observe(frame, frames.read_header(frame), reply)

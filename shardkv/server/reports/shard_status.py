@@ -34,6 +34,12 @@ class ShardStatusService(Service):
         status = ReplicaStatus(shards=shard_statuses(self._machine, self._tasks, sizes, request.visibility))
         if overdue_seconds := self._tasks.map_overdue_seconds():
             status.map_overdue_seconds = overdue_seconds
+        if recovery := self._tasks.recovery_status():
+            status.recovery = recovery
+        if self._tasks.gate.is_closed:
+            for row in status.shards.values():
+                if row.is_served:
+                    row.state = "RECOVERING"
         if request.is_brief:
             status = abbreviate(status, self._replica.is_leader)
             reads, writes = self._totals.update(self._machine.loads.values())

@@ -17,6 +17,7 @@ from shardkv.raft.replica import Replica
 from shardkv.server.expiry.throttle import ExpiryMeter
 from shardkv.server.lock_queues import LockQueues
 from shardkv.server.migration.catch_up import CatchUpMeter
+from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.space import FullQuorumDetector
 from shardkv.server.throttle import WriteThrottle
@@ -69,10 +70,11 @@ class WritePath(Service):
         lock_queues: LockQueues,
         backlog: WriteBacklog,
         catch_ups: CatchUpMeter,
+        gate: RecoveryGate,
     ) -> None:
         self._replica, self._machine, self._limits, self._levels = replica, machine, limits, levels
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
-        self._backlog = backlog
+        self._backlog, self._gate = backlog, gate
         self._now = asyncio.get_running_loop().time
         replica.after_tick = BaseLatencyMonitor(replica, backlog).on_tick
         self._frame_head = commands.frame_head(limits.value_bytes)
@@ -228,6 +230,7 @@ class WritePath(Service):
         """Propose a write frame, subject to key reservations (`reservations.py`), and measure its latency."""
         if self.turns.guarded:
             await self.turns.wait_for_guards(frame)
+        self._gate.check()
         number = self._backlog.enter(self._now(), len(frame))
         outcome = Outcome.FAILED
         try:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.replica import Replica
+from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import config_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
@@ -46,6 +47,8 @@ class Invariants:
         # The highest applied index in the current run of each replica.
         self._highest: WeakKeyDictionary[Replica, Index] = WeakKeyDictionary()
         self._config_num: dict[Gid, int] = {}
+        # A weak reference to each replica's recovery gate, behind which no client reaches its shards.
+        self._gates: WeakKeyDictionary[ShardMachine, ref[RecoveryGate]] = WeakKeyDictionary()
         # This maps a configuration number to the map as it was first seen.
         self._configs: dict[int, bytes] = {}
         # These groups have joined at some time, even if they have not learned of it yet.
@@ -93,6 +96,9 @@ class Invariants:
 
         machine.apply = watched  # type: ignore[method-assign]
 
+    def watch_gate(self, machine: ShardMachine, gate: RecoveryGate) -> None:
+        self._gates[machine] = ref(gate)
+
     def on_ready(self, gid: Gid, replica: Replica) -> None:
         """Check Election Safety and Leader Completeness (Figure 3), and that applied entries stay applied."""
         core = replica.core
@@ -135,7 +141,11 @@ class Invariants:
         )
         self._config_num[gid] = ownership.config_num
         self._states[gid] = {shard: row.state for shard, row in ownership.descriptors.items()}
-        served = tuple((row.start, row.end) for row in ownership.descriptors.values() if row.serves)
+        self._check_single_owner(gid, machine)
+
+    def _check_single_owner(self, gid: Gid, machine: ShardMachine) -> None:
+        rows = machine.ownership.descriptors.values() if self._admits_clients(machine) else ()
+        served = tuple((row.start, row.end) for row in rows if row.serves)
         if served == self._served.get(gid):
             return
         self._served[gid] = served
@@ -146,6 +156,10 @@ class Invariants:
                     for low, high in ranges:
                         apart = (end and end <= low) or (high and high <= start)
                         assert apart, f"groups {gid} and {other} both serve [{max(start, low)!r}, …)"
+
+    def _admits_clients(self, machine: ShardMachine) -> bool:
+        gate = self._gates.get(machine)
+        return gate is None or not gate().is_closed
 
     def _check_map(self, machine: ControllerMachine) -> None:
         """All controllers have the same history of configurations, and each configuration covers all keys

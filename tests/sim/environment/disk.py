@@ -126,6 +126,13 @@ class SimDisk:
     def names(self) -> Iterable[str]:
         return self._names.keys()
 
+    def copy(self) -> SimDisk:
+        """A disk with what would certainly survive a power failure now."""
+        disk = SimDisk(self.rng)
+        for name, data in self.kept.items():
+            disk.put(name, data)
+        return disk
+
     def has_bad_sector(self, name: str) -> bool:
         return name in self._names and self._names[name].bad_sector
 

@@ -33,13 +33,7 @@ async def give_up(world: World, gid: int) -> list[str]:
                 done = await world.controller.rebuild((), True, shown["plan"], 10.0, [gid])
                 if "done" in done:
                     return list(shown["lines"])
-            elif "only a new cluster" in shown["refused"]:
-                raise NotGivenUp(shown["refused"])
             await asyncio.sleep(0.2)  # A group is still catching up with the map, or has no leader.
-
-
-class NotGivenUp(Exception):
-    """Another group has a part of the lost data, in a form that the map cannot use any more."""
 
 
 def record_losses(work: Workload, shards, lines: list[str], lost_at: float) -> None:

@@ -1,0 +1,245 @@
+"""The leader's task that brings a recovered group into agreement with the rest of the cluster.
+
+It first learns the whole map, which shows every migration that the lost entries may have advanced. Then it
+works in rounds, until no key is in doubt:
+
+1. It asks the target of each outgoing migration to delete its partial copy, and to *confirm* that it has never
+   installed the shard. From then on, only this group's new log can complete that migration.
+2. It skips the migrations whose keys have reached a later owner, and deletes its outdated copies of them.
+3. It freezes the outgoing shards that are still in doubt, and opens the gate for all others.
+
+Every step may be repeated, so a new leader simply begins again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.raft.replica import Replica
+from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.peers import CALL_SECONDS, PeerClient
+from shardkv.server.recovery.doubts import ForeignCopies, arrivals_before, differences_from_map
+from shardkv.server.recovery.gate import MigrationId, RecoveryGate
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.recovery.rebuild import PendingMigration
+from shardkv.shardctrler.shard_map import Config, Gid, Group
+from shardkv.shardctrler.whereabouts import poll_groups
+from shardkv.state import commands
+from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import ShardDescriptor, State
+from shardkv.state.projection import Projection
+from shardkv.wire.calls import Dialer
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.status import RecoveryStatus, Span
+from shardkv.wire.util.backoff import next_delay
+
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class _Findings:
+    """What one leader has found out."""
+
+    # The latest configuration when it began, or 0. The lost entries cannot have known any later migration.
+    horizon: int = 0
+    confirmed: set[MigrationId] = field(default_factory=set)
+    # These migrations will not be confirmed: the target has served the shard, or is lost and may have.
+    refuted: set[MigrationId] = field(default_factory=set)
+    # The attempt that the target of each migration has reported first, if it runs a release before 0.12.
+    first_attempts: dict[MigrationId, int] = field(default_factory=dict)
+    awaited_groups: list[Gid] = field(default_factory=list)
+    needs_reassignment: bool = False
+
+
+@dataclass(eq=False)
+class Reconciler:
+    """Call `run` while this replica leads a recovering group, and `reset` when it stops leading."""
+
+    replica: Replica
+    machine: ShardMachine
+    gate: RecoveryGate
+    controller: ControllerClient
+    dialer: Dialer
+    peers: PeerClient
+    options: MigrationOptions
+    on_progress: Callable[[], None]  # It starts the tasks of the migrations that are no longer held back.
+    _found: _Findings = field(default_factory=_Findings)
+
+    def reset(self) -> None:
+        self._found = _Findings()
+        self.gate.reset()
+
+    def status(self) -> RecoveryStatus:
+        return RecoveryStatus(
+            awaits_map=not self._found.horizon,
+            awaited_groups=self._found.awaited_groups,
+            needs_reassignment=self._found.needs_reassignment,
+            shards=sorted(descriptor.shard for descriptor in self._held_back()),
+        )
+
+    async def run(self) -> None:
+        """Work until no key is in doubt. After a retriable error, another call continues."""
+        backoff = self.options.reconcile_seconds[0]
+        while self.gate.is_recovering:
+            await self._run_round()
+            if self.gate.doubted_keys:
+                await asyncio.sleep(backoff)
+                backoff = next_delay(backoff, self.options.reconcile_seconds)
+            else:
+                self.replica.node.change_membership(self.replica.membership, ends_recovery=True)
+                log.info("the recovery is complete: no other group has taken this group's shards")
+
+    async def _run_round(self) -> None:
+        await self.replica.read_barrier()
+        config = await self.controller.query(None, CALL_SECONDS)
+        ownership = self.machine.ownership
+        # A group whose id another one has taken learns no further changes, and none of them concerns it.
+        is_replaced = ownership.foreign_joins_through > ownership.config_num
+        if not is_replaced and (not ownership.joins[0] or ownership.config_num != config.num):
+            return
+        misassigned = [] if is_replaced else differences_from_map(self._project(), ownership.gid, config)
+        if not self._found.horizon:
+            # Controllers reject this call while their map may lack changes (`recovery/foreign_groups.py`).
+            await self.controller.changes(config.num, 0.0, CALL_SECONDS, limit=1)
+            await self._restart_incoming_copies()
+            self._found.horizon = config.num
+        await self._query_targets()
+        copies = await self._find_copies(config)
+        await self._skip_superseded_migrations(copies)
+        await self._narrow_doubts(copies, misassigned)
+        self.on_progress()
+
+    def _project(self) -> Projection:
+        return Projection(self.machine.ownership)
+
+    def _held_back(self) -> list[ShardDescriptor]:
+        descriptors = self.machine.ownership.descriptors.values()
+        return [each for each in descriptors if each.state is not State.ABSENT and self.gate.holds_back(each)]
+
+    def _unconfirmed(self, projection: Projection) -> list[PendingMigration]:
+        """The outgoing migrations that the lost entries may have completed."""
+        found = self._found
+        return [
+            each
+            for each in projection.outgoing
+            if each.epoch <= found.horizon and each.id not in found.confirmed
+        ]
+
+    async def _restart_incoming_copies(self) -> None:
+        """Delete the partial copies. A lost entry may have done so, because their source was recovered too."""
+        for descriptor in list(self.machine.ownership.in_state(State.PULLING)):
+            await self.replica.propose(commands.abandon(descriptor.shard, descriptor.epoch, descriptor.attempt))
+
+    # ---- Step 1: confirm outgoing migrations
+
+    async def _query_targets(self) -> None:
+        unconfirmed = self._unconfirmed(self._project())
+        if not unconfirmed:
+            return
+        lost_joins = await self.controller.lost_joins(CALL_SECONDS)
+        arrivals = self._project().incoming
+        by_target = defaultdict[Group, list[PendingMigration]](list)
+        for migration in unconfirmed:
+            target = migration.target
+            if (target.gid, target.joined) not in lost_joins:
+                by_target[target].append(migration)
+            elif any(arrival.returns(migration) for arrival in arrivals):
+                self._found.confirmed.add(migration.id)  # No other group has owned the shard since.
+            else:
+                self._found.refuted.add(migration.id)
+        await asyncio.gather(*(self._query_target(*each) for each in by_target.items()))
+
+    async def _query_target(self, target: Group, migrations: Sequence[PendingMigration]) -> None:
+        for migration in migrations:
+            request = pb.ServesRequest(
+                shard=migration.move.shard,
+                epoch=migration.epoch,
+                gid=target.gid,
+                joined=target.joined,
+                attempt=self._found.first_attempts.get(migration.id, 0),
+                frozen=True,
+                restart=True,
+            )
+            body = await self.peers.call(
+                target.gid, target.addresses, "shard.serves", request.SerializeToString()
+            )
+            if body is None:
+                return  # Each further call to a silent group would take another timeout.
+            self._record_reply(migration, pb.ServesReply.FromString(body))
+
+    def _record_reply(self, migration: PendingMigration, reply: pb.ServesReply) -> None:
+        found = self._found
+        if reply.yes:
+            found.refuted.add(migration.id)
+        elif reply.HasField("restarted"):
+            if reply.restarted:
+                found.confirmed.add(migration.id)
+        else:
+            # An older target ignores `restart`. But its leader abandons a stalled copy for a frozen source.
+            first_attempt = found.first_attempts.setdefault(migration.id, reply.attempt)
+            if reply.given_up or reply.attempt > first_attempt:
+                found.confirmed.add(migration.id)
+            self.peers.try_another(migration.target.gid, migration.target.addresses)
+
+    # ---- Step 2: skip what others have completed
+
+    async def _find_copies(self, config: Config) -> ForeignCopies:
+        targets = {each.target.gid: each.target for each in self._project().outgoing}  # Some may have left.
+        others = [group for gid, group in (targets | config.groups).items() if gid != self.machine.gid]
+        statuses = await poll_groups(self.dialer, others)
+        return ForeignCopies(statuses.values(), config)
+
+    async def _skip_superseded_migrations(self, copies: ForeignCopies) -> None:
+        """Take the remaining steps of these migrations without any data. Each may begin a queued one."""
+        has_advanced = True
+        while has_advanced:
+            has_advanced = False
+            for descriptor in self._held_back():
+                if descriptor.peer is not None and copies.supersede(descriptor):
+                    has_advanced |= await self._skip_step(descriptor)
+
+    async def _skip_step(self, descriptor: ShardDescriptor) -> bool:
+        shard, epoch = descriptor.shard, descriptor.epoch
+        if descriptor.state is State.PULLING:
+            step = commands.empty(shard, epoch)
+        elif descriptor.state is State.LENDING:
+            step = commands.freeze(shard, epoch, descriptor.attempt)
+        else:
+            step = commands.release(shard, epoch)
+        # The state machine may serve an empty shard between these steps, which no client must see.
+        self.gate.admits_clients = False
+        return bool(await self.replica.propose(step))
+
+    # ---- Step 3: open the gate
+
+    async def _narrow_doubts(self, copies: ForeignCopies, misassigned: Sequence[Span]) -> None:
+        found, gate = self._found, self.gate
+        projection, held_back = self._project(), self._held_back()
+        unconfirmed = self._unconfirmed(projection)
+        contested = [
+            (each.start, each.end) for each in held_back if each.halted_for or copies.compete_with(each)
+        ]
+        disputed = KeyRanges.of([*misassigned, *contested])
+        doubted = KeyRanges.of([*disputed, *((each.move.start, each.move.end) for each in unconfirmed)])
+
+        for descriptor in held_back:
+            await self._freeze_or_thaw(descriptor, doubted.overlaps(descriptor.start, descriptor.end))
+
+        gate.doubted_keys = doubted
+        gate.doubted_arrivals = set(arrivals_before(projection, unconfirmed, disputed))
+        gate.admits_clients = not any(descriptor.serves for descriptor in self._held_back())
+        found.awaited_groups = sorted({each.target.gid for each in unconfirmed if each.id not in found.refuted})
+        found.needs_reassignment = bool(disputed) or any(each.id in found.refuted for each in unconfirmed)
+
+    async def _freeze_or_thaw(self, descriptor: ShardDescriptor, is_doubted: bool) -> None:
+        shard, epoch, attempt = descriptor.shard, descriptor.epoch, descriptor.attempt
+        if is_doubted and descriptor.state is State.LENDING:
+            await self.replica.propose(commands.freeze(shard, epoch, attempt))
+        elif not is_doubted and descriptor.state is State.FROZEN and (shard, epoch) in self._found.confirmed:
+            # The target has no copy, and has had no chunk since. It adopts this attempt at its next pull.
+            await self.replica.propose(commands.thaw(shard, epoch, attempt + 1))
