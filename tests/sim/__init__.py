@@ -44,6 +44,7 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     grpc_callers.py        gRPC callers that retry
     lateness.py            how late keys expire
     lock_order.py          the order of the waiters for a lock
+    disaster_soak.py       recoveries and losses in the middle of changes of the map
     lost_groups.py         groups and controllers that lose all their disks
     slow_sweep.py          what clients see when parts are slow
     snapshotting.py        read snapshots

@@ -43,6 +43,8 @@ class Workload:
         self.history: list[Operation] = []
         self.unknown = 0
         self.pause_factor = 1.0  # This factor scales the pauses between calls.
+        # Further errors that the scenario allows. They must mean that the operation was not executed.
+        self.rejections: tuple[type[ShardKVError], ...] = ()
         self._stop = False
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -129,7 +131,7 @@ class Workload:
             self.unknown += 1
             self.history.append(Operation(kind, key, argument, None, called))
             return
-        except (DeadlineExceeded, Unavailable, OutOfSpace):
+        except (DeadlineExceeded, Unavailable, OutOfSpace, *self.rejections):
             return  # The operation was certainly not executed.
         self._record(kind, key, argument, result, called)
 

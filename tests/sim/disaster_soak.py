@@ -1,0 +1,282 @@
+"""Simulates disasters in the middle of moves, splits, merges, leaves and transactions.
+
+Run it with `python -m tests.sim.disaster_soak`. While the map keeps changing, replicas fall behind. Then some
+groups, the controllers or all of them are recovered from those replicas, or lose all their disks. Other groups
+may be silent meanwhile. An operator follows the advice of `status`, and a second disaster may follow, also
+before the first is repaired. The checks are:
+
+- No two groups ever serve a key (`checks/invariants.py`).
+- Only the writes that all survivors lacked are lost (`workloads/survival.py`).
+- From the last disaster on, clerks and the gRPC callers of every group are linearizable.
+- The advice ends every problem, `put-back` brings back the archived keys, and a new backup succeeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from contextlib import nullcontext, suppress
+from random import Random
+from unittest import mock
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.creation.create import Backup
+from shardkv.client.errors import Busy
+from shardkv.server.migration.options import MigrationOptions
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.wire.kv.features import AUTOMATIC_LEVEL
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.backup.in_memory import InMemory
+from tests.check.linearizability import Operation
+from tests.cluster.grpc_world import FrontEnd, RpcFailure, service_at
+from tests.doubles import inline
+from tests.sim import loop
+from tests.sim.backups.writers import true_ms
+from tests.sim.faults.disasters import Operator, Survivor, state_on
+from tests.sim.loop import world_time
+from tests.sim.nodes.machine import older_release
+from tests.sim.processes import CONTROLLER, Settings
+from tests.sim.seeds import run_seeds, seed_parser, seed_range
+from tests.sim.workloads.mixed import Workload
+from tests.sim.workloads.survival import KEYS, Survival
+from tests.sim.world import World
+
+GROUPS = (1, 2, 3)
+ARCHIVED_KEYS = [key + b"/archived" for key in KEYS[::3]]  # Nobody changes these, so `put-back` restores all.
+CALL_SECONDS = 1.0
+LIMIT_SECONDS = 1000.0
+
+
+class Scenario:
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.rng = rng = Random(seed)
+        self.settings = Settings(
+            controllers=3 if seed % 10 == 9 else 1,
+            replicas=3 if seed % 5 == 4 else 1,
+            shards=rng.choice([2, 3, 4]),
+            compact_bytes=rng.choice([5000, 1 << 20]),
+            migration=MigrationOptions(chunk_bytes=rng.choice([600, 2000]), freeze_items=rng.choice([2, 100])),
+            preflight=rng.random() < 0.5,  # Without it, the requests are as if forced.
+        )
+        self.survival, self.work = Survival(rng), Workload(seed, is_alone=False)
+        self.lost: set[int] = set()
+        self.store = InMemory()
+        self.archiver: Archiver | None = None
+        self.counts = Counter[str]()
+
+    async def run(self) -> Counter[str]:
+        world = self.world = World(self.seed, self.settings)
+        self.operator = Operator(world, self.lost)
+        try:
+            await self._run()
+        finally:
+            world.check_failures()  # A failure inside a replica is the better explanation.
+        return self.counts + self.operator.counts
+
+    async def _run(self) -> None:
+        world, rng = self.world, self.rng
+        await self._found_cluster()
+        self.clerk = world.clerk(CALL_SECONDS)
+        for _ in range(2):
+            self.survival.start(self.clerk)
+        if self.archiver is None and rng.random() < 0.3:  # `--before-loss` undoes only the latest disaster.
+            await self._disaster(is_last=False)
+            if rng.random() < 0.6:
+                await self.operator.repair()
+        await self._disaster(is_last=True)
+        await self.operator.repair()
+        await self._change_map()
+        await self.operator.repair()
+        await self._verify()
+        await world.close()
+
+    async def _found_cluster(self) -> None:
+        world, rng = self.world, self.rng
+        await world.start_all()
+        with older_release(AUTOMATIC_LEVEL) if rng.random() < 0.3 else nullcontext():
+            await world.join(*GROUPS)
+            await world.settle()
+            await world.wait_for_levels()
+        clerk = world.clerk()
+        await self.survival.fill(clerk)
+        rate = rng.choice([3000, 10_000, 100_000])
+        await world.controller.admin(ctl.AdminRequest(set_move_rate={"bytes_per_second": rate}), 10.0)
+        if self.seed % 4 == 3:
+            await self._back_up()
+            self.archiver = Archiver(world.controller, world._dialer, self.store, true_ms)
+            await self.archiver.start()
+            await asyncio.gather(*(clerk.put(key, "archived") for key in ARCHIVED_KEYS))
+            await asyncio.sleep(4.0)  # The archive dates a write only as exactly as the clocks agree.
+            await self.archiver.run_round()
+
+    async def _back_up(self) -> None:
+        await Backup(self.world.controller, self.world._dialer, self.store, self.rng).create()
+
+    # ---- A disaster
+
+    async def _disaster(self, is_last: bool) -> None:
+        world, rng = self.world, self.rng
+        alive = [gid for gid in GROUPS if gid not in self.lost]
+        struck = rng.sample([CONTROLLER, *alive], rng.choice([1, 1, 2, 2, len(alive), len(alive) + 1]))
+        # At least two groups keep their disks, so that the keys have somewhere to go.
+        wiped = struck[:1] if rng.random() < 0.3 and not self.lost else []
+        survivors = await self._fall_behind([gid for gid in struck if gid not in wiped])
+        silent = [gid for gid in alive if gid not in struck and rng.random() < 0.4]
+
+        for gid in wiped:
+            world.wipe_group(gid)
+        self.lost.update(set(wiped) - {CONTROLLER})
+        for survivor in survivors.values():
+            survivor.lose_others()
+        for process in [process for gid in silent for process in world.of(gid)]:
+            world.kill(process)
+        await self._excuse_losses()
+        self.counts.update(
+            {"recoveries": len(survivors), "lost Raft groups": len(wiped), "silent": len(silent)}
+        )
+        if is_last:
+            self._start_checked_callers()
+
+        if CONTROLLER in wiped:
+            await self._start(CONTROLLER)
+        for survivor in survivors.values():
+            await asyncio.sleep(rng.choice([0.1, 0.1, 1.0]))
+            await survivor.recover()
+        if silent:
+            await asyncio.sleep(rng.uniform(0, 3.0))
+            await self.operator.follow_advice()
+            await asyncio.sleep(rng.uniform(0, 3.0))
+        for gid in silent:
+            await self._start(gid)
+
+    async def _start(self, gid: int) -> None:
+        for process in self.world.of(gid):
+            await self.world.start(process)
+
+    async def _fall_behind(self, gids: list[int]) -> dict[int, Survivor]:
+        """Change the map, while one replica of each of these groups stops at a moment of its own."""
+        rng, survivors = self.rng, {}
+        steps = [*gids, *[None] * rng.randint(1, 6)]
+        rng.shuffle(steps)
+        self.survival.pause_seconds = 0.05
+        for gid in steps:
+            if gid is None:
+                await self._change_map()
+            else:
+                self.world.note(f"the survivor of group {gid} stops")
+                survivors[gid] = Survivor(self.world, gid)
+            await asyncio.sleep(rng.uniform(0, rng.choice([0.02, 0.3, 1.0])))
+            if self.archiver is not None and rng.random() < 0.7:
+                await self.archiver.run_round()
+        self.survival.pause_seconds = 1.0
+        return survivors
+
+    async def _change_map(self) -> None:
+        """Request one change, and do not wait for the groups."""
+        world, rng = self.world, self.rng
+        with suppress(AdminRefused, ControllerUnavailable):
+            config = await world.controller.query(None, 3.0)
+            key = rng.choice(KEYS[: rng.choice([8, len(KEYS)])])  # Changes of the same keys make chains.
+            shard = config.lookup(key)
+            gid = rng.choice([gid for gid in GROUPS if gid not in {shard.gid, *self.lost}])
+            kind = rng.choice(["move", "move", "move", "split", "merge", "leave"])
+            world.note(f"configuration {config.num + 1}: {kind}, {shard}, {key}, group {gid}")
+            if gid not in config.groups:
+                await world.join(gid, timeout=3.0)
+            elif kind == "move":
+                await world.move(shard.id, gid, 3.0)
+            elif kind == "split":
+                await world.split(shard.id, key, 3.0, force=True)
+            elif kind == "merge":
+                await world.merge(shard.id, 3.0, force=True)
+            elif len(config.groups) == len(GROUPS):
+                await world.leave(shard.gid, timeout=3.0)
+
+    async def _excuse_losses(self) -> None:
+        """Tell the model what has survived. All of it is captured before the first pause."""
+        writes = list(self.survival.writes)
+        processes = [each for each in self.world.processes.values() if each.gid not in (CONTROLLER, *self.lost)]
+        disks = [(each.disk.copy(), each.gid) for each in processes]
+        states = [await state_on(disk, gid) for disk, gid in disks]
+        newest = {state.gid: state for state in sorted(states, key=lambda state: state.applied.index)}
+        self.survival.excuse(writes, newest.values())
+        for state in newest.values():
+            descriptors = state.ownership.descriptors.values()
+            self.counts.update(f"struck while {each.state.name}" for each in descriptors if each.peer)
+            self.counts.update(
+                f"struck before {event.event.name}" for each in descriptors for event in each.queue
+            )
+            self.counts["struck with participants"] += bool(state.participants.by_shard)
+
+    # ---- Checks
+
+    def _start_checked_callers(self) -> None:
+        self.work.pause_factor = 30.0
+        self.work.rejections = (Busy,)  # This is the reply of a recovered group that has yet to open.
+        self.work.start(self.clerk)
+        self.work.start(self.world.clerk(CALL_SECONDS))
+        self._grpc_caller = asyncio.create_task(self._call_grpc())
+
+    async def _call_grpc(self) -> None:
+        front_ends = {}
+        while True:
+            await asyncio.sleep(self.rng.uniform(0, 0.6))
+            process = self.rng.choice(list(self.world.processes.values()))
+            if process.gid == CONTROLLER or process.server is None:
+                continue
+            if process.server not in front_ends:
+                front_ends[process.server] = FrontEnd(service_at(self.world, process.group, process.address))
+            with suppress(RpcFailure):
+                await self._get_and_put(front_ends[process.server], self.rng.choice(self.work.keys))
+
+    async def _get_and_put(self, front_end: FrontEnd, key: bytes) -> None:
+        history, called = self.work.history, world_time()
+        reply = await front_end.call("Get", pb.GetRequest(key=key), CALL_SECONDS)
+        history.append(Operation("get", key, None, reply.value or None, called, world_time()))
+        position, called = len(history), world_time()
+        value = b"grpc.%d;" % position
+        history.append(Operation("put", key, value, None, called))  # Its outcome is unknown until the reply.
+        await front_end.call("Put", pb.PutRequest(key=key, value=value), CALL_SECONDS)
+        history[position] = Operation("put", key, value, None, called, world_time())
+
+    async def _verify(self) -> None:
+        world, clerk = self.world, self.world.clerk(20.0)
+        assert not self._grpc_caller.done(), self._grpc_caller.exception()
+        await asyncio.gather(cancel_and_wait(self._grpc_caller), self.work.stop(), self.survival.stop())
+        await world.decide_all(20.0)
+        await self.survival.verify(clerk)
+        await self.work.read_all(clerk)
+        await self.clerk.multi_get(KEYS, timeout=20.0)  # A clerk from before the disasters finds all keys.
+        self.counts["operations checked"] = self.work.verify() + len(self.survival.writes)
+        world.compare_replicas()
+        if self.archiver is None:
+            return
+        if not all((await clerk.multi_get(ARCHIVED_KEYS)).values()):
+            done = await self.operator.type("backup", "put-back", "URL", "--before-loss")
+            assert all((await clerk.multi_get(ARCHIVED_KEYS)).values()), done.output
+            self.counts["repairs by put-back"] += 1
+        await self._back_up()
+
+
+def run_seed(seed: int) -> Counter[str]:
+    """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
+    scenario = Scenario(seed)
+    with (
+        loop.logging_disabled(),
+        mock.patch.object(asyncio, "to_thread", inline),
+        mock.patch("shardkv.cli.commands.backup.open_given_store", return_value=scenario.store),
+        # Small shards then take a while to copy.
+        mock.patch("shardkv.shardctrler.balance.state.MIN_MOVE_RATE", 1),
+    ):
+        return loop.run(scenario.run(), limit=LIMIT_SECONDS)
+
+
+if __name__ == "__main__":
+    parser = seed_parser(default_seeds=200)
+    parser.add_argument("--workers", type=int, help="run the seeds in this many processes")
+    options = parser.parse_args()
+    sys.exit(run_seeds(run_seed, seed_range(options), workers=options.workers))
