@@ -1,11 +1,10 @@
-"""Bugs in the recovery of groups. Version 0.11 has the first four."""
+"""The bugs that version 0.11 has in the recovery of groups."""
 
 from __future__ import annotations
 
 import pytest
 
 from shardkv.server.migration.service import MigrationService
-from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler.recovery import loss, reassignment
 
@@ -31,7 +30,3 @@ def a_target_waits_for_a_deleted_shard(patch: pytest.MonkeyPatch) -> None:
 def a_loss_ignores_silent_departed_groups(patch: pytest.MonkeyPatch) -> None:
     original = loss.possible_holders
     patch.setattr(loss, "possible_holders", lambda history, lost, found, _: original(history, lost, found, ()))
-
-
-def a_recovered_target_forgets_that_it_may_have_passed_the_shard_on(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RecoveryGate, "may_have_passed_on", lambda self, shard, epoch: False)

@@ -18,6 +18,7 @@ import sys
 from collections import Counter
 from contextlib import nullcontext, suppress
 from random import Random
+from typing import NamedTuple
 from unittest import mock
 
 from shardkv import shardkv_pb2 as pb
@@ -25,8 +26,8 @@ from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
 from shardkv.client.errors import Busy
 from shardkv.server.migration.options import MigrationOptions
-from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.in_memory import InMemory
@@ -48,6 +49,12 @@ GROUPS = (1, 2, 3)
 ARCHIVED_KEYS = [key + b"/archived" for key in KEYS[::3]]  # Nobody changes these, so `put-back` restores all.
 CALL_SECONDS = 1.0
 LIMIT_SECONDS = 1000.0
+
+
+class Victims(NamedTuple):
+    survivors: dict[int, Survivor]  # These groups are recovered.
+    wiped: list[int]
+    silent: list[int]
 
 
 class Scenario:
@@ -103,8 +110,7 @@ class Scenario:
             await world.wait_for_levels()
         clerk = world.clerk()
         await self.survival.fill(clerk)
-        rate = rng.choice([3000, 10_000, 100_000])
-        await world.controller.admin(ctl.AdminRequest(set_move_rate={"bytes_per_second": rate}), 10.0)
+        self._delay_pulls(rng.choice([0, 0.03, 0.1]))
         if self.seed % 4 == 3:
             await self._back_up()
             self.archiver = Archiver(world.controller, world._dialer, self.store, true_ms)
@@ -113,6 +119,17 @@ class Scenario:
             await asyncio.sleep(4.0)  # The archive dates a write only as exactly as the clocks agree.
             await self.archiver.run_round()
 
+    def _delay_pulls(self, seconds: float) -> None:
+        """Let our small shards take a while to copy."""
+        call = self.world.network.call
+
+        async def delayed(source: str, target: str, method: str, *arguments: object) -> bytes:
+            if method == "shard.pull":
+                await asyncio.sleep(self.rng.uniform(0, seconds))
+            return await call(source, target, method, *arguments)
+
+        self.world.network.call = delayed
+
     async def _back_up(self) -> None:
         await Backup(self.world.controller, self.world._dialer, self.store, self.rng).create()
 
@@ -120,12 +137,11 @@ class Scenario:
 
     async def _disaster(self, is_last: bool) -> None:
         world, rng = self.world, self.rng
-        alive = [gid for gid in GROUPS if gid not in self.lost]
-        struck = rng.sample([CONTROLLER, *alive], rng.choice([1, 1, 2, 2, len(alive), len(alive) + 1]))
-        # At least two groups keep their disks, so that the keys have somewhere to go.
-        wiped = struck[:1] if rng.random() < 0.3 and not self.lost else []
-        survivors = await self._fall_behind([gid for gid in struck if gid not in wiped])
-        silent = [gid for gid in alive if gid not in struck and rng.random() < 0.4]
+        is_aimed = not self.counts and self.seed % 3 == 0  # Only the first disaster finds a quiet cluster.
+        self.survival.pause_seconds = 0.05
+        survivors, wiped, silent = await (self._aim_at_migration() if is_aimed else self._choose_victims())
+        self.survival.pause_seconds = 1.0
+        struck = [*survivors, *wiped]
 
         for gid in wiped:
             world.wipe_group(gid)
@@ -148,32 +164,83 @@ class Scenario:
             await survivor.recover()
         if silent:
             await asyncio.sleep(rng.uniform(0, 3.0))
-            await self.operator.follow_advice()
+            if await self._are_known(silent, struck):
+                await self.operator.follow_advice()
             await asyncio.sleep(rng.uniform(0, 3.0))
         for gid in silent:
             await self._start(gid)
 
+    async def _are_known(self, silent: list[int], struck: list[int]) -> bool:
+        """Whether the controllers know that these groups take part.
+
+        Otherwise `rebuild-map` may not find out, so the manual has the operator start all groups before it.
+        """
+        return CONTROLLER not in struck or set(silent) <= (await self.world.config()).groups.keys()
+
     async def _start(self, gid: int) -> None:
         for process in self.world.of(gid):
             await self.world.start(process)
+
+    async def _choose_victims(self) -> Victims:
+        """Strike any groups, after any changes of the map."""
+        rng = self.rng
+        alive = [gid for gid in GROUPS if gid not in self.lost]
+        struck = rng.sample([CONTROLLER, *alive], rng.choice([1, 1, 2, 2, len(alive), len(alive) + 1]))
+        # At least two groups keep their disks, so that the keys have somewhere to go.
+        wiped = struck[:1] if rng.random() < 0.3 and not self.lost else []
+        survivors = await self._fall_behind([gid for gid in struck if gid not in wiped])
+        return Victims(survivors, wiped, [gid for gid in alive if gid not in struck and rng.random() < 0.4])
+
+    async def _aim_at_migration(self) -> Victims:
+        """Strike one end of a migration in a chosen phase, which `_choose_victims` seldom hits."""
+        world, rng = self.world, self.rng
+        shard = rng.choice((await world.config()).in_order)
+        survivors = {CONTROLLER: Survivor(world, CONTROLLER)} if rng.random() < 0.2 else {}
+        if rng.random() < 0.5:
+            await world.leave(shard.gid, force=True)
+        else:
+            await world.move(shard.id, rng.choice([gid for gid in GROUPS if gid != shard.gid]))
+        target = (await world.config()).by_id[shard.id].gid
+        victim, other = rng.sample([shard.gid, target], 2)
+        is_wiped = rng.random() < 0.35
+        if not is_wiped:
+            await asyncio.sleep(rng.choice([0, 0.05]))
+            survivors[victim] = Survivor(world, victim)
+        self.survival.pause_seconds = 0.01
+        keys = list(filter(shard.contains, KEYS))
+        goal = rng.choice([Cursor(DATA, b"d" + keys[len(keys) // 2]), Cursor(JOURNAL, b"", 1), None])
+        descriptors = (await world.leader(target)).group.machine.ownership.descriptors
+        while not (copy := descriptors.get(shard.id)) or not (copy.serves or (goal and copy.cursor >= goal)):
+            await asyncio.sleep(0.002)
+        await asyncio.sleep(0 if goal else rng.uniform(0, 0.1))
+        return Victims(survivors, [victim] if is_wiped else [], [other] if rng.random() < 0.6 else [])
 
     async def _fall_behind(self, gids: list[int]) -> dict[int, Survivor]:
         """Change the map, while one replica of each of these groups stops at a moment of its own."""
         rng, survivors = self.rng, {}
         steps = [*gids, *[None] * rng.randint(1, 6)]
         rng.shuffle(steps)
-        self.survival.pause_seconds = 0.05
         for gid in steps:
             if gid is None:
                 await self._change_map()
             else:
                 self.world.note(f"the survivor of group {gid} stops")
                 survivors[gid] = Survivor(self.world, gid)
-            await asyncio.sleep(rng.uniform(0, rng.choice([0.02, 0.3, 1.0])))
+            await self._pause()
             if self.archiver is not None and rng.random() < 0.7:
                 await self.archiver.run_round()
-        self.survival.pause_seconds = 1.0
         return survivors
+
+    async def _pause(self) -> None:
+        """Wait for a while, or until a shard is frozen, which is too short a phase to be hit by chance."""
+        rng = self.rng
+        deadline = world_time() + rng.uniform(0, rng.choice([0.02, 0.3, 1.0, 2.0]))
+        ends_at_freeze = rng.random() < 0.4
+        groups = [each.group for each in self.world.processes.values() if each.gid and each.server]
+        while world_time() < deadline:
+            await asyncio.sleep(0.003 if ends_at_freeze else deadline - world_time() + 0.001)
+            if any(any(group.machine.ownership.in_state(State.FROZEN)) for group in groups):
+                return
 
     async def _change_map(self) -> None:
         """Request one change, and do not wait for the groups."""
@@ -183,7 +250,7 @@ class Scenario:
             key = rng.choice(KEYS[: rng.choice([8, len(KEYS)])])  # Changes of the same keys make chains.
             shard = config.lookup(key)
             gid = rng.choice([gid for gid in GROUPS if gid not in {shard.gid, *self.lost}])
-            kind = rng.choice(["move", "move", "move", "split", "merge", "leave"])
+            kind = rng.choice(["move", "move", "move", "split", "merge", "merge", "leave", "leave"])
             world.note(f"configuration {config.num + 1}: {kind}, {shard}, {key}, group {gid}")
             if gid not in config.groups:
                 await world.join(gid, timeout=3.0)
@@ -192,6 +259,9 @@ class Scenario:
             elif kind == "split":
                 await world.split(shard.id, key, 3.0, force=True)
             elif kind == "merge":
+                right = config.right_neighbour(shard)
+                if right is not None and right.gid != shard.gid:
+                    await world.move(right.id, shard.gid, 3.0)
                 await world.merge(shard.id, 3.0, force=True)
             elif len(config.groups) == len(GROUPS):
                 await world.leave(shard.gid, timeout=3.0)
@@ -269,8 +339,6 @@ def run_seed(seed: int) -> Counter[str]:
         loop.logging_disabled(),
         mock.patch.object(asyncio, "to_thread", inline),
         mock.patch("shardkv.cli.commands.backup.open_given_store", return_value=scenario.store),
-        # Small shards then take a while to copy.
-        mock.patch("shardkv.shardctrler.balance.state.MIN_MOVE_RATE", 1),
     ):
         return loop.run(scenario.run(), limit=LIMIT_SECONDS)
 

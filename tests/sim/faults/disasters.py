@@ -49,9 +49,10 @@ class Survivor:
         survivor.disk, survivor.promises = self.disk, DurabilityChecker(self.disk)
         world.invariants.forget(survivor.gid)
 
-    async def recover(self) -> None:
+    async def recover(self, wall_ms: int | None = None) -> None:
+        """By default, the operator's clock is right."""
         self.lose_others()
-        await self._world.recover(self._process, true_ms())
+        await self._world.recover(self._process, true_ms() if wall_ms is None else wall_ms)
 
 
 async def state_on(disk: SimDisk, gid: int) -> ShardMachine:
