@@ -56,7 +56,7 @@ class ShardStatus(Document):
     state: str = ""  # The name of an `ownership.State`, RESTORING or RECOVERING.
     restoring: str = ""  # The name of the restore lock.
     epoch: int = 0
-    # The boundaries with which the group serves the shard, in hex. Servers before 0.11 send none.
+    # The boundaries of a served or frozen shard, in hex. Servers before 0.11 send none.
     start: HexBytes = ""
     end: HexBytes = ""
     waiting: int = 0  # The number of map changes and session copies that are pending for the shard.
@@ -339,6 +339,7 @@ class RecoveryStatus(Document):
     awaited_groups: list[int] = []  # These may have taken shards, and have not said yet whether they have.
     needs_reassignment: bool = False  # Only `admin rebuild-map` can end the disagreement.
     shards: list[int] = []  # The shards that are held back meanwhile.
+    serves_nothing: bool = False  # The group's other shards are closed to clients too.
 
 
 class Undecided(Document):

@@ -129,6 +129,12 @@ class _LossPlan:
     def check_unbroken(self) -> None:
         """Raises AdminRejection if the plan needs a reassignment."""
         for migration in self._broken:
+            if migration.source.gid not in self._config.groups:
+                raise AdminRejection(
+                    RejectionCode.UNSAFE,
+                    f"{_situation(migration)}, but has left since: let it join again first "
+                    "(`shardkv admin join`)",
+                )
             raise AdminRejection(
                 RejectionCode.UNSAFE,
                 f"{_situation(migration)}, but was split, merged or moved on since: upgrade all groups to "
@@ -211,26 +217,21 @@ class _LossPlan:
             self.lost_ranges[move.shard] = move
 
     def _keep_at_source(self, migration: PendingMigration) -> None:
-        """Cancel a migration to a lost group. Raises AdminRejection if that is impossible."""
+        """Cancel a migration to a lost group, or leave it to a reassignment. Raises AdminRejection."""
         move, shard = migration.move, self._config.by_id.get(migration.move.shard)
         source, target = _route(move)
         later = [each for each in self._pending if each.epoch > migration.epoch and each.move.overlaps(move)]
         if shard is not None and later and later[0].returns(migration):
             self._cancelled.add(later[0])  # The source takes the shard back by itself.
             return
-        situation = _situation(migration)
-        if source.gid not in self._config.groups:
-            raise AdminRejection(
-                RejectionCode.UNSAFE,
-                f"{situation}, but has left since: let it join again first (`shardkv admin join`)",
-            )
+        has_left = source.gid not in self._config.groups
         is_whole = shard is not None and (shard.start, shard.end) == (move.start, move.end)
         is_moved_on = shard is None or shard.epoch != migration.epoch
-        if not is_whole or (is_moved_on and not self._is_only_copy(migration, later)):
+        if has_left or not is_whole or (is_moved_on and not self._is_only_copy(migration, later)):
             self._broken.append(migration)
             return
         if is_moved_on:
-            self._check_able_to_void([migration, *later], situation)
+            self._check_able_to_void([migration, *later], _situation(migration))
             self._voided.append(VoidedChain(move.shard, migration.epoch))
             self._cancelled.update(later)
         self._moves[move.shard] = replace(move, source=target, target=self._config.groups[source.gid])
@@ -346,7 +347,8 @@ class GroupLossRecovery:
             if holdings.level >= Feature.VOIDED_CHAINS.level and holdings.config_num >= config.num
         }
         plan = _LossPlan(config, lost, pending_migrations(found), able_to_void)
-        # A loss that changes nothing else may be what a reassignment was waiting for.
+        # Without a lost group, this is `rebuild-map`. That refuses if a departed group is silent, and advises
+        # declaring it lost. Such a loss has no effect of its own, so it makes the reassignment instead.
         disputed = () if plan.has_effect else disputed_keys(config, found)
         reassignment = plan.reassign(found, disputed, machine.next_shard)
         loss, lines = plan.request(), plan.lines() + reassignment.lines

@@ -5,7 +5,7 @@ chain may be broken: a group waits for a copy that no longer exists, or two grou
 reassignment does not mend the chain, but replaces it. It cancels all migrations, splits and merges of these
 keys, and makes a shard of each part of a copy that is the newest. Keys without any copy begin empty.
 
-No two groups serve a key afterwards, and no write after the plan is lost unless the plan says so:
+Among the groups that have replied, no two serve a key afterwards, and no write is lost unless the plan says so:
 
 - The keys are widened until no group has a shard or a queued event that lies partly among them.
 - Each group *halts* those shards in its log before the change is proposed. The plan is then made again, and
@@ -18,6 +18,7 @@ No two groups serve a key afterwards, and no write after the plan is lost unless
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count, groupby, pairwise
 from typing import NamedTuple
@@ -41,6 +42,10 @@ class _Copy(NamedTuple):
     def recency(self) -> tuple[int, bool]:
         """A later epoch is newer. Within an epoch, the target's copy is newer than the source's."""
         return self.shard.epoch, not self.shard.is_outgoing
+
+
+def _start_of(copy: _Copy) -> bytes:
+    return copy.shard.start
 
 
 class Reassignment:
@@ -75,8 +80,14 @@ class Reassignment:
         self.keys = KeyRanges.of(spans)
         if spans:
             _check_versions(found)
-        for span in spans:
-            self._assign(span)
+        copies = [
+            _Copy(holdings.group.gid, each) for holdings in found for each in holdings.held if each.is_complete
+        ]
+        copies.sort(key=_start_of)
+        for start, end in spans:
+            first = bisect_left(copies, start, key=_start_of)
+            after_last = bisect_left(copies, end, key=_start_of) if end else len(copies)
+            self._assign((start, end), copies[first:after_last])
         self.next_shard = next(self._new_ids)
         self.lines += [
             f"group {holdings.group.gid} needs feature level {Feature.REASSIGNMENTS.level} for this, and "
@@ -104,12 +115,14 @@ class Reassignment:
 
     def missing_halts(self) -> list[tuple[pb.Claim, pb.Halt]]:
         """The groups that must halt shards or raise their level before the change may be proposed."""
-        missing = []
+        upgrades, halts = [], []
         for holdings in self._involved():
-            shards = [each.shard for each in self._affected(holdings) if each.halted_for != self._num]
-            if shards or holdings.level < Feature.REASSIGNMENTS.level:
-                missing.append((holdings.group, pb.Halt(num=self._num, shards=shards)))
-        return missing
+            if holdings.level < Feature.REASSIGNMENTS.level:
+                upgrades.append((holdings.group, pb.Halt(num=self._num)))
+            if shards := [each.shard for each in self._affected(holdings) if each.halted_for != self._num]:
+                halts.append((holdings.group, pb.Halt(num=self._num, shards=shards)))
+        # The levels rise first, so that no shard is halted if one of them cannot.
+        return upgrades + halts
 
     def _affected(self, holdings: pb.Holdings) -> list[pb.HeldShard]:
         return [each for each in holdings.held if self.keys.overlaps(each.start, each.extent_end)]
@@ -118,14 +131,8 @@ class Reassignment:
         owners = {shard.gid for shard in self.shards}
         return [each for each in self._found if each.group.gid in owners or self._affected(each)]
 
-    def _assign(self, span: Span) -> None:
-        """Make the new shards of a range that no copy crosses."""
-        copies = [
-            _Copy(holdings.group.gid, each)
-            for holdings in self._found
-            for each in holdings.held
-            if each.is_complete and overlap(each.start, each.end, *span)
-        ]
+    def _assign(self, span: Span, copies: Sequence[_Copy]) -> None:
+        """Make the new shards of a range from the copies within it. No copy crosses its ends."""
 
         def best_copy(key: bytes) -> _Copy | None:
             candidates = [copy for copy in copies if inside(key, copy.shard.start, copy.shard.end)]
@@ -156,16 +163,19 @@ class Reassignment:
         sentences = [f"{_describe(shard)} stays at group {best.gid}, which still has it"]
         if not best.shard.is_served:
             sentences.append("Any later write at another group is LOST")
-            self.lost.append(shard)
+        discards_writes = False
         for copy in copies:
             if copy is best or not overlap(copy.shard.start, copy.shard.end, start, end):
                 continue
             if copy.shard.is_served or copy.recency > best.recency:
                 sentences.append(f"Group {copy.gid} DELETES its copy, and the writes that only it has are LOST")
-                self.discards_data = True
+                discards_writes = True
             else:
                 sentences.append(f"Group {copy.gid} deletes its older copy")
         self.lines.append(". ".join(dict.fromkeys(sentences)))
+        self.discards_data |= discards_writes
+        if discards_writes or not best.shard.is_served:
+            self.lost.append(shard)
 
     def _id_at(self, start: bytes) -> ShardId:
         """An id for a shard with this start. The groups rely on an id never getting another start."""

@@ -175,6 +175,7 @@ def _claimed_shards(
 ) -> tuple[list[Shard], list[Span]]:
     """The groups' shards once they have learned all pending migrations, and the keys on which they disagree."""
     owned = {gid: {shard.id: shard_from_pb(shard) for shard in each.shards} for gid, each in groups.items()}
+    claimed_keys = {gid: KeyRanges.of((each.start, each.end) for each in groups[gid].shards) for gid in groups}
     disputed = []
     for migration in pending:
         move, source, target = migration.move, migration.source.gid, migration.target.gid
@@ -185,7 +186,8 @@ def _claimed_shards(
                 disputed.append(span)  # The source lacks an earlier change of this shard.
         if target not in groups or migration.epoch > groups[target].config_num:
             at_target = owned.setdefault(target, {})
-            if target in groups and any(shard.overlaps(move) for shard in at_target.values()):
+            may_collide = target in groups and (move.shard in at_target or claimed_keys[target].overlaps(*span))
+            if may_collide and any(shard.overlaps(move) for shard in at_target.values()):
                 disputed.append(span)  # The target lacks the change in which it lost these keys.
             at_target[move.shard] = Shard(move.shard, move.start, move.end, target, migration.epoch, target)
     shards = [shard for of_group in owned.values() for shard in of_group.values()]

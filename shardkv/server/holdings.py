@@ -56,12 +56,11 @@ class HoldingsService(Service):
 
     def _add_recovery(self, reply: ctl.Holdings) -> None:
         self._replica.check_leader()  # Only the leader knows which shards are still in doubt.
-        recovery = self._tasks.reconciler.status()
-        blocked = set(recovery.shards) if recovery.needs_reassignment else set()
+        blocked = self._tasks.reconciler.blocked_keys
         reply.is_recovering = True
         for shard in reply.held:
             shard.is_served &= not self._tasks.gate.is_closed
-            shard.is_blocked |= shard.shard in blocked
+            shard.is_blocked |= blocked.overlaps(shard.start, shard.extent_end)
 
 
 def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -> ctl.Holdings:

@@ -8,6 +8,7 @@ including queued events. `shardctrler/recovery/reassignment.py` has the safety a
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 
 from shardkv.shardctrler.shard_map import Change, Shard, ShardId
@@ -60,15 +61,19 @@ def reassign(ownership: Ownership, change: Change) -> tuple[list[Effect], list[S
     shards = change.reassigned_shards
     own = [shard for shard in shards if shard.holder == ownership.gid]
     affected, busy = _affected(ownership, shards), busy_shards(ownership)
-    if any(each.halted_for != change.num or each.shard in busy for each in affected):
+    keys = KeyRanges.of((shard.start, shard.end) for shard in shards)
+    is_halted = all(each.halted_for == change.num and each.shard not in busy for each in affected)
+    is_covered = all(keys.covers(each.start, each.end) for each in affected if each.is_complete)
+    if not (is_halted and is_covered):
         _await_next_reassignment(ownership, affected, own, change.num)
         return [], []
     effects: list[Effect] = []
+    starts = [shard.start for shard in shards]
     for descriptor in affected:
         if descriptor.is_complete:
-            effects += _divide_copy(
-                ownership, descriptor, [each for each in shards if each.overlaps(descriptor)]
-            )
+            first = bisect_right(starts, descriptor.start) - 1
+            after_last = bisect_left(starts, descriptor.end) if descriptor.end else len(shards)
+            effects += _divide_copy(ownership, descriptor, shards[first:after_last])
         elif descriptor.state is State.PULLING:
             effects.append(DropShard(descriptor.shard, descriptor.start, descriptor.end))
     known = ownership.descriptors.keys() & set(change.reassigned)

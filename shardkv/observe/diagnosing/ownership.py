@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, lost_group_advice
 from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import RecoveryStatus, ReplicaStatus, ShardStatus, leader_among
 from shardkv.wire.util.key_text import range_arguments
 
@@ -61,7 +62,7 @@ def _lost_shard_problem(overview: Overview, gid: Gid, shard: ShardId, row: Shard
 def _recovery_problems(
     gid: Gid, recovery: RecoveryStatus, leaders: Mapping[Gid, ReplicaStatus]
 ) -> Iterator[Problem]:
-    shards = _name_shards(recovery.shards)
+    shards = "all its shards" if recovery.serves_nothing else _name_shards(recovery.shards)
     if recovery.awaits_map:
         text = (
             f"group {gid} was recovered, and serves nothing until it has compared its shards with the map. "
@@ -71,11 +72,18 @@ def _recovery_problems(
     for peer in recovery.awaited_groups:
         text = f"group {gid} was recovered, and holds back {shards} until group {peer} says what it has taken"
         is_running = peer in leaders and bool(leaders[peer].joined)
-        if is_running:
+        is_older = is_running and leaders[peer].knows_level < Feature.REASSIGNMENTS.level
+        if is_older:
+            advice = f"If this lasts, upgrade group {peer} to version {Feature.REASSIGNMENTS.release} or later"
+        elif is_running:
             advice = "If this lasts, see that group's problems, and check the network between the two"
         else:
             advice = f"Start group {peer}. If its disks are gone, {lost_group_advice(peer)}"
-        yield Problem(ProblemKind.RECOVERING, f"{text}. {advice}", facts=["peer", is_running])
+        yield Problem(
+            ProblemKind.RECOVERING,
+            f"{text}. {advice}",
+            facts=["peer", is_running, is_older, recovery.serves_nothing],
+        )
     if recovery.needs_reassignment:
         text = (
             f"group {gid} holds back {shards}, because the groups disagree on who owns the keys. Start every "

@@ -285,7 +285,8 @@ class LeaderTasks:
     async def _release(self, shard: int, epoch: int) -> None:
         """At the source: delete the frozen copy once the target serves, or serve again if it never will.
 
-        This acts only on replies that reflect committed entries of the target's log, and so remain true.
+        This acts only on replies that reflect committed entries of the target's log. They remain true unless
+        the target is recovered (`server/recovery/`).
         """
         backoff = self._options.backoff_seconds[0]
         while (descriptor := self._releasable(shard, epoch)) is not None:

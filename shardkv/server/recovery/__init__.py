@@ -47,7 +47,8 @@ The controllers:
 - "This incarnation has claimed that join." A claim is idempotent, so the group repeats it. A survivor that
   lacks even the incarnation is a new group, and the old one must be declared lost.
 - "It has learned this change, and has these shards." The group learns the changes again. If the controllers
-  have lost them too, `rebuild-map` reassigns the keys on which the groups disagree.
+  have lost them too, `rebuild-map` reassigns the keys on which the groups disagree. It waits for every group
+  that a survivor knows of. A group that none knows of must be running, because nothing else reveals it.
 - "It has halted these shards for a reassignment." The group halts them again, for another reassignment.
 - "It has this feature level." The group raises its level again before it learns a change that needs it.
 - "It no longer needs that departed group." The recovered group may wait for that one again, until an operator

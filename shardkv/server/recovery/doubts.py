@@ -7,20 +7,30 @@ from typing import NamedTuple
 
 from shardkv.server.recovery.gate import MigrationId
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
-from shardkv.shardctrler.shard_map import Config, Gid, overlap
+from shardkv.shardctrler.shard_map import Config, Gid
+from shardkv.shardctrler.whereabouts import STATES_WITH_DATA
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.projection import Projection
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.status import ReplicaStatus, Span
-
-# In these states of a status, a group has a complete copy, and reports its boundaries.
-COMPLETE_STATES = ("SERVING", "LENDING", "RESTORING", "RECOVERING")
 
 
 class _Copy(NamedTuple):
     span: Span
     # A later epoch is newer. Within an epoch, the target's copy (True) is newer than the source's.
     recency: tuple[int, bool]
+    is_served: bool
+
+
+def _copies_in(statuses: Iterable[ReplicaStatus], config: Config) -> Iterator[_Copy]:
+    for status in statuses:
+        for id, row in status.shards.items():
+            span, in_map = row.span, config.by_id.get(id)
+            is_as_in_map = status.config_num == config.num and not row.waiting and not row.peer
+            if span is None and in_map is not None and is_as_in_map:  # Older servers report no boundaries.
+                span = in_map.start, in_map.end
+            if span is not None and row.state in STATES_WITH_DATA:
+                yield _Copy(span, (row.epoch, not row.peer), row.is_served)
 
 
 class ForeignCopies:
@@ -30,30 +40,22 @@ class ForeignCopies:
     some group has newer data than ours stays true.
     """
 
-    def __init__(self, statuses: Iterable[ReplicaStatus], config: Config) -> None:
-        self._copies: list[_Copy] = []
-        served = []
-        for status in statuses:
-            for id, row in status.shards.items():
-                span, in_map = row.span, config.by_id.get(id)
-                is_as_in_map = status.config_num == config.num and not row.waiting and not row.peer
-                if span is None and in_map is not None and is_as_in_map:  # Older servers report no boundaries.
-                    span = in_map.start, in_map.end
-                if span is None or row.state not in COMPLETE_STATES:
-                    continue
-                self._copies.append(_Copy(span, (row.epoch, not row.peer)))
-                if row.is_served and status.is_leader:
-                    served.append(span)
-        self._served = KeyRanges.of(served)
+    def __init__(
+        self, statuses: Iterable[ReplicaStatus], leaders: Iterable[ReplicaStatus], config: Config
+    ) -> None:
+        """`statuses` are the latest ones, of any replica. `leaders` show what the groups serve."""
+        self._copies = list(_copies_in(statuses, config))
+        self._served = KeyRanges.of(copy.span for copy in _copies_in(leaders, config) if copy.is_served)
+        self._newer_than: dict[tuple[int, bool], KeyRanges] = {}  # Thousands of migrations may share an epoch.
 
     def supersede(self, descriptor: ShardDescriptor) -> bool:
         """Whether all keys of a migrating shard have already reached a later owner than this group."""
-        start, end = descriptor.start, descriptor.end
-        own_recency = (descriptor.epoch, descriptor.state is State.PULLING)
-        newer = [
-            copy.span for copy in self._copies if copy.recency > own_recency and overlap(*copy.span, start, end)
-        ]
-        return KeyRanges.of(newer).covers(start, end)
+        recency = (descriptor.epoch, descriptor.state is State.PULLING)
+        if recency not in self._newer_than:
+            self._newer_than[recency] = KeyRanges.of(
+                copy.span for copy in self._copies if copy.recency > recency
+            )
+        return self._newer_than[recency].covers(descriptor.start, descriptor.end)
 
     def compete_with(self, descriptor: ShardDescriptor) -> bool:
         """Whether another group serves keys of which this group has a complete copy."""
@@ -77,8 +79,10 @@ def arrivals_before(
 
     Only later migrations count. So two recovered groups never wait for each other's confirmation.
     """
+    doubted_after = {}
+    for epoch in {arrival.epoch for arrival in projection.incoming}:
+        leaving = [(each.move.start, each.move.end) for each in unconfirmed if each.epoch > epoch]
+        doubted_after[epoch] = KeyRanges.of([*disputed, *leaving])
     for arrival in projection.incoming:
-        move = arrival.move
-        leaves_again = any(each.epoch > arrival.epoch and each.move.overlaps(move) for each in unconfirmed)
-        if leaves_again or disputed.overlaps(move.start, move.end):
-            yield move.shard, arrival.epoch
+        if doubted_after[arrival.epoch].overlaps(arrival.move.start, arrival.move.end):
+            yield arrival.id

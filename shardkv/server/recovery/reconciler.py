@@ -6,7 +6,8 @@ works in rounds, until no key is in doubt:
 1. It asks the target of each outgoing migration to delete its partial copy, and to *confirm* that it has never
    installed the shard. From then on, only this group's new log can complete that migration.
 2. It skips the migrations whose keys have reached a later owner, and deletes its outdated copies of them.
-3. It freezes the outgoing shards that are still in doubt, and opens the gate for all others.
+3. It freezes the outgoing shards that are still in doubt, and opens the gate for all others. A shard that is
+   in doubt but not outgoing cannot be frozen, so it keeps the gate closed.
 
 Every step may be repeated, so a new leader simply begins again.
 """
@@ -20,6 +21,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.protocol.membership import majority
 from shardkv.raft.replica import Replica
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.peers import CALL_SECONDS, PeerClient
@@ -27,15 +29,16 @@ from shardkv.server.recovery.doubts import ForeignCopies, arrivals_before, diffe
 from shardkv.server.recovery.gate import MigrationId, RecoveryGate
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
-from shardkv.shardctrler.shard_map import Config, Gid, Group
+from shardkv.shardctrler.shard_map import Config, Gid, Group, ShardId
 from shardkv.shardctrler.whereabouts import poll_groups
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.projection import Projection
-from shardkv.wire.calls import Dialer
-from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.status import RecoveryStatus, Span
+from shardkv.wire.calls import Code, Dialer
+from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
+from shardkv.wire.rpc.retries import call_once
+from shardkv.wire.status import RecoveryStatus, ReplicaStatus, Span
 from shardkv.wire.util.backoff import next_delay
 
 log = logging.getLogger(__name__)
@@ -48,12 +51,14 @@ class _Findings:
     # The latest configuration when it began, or 0. The lost entries cannot have known any later migration.
     horizon: int = 0
     confirmed: set[MigrationId] = field(default_factory=set)
-    # These migrations will not be confirmed: the target has served the shard, or is lost and may have.
+    # These migrations will not be confirmed: the target has served the shard, or is gone and may have.
     refuted: set[MigrationId] = field(default_factory=set)
     # The attempt that the target of each migration has reported first, if it runs a release before 0.12.
     first_attempts: dict[MigrationId, int] = field(default_factory=dict)
+    # The last status of each other group's leader. A group that has served our keys may do so again.
+    leaders: dict[Gid, ReplicaStatus] = field(default_factory=dict)
     awaited_groups: list[Gid] = field(default_factory=list)
-    needs_reassignment: bool = False
+    blocked_keys: KeyRanges = NO_KEYS  # No reply of a target can end the doubt about these.
 
 
 @dataclass(eq=False)
@@ -74,11 +79,17 @@ class Reconciler:
         self._found = _Findings()
         self.gate.reset()
 
+    @property
+    def blocked_keys(self) -> KeyRanges:
+        """The keys that need a reassignment, unless a silent group turns out to have a newer copy."""
+        return self._found.blocked_keys
+
     def status(self) -> RecoveryStatus:
         return RecoveryStatus(
             awaits_map=not self._found.horizon,
             awaited_groups=self._found.awaited_groups,
-            needs_reassignment=self._found.needs_reassignment,
+            needs_reassignment=bool(self.blocked_keys),
+            serves_nothing=self.gate.is_closed,
             shards=sorted(descriptor.shard for descriptor in self._held_back()),
         )
 
@@ -105,7 +116,9 @@ class Reconciler:
         misassigned = [] if is_replaced else differences_from_map(self._project(), ownership.gid, config)
         if not self._found.horizon:
             # Controllers reject this call while their map may lack changes (`recovery/foreign_groups.py`).
-            await self.controller.changes(config.num, 0.0, CALL_SECONDS, limit=1)
+            newer = await self.controller.changes(config.num, 0.0, CALL_SECONDS, limit=1)
+            if newer and not is_replaced:
+                return  # The map may have been rebuilt during the call, with migrations that `config` lacks.
             await self._restart_incoming_copies()
             self._found.horizon = config.num
         await self._query_targets()
@@ -142,13 +155,15 @@ class Reconciler:
         if not unconfirmed:
             return
         lost_joins = await self.controller.lost_joins(CALL_SECONDS)
-        arrivals = self._project().incoming
+        arrivals = defaultdict[ShardId, list[PendingMigration]](list)
+        for arrival in self._project().incoming:
+            arrivals[arrival.move.shard].append(arrival)
         by_target = defaultdict[Group, list[PendingMigration]](list)
         for migration in unconfirmed:
             target = migration.target
             if (target.gid, target.joined) not in lost_joins:
                 by_target[target].append(migration)
-            elif any(arrival.returns(migration) for arrival in arrivals):
+            elif any(arrival.returns(migration) for arrival in arrivals[migration.move.shard]):
                 self._found.confirmed.add(migration.id)  # No other group has owned the shard since.
             else:
                 self._found.refuted.add(migration.id)
@@ -170,21 +185,30 @@ class Reconciler:
             )
             if body is None:
                 return  # Each further call to a silent group would take another timeout.
-            self._record_reply(migration, pb.ServesReply.FromString(body))
+            reply = pb.ServesReply.FromString(body)
+            if reply.yes or reply.other_group:
+                self._found.refuted.add(migration.id)
+            elif reply.restarted or reply.given_up:
+                self._found.confirmed.add(migration.id)
+            elif not reply.HasField("restarted"):
+                await self._query_older_target(migration, request)
 
-    def _record_reply(self, migration: PendingMigration, reply: pb.ServesReply) -> None:
-        found = self._found
-        if reply.yes:
-            found.refuted.add(migration.id)
-        elif reply.HasField("restarted"):
-            if reply.restarted:
-                found.confirmed.add(migration.id)
-        else:
-            # An older target ignores `restart`. But its leader abandons a stalled copy for a frozen source.
-            first_attempt = found.first_attempts.setdefault(migration.id, reply.attempt)
-            if reply.given_up or reply.attempt > first_attempt:
-                found.confirmed.add(migration.id)
-            self.peers.try_another(migration.target.gid, migration.target.addresses)
+    async def _query_older_target(self, migration: PendingMigration, request: pb.ServesRequest) -> None:
+        """A target before 0.12 ignores `restart`, but its leader abandons a stalled copy for a frozen source.
+
+        So a rise of its attempt confirms the migration. Any of its replicas may lag, so all are queried.
+        """
+        addresses, payload = migration.target.addresses, request.SerializeToString()
+        calls = [
+            call_once(self.dialer, address, "shard.serves", payload, CALL_SECONDS) for address in addresses
+        ]
+        bodies = [result.body for result in await asyncio.gather(*calls) if result.code is Code.OK]
+        replies = [pb.ServesReply.FromString(body) for body in bodies]
+        if len(replies) < majority(len(addresses)) or any(reply.yes for reply in replies):
+            return
+        attempt = max(reply.attempt for reply in replies)
+        if attempt > self._found.first_attempts.setdefault(migration.id, attempt):
+            self._found.confirmed.add(migration.id)
 
     # ---- Step 2: skip what others have completed
 
@@ -192,7 +216,9 @@ class Reconciler:
         targets = {each.target.gid: each.target for each in self._project().outgoing}  # Some may have left.
         others = [group for gid, group in (targets | config.groups).items() if gid != self.machine.gid]
         statuses = await poll_groups(self.dialer, others)
-        return ForeignCopies(statuses.values(), config)
+        known = self._found.leaders | {gid: status for gid, status in statuses.items() if status.is_leader}
+        self._found.leaders = {group.gid: known[group.gid] for group in others if group.gid in known}
+        return ForeignCopies(statuses.values(), self._found.leaders.values(), config)
 
     async def _skip_superseded_migrations(self, copies: ForeignCopies) -> None:
         """Take the remaining steps of these migrations without any data. Each may begin a queued one."""
@@ -234,7 +260,8 @@ class Reconciler:
         gate.doubted_arrivals = set(arrivals_before(projection, unconfirmed, disputed))
         gate.admits_clients = not any(descriptor.serves for descriptor in self._held_back())
         found.awaited_groups = sorted({each.target.gid for each in unconfirmed if each.id not in found.refuted})
-        found.needs_reassignment = bool(disputed) or any(each.id in found.refuted for each in unconfirmed)
+        refuted = [(each.move.start, each.move.end) for each in unconfirmed if each.id in found.refuted]
+        found.blocked_keys = KeyRanges.of([*disputed, *refuted])
 
     async def _freeze_or_thaw(self, descriptor: ShardDescriptor, is_doubted: bool) -> None:
         shard, epoch, attempt = descriptor.shard, descriptor.epoch, descriptor.attempt

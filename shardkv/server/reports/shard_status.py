@@ -50,9 +50,9 @@ class ShardStatusService(Service):
 
     def _add_boundaries(self, rows: Mapping[int, ShardStatus]) -> None:
         descriptors = self._machine.ownership.descriptors
-        served = [descriptors[shard] for shard in rows if descriptors[shard].serves]
-        if sum(len(each.start) + len(each.end) for each in served) <= MAX_BOUNDARY_BYTES:
-            for each in served:
+        copies = [descriptors[shard] for shard in rows if descriptors[shard].is_complete]
+        if sum(len(each.start) + len(each.end) for each in copies) <= MAX_BOUNDARY_BYTES:
+            for each in copies:
                 rows[each.shard].start, rows[each.shard].end = each.start.hex(), each.end.hex()
 
     async def stop(self) -> None:

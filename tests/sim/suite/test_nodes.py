@@ -396,7 +396,9 @@ async def test_a_departed_group_joins_again_when_the_target_of_its_shards_is_los
     world.invariants.forget(target)
     await world.leave(source, force=True)
     await asyncio.sleep(3)
-    assert "let it join again" in (await world.controller.rebuild((), True, "", 10, [target]))["refused"]
+    # Groups of version 0.11 cannot reassign the shard, so they need the join.
+    with mock.patch("shardkv.shardctrler.recovery.loss.can_reassign", return_value=False):
+        assert "let it join again" in (await world.controller.rebuild((), True, "", 10, [target]))["refused"]
     with pytest.raises(AdminRefused, match=f"group {source} runs at"):
         await join(source, ["a:1"])
     await join(source, before.groups[source].addresses)
