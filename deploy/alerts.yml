@@ -37,9 +37,16 @@ groups:
         annotations:
           summary: "some keys cannot be read or written"
           do: "`shardkv status` says why, and what to do."
+      - alert: ShardkvTwoOwners
+        # The controllers have confirmed this before they report it, and each further write may be lost.
+        expr: max by (job) (shardkv_problems{kind="two_owners"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "two groups serve the same keys, so each lacks the other's writes"
+          do: "`shardkv status` names the keys. `shardkv admin rebuild-map --data-is-lost` previews the repair."
       - alert: ShardkvProblem
-        # An operator may have chosen to run without TLS or access control. Slow parts have their own alert.
-        expr: max by (job, kind) (shardkv_problems{kind!~"no_tls|no_access_control|slow_disk|slow_link"}) > 0
+        # An operator may have chosen to run without TLS or access control. The other kinds have their own alerts.
+        expr: max by (job, kind) (shardkv_problems{kind!~"no_tls|no_access_control|slow_disk|slow_link|two_owners"}) > 0
         for: 2m
         labels: {severity: warning}
         annotations:

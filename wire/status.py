@@ -541,6 +541,7 @@ class ReplicaStatus(Document):
     strangers: list[ForeignGroup] = []  # The groups that follow another shard map.
     departed: dict[int, list[str]] = {}  # The addresses of groups that have left.
     recently_departed: list[int] = []
+    running_departed: list[int] = []  # Those that still request changes of the map from this controller.
     departed_since_archive: list[int] = []  # See `shardctrler/nodes/retention.py::ArchiverRecord`.
     has_lost_groups: bool = False  # An admin has declared the data of a group lost.
     users_age_seconds: float = 0.0

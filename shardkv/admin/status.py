@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
+from shardkv.observe.collecting.double_owners import add_double_owners
 from shardkv.observe.collecting.overview import (
     Overview,
 )
@@ -23,7 +24,9 @@ async def collect_status(
     """
     overview = await session.diagnosis(timeout, may_be_brief=may_be_brief)
     if overview.failure is None:
-        return overview, await find_departed(overview, session.controller, session.dialer, timeout)
+        departed = await find_departed(overview, session.controller, session.dialer, timeout)
+        await add_double_owners(overview, session.dialer)
+        return overview, departed
     if overview.has_nodes:
         return overview, []
     reason = diagnose_controllers(overview)

@@ -139,6 +139,7 @@ def _moves(overview: Overview, assigned: Mapping[int, Shard]) -> Steps[list[Json
         moves += [
             {"shard": shard, "gid": gid, "state": row.state, "copying": row.copying, "why": row.why}
             for shard, row in overview.shards(gid).items()
+            if row.state != "RECOVERING"  # The verdict reports a recovery.
             # A group that serves a shard of another owner has not applied the move yet. A shard that the map
             # lacks is being split or merged, which is not a migration.
             if row.state != "SERVING" or (shard in assigned and assigned[shard].gid != gid)

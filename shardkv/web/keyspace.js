@@ -17,7 +17,7 @@ function swatch(gid) {
 }
 
 function stateOf(shard) {
-  if (shard.unavailable) return shard.state === "RESTORING" ? "restoring" : "unavailable";
+  if (shard.unavailable) return ["RESTORING", "RECOVERING"].includes(shard.state) ? shard.state.toLowerCase() : "unavailable";
   return shard.source ? `moving from group ${shard.source}` : shard.state.toLowerCase();
 }
 

@@ -11,8 +11,8 @@ from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.wire.status import reachable
 from shardkv.wire.util.steps import Steps, run_at_once
 
-# With these problems, a group or some keys accept no reads or no writes. With all others, clients are still
-# served, but redundancy or safety is reduced.
+# With these problems, a group or some keys accept no reads or no writes, or their reads may be wrong. With all
+# others, clients are still served, but redundancy or safety is reduced.
 CRITICAL_KINDS = frozenset(
     (
         ProblemKind.LOST_GROUP,
@@ -26,6 +26,7 @@ CRITICAL_KINDS = frozenset(
         ProblemKind.RECOVERING,
         ProblemKind.RESTORING,
         ProblemKind.SILENT_GROUP,
+        ProblemKind.TWO_OWNERS,
         ProblemKind.UNDECIDED,
     )
 )

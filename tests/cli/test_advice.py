@@ -24,6 +24,7 @@ from shardkv.admin.errors import UNREACHABLE
 from shardkv.backup.restoring import cluster_writer
 from shardkv.client import OutcomeUnknown
 from shardkv.observe.collecting.backup_times import BackupTimes, announce_periods
+from shardkv.observe.collecting.double_owners import add_double_owners
 from shardkv.observe.diagnosing import diagnosis
 from shardkv.observe.symptoms import replica_problems
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
@@ -45,6 +46,7 @@ from tests.backup.restoring import interrupted_restore
 from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
 from tests.doubles import inline
+from tests.observe.stale_owner import leave_a_stale_owner
 from tests.sim.environment.name_server import OUTAGE, NameServer
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import world_time
@@ -64,11 +66,16 @@ class Operator(Console):
         super().__init__(world)
         self.directory = directory
 
+    async def problems(self) -> list[Problem]:
+        overview = await self.world.overview()
+        await add_double_owners(overview, SimDialer(self.world.network, "console:1"))
+        return diagnosis.problems(overview)
+
     async def wait_for_problem(self, kind: ProblemKind) -> Problem:
         """Wait until `status` reports a problem of this kind."""
         async with asyncio.timeout(SECONDS):
             while True:
-                found = [each for each in diagnosis.problems(await self.world.overview()) if each.kind is kind]
+                found = [each for each in await self.problems() if each.kind is kind]
                 if found:
                     assert "\n! " in (await self.type("status")).output
                     return found[0]
@@ -77,10 +84,10 @@ class Operator(Console):
     async def wait_until_solved(self, kind: ProblemKind) -> None:
         try:
             async with asyncio.timeout(SECONDS):
-                while any(each.kind is kind for each in diagnosis.problems(await self.world.overview())):
+                while any(each.kind is kind for each in await self.problems()):
                     await asyncio.sleep(0.2)
         except TimeoutError:
-            raise AssertionError(diagnosis.problems(await self.world.overview())) from None
+            raise AssertionError(await self.problems()) from None
 
     async def follow(self, line: str, *more: str, nth: int = -1, **blanks: str) -> Result:
         """Run a command from the advice, with its placeholders filled in. It must succeed."""
@@ -294,6 +301,13 @@ async def a_recovered_target_has_lost_a_shard(operator: Operator) -> None:
     done = await operator.follow(await operator.wait_for_problem(ProblemKind.LOST_SHARD), "--yes")
     assert done.output.count("is LOST, and begins empty at group 2") == 1
     assert "shardkv backup put-back URL" in done.output
+
+
+@scenario_for(ProblemKind.TWO_OWNERS, groups=(1, 2, 3), controllers=1, shards=3, compact_bytes=1 << 26)
+async def a_departed_group_still_serves_a_shard(operator: Operator) -> None:
+    await leave_a_stale_owner(operator.world)
+    done = await operator.follow(await operator.wait_for_problem(ProblemKind.TWO_OWNERS), "--yes")
+    assert "Group 1 DELETES its copy" in done.output
 
 
 @scenario_for(ProblemKind.GIVEN_UP)

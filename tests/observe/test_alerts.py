@@ -79,6 +79,7 @@ AILING = {"raft_has_leader": 0, "disk_space_state": 2, "certificate_files_broken
 # Each case has the series of 200 minutes, and the alerts that fire after 150 minutes.
 CASES = {
     "healthy": (HEALTHY, ""),
+    "two groups serve a key": (running(*"bcd") | leader("b", "bcd", "two_owners"), "TwoOwners"),
     "one node is dead": (running(*"bc") | dead("d") | leader("b", "bcd", "node"), "ReplicaDown Problem"),
     "a dead source lists its removed replicas": (HEALTHY | dead("a"), ""),
     "a removed replica still runs": (HEALTHY | running("a", **AILING), ""),

@@ -25,6 +25,7 @@ from shardkv.cli.layout import lay_out_table, wrap_advice
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import console, escaped, print_json
 from shardkv.cli.session import with_session
+from shardkv.observe.collecting.double_owners import add_double_owners
 from shardkv.observe.collecting.group_load import Load, LoadTracker
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import headline, problems, status_json
@@ -93,7 +94,7 @@ class Screen:
         present = {
             (shard, gid, status.state): now - status.stuck_seconds
             for gid, shard, status in overview.all_shards()
-            if status.state != "SERVING"
+            if status.state not in ("SERVING", "RECOVERING")  # One problem reports a whole recovered group.
         }
         self._since = {move: min(since, self._since.get(move, now)) for move, since in present.items()}
         moves = sorted(self._since.items())
@@ -230,6 +231,7 @@ def _raft_cells(status: ReplicaStatus | None, newest: int) -> tuple[str, str, st
 async def _draw(screen: Screen, session: Session, timeout: float, is_first: bool) -> Group | _Advice:
     """Only the first update fails without the controllers. Later ones go on, because those may come back."""
     overview = await session.diagnosis(timeout, may_be_brief=True)
+    await add_double_owners(overview, session.dialer)
     if overview.failure is not None and not overview.has_nodes:
         if is_first:
             raise overview.failure

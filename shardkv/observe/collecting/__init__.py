@@ -9,6 +9,7 @@ Begin with `overview.py`:
     node_reports.py         what a node reports about its machine
     outage.py               builds an overview while the controllers serve no map
     controller_view.py      collects overviews within a controller's process
+    double_owners.py        finds the keys that two groups serve
     group_load.py           computes rates and latencies from two overviews
     backup_times.py         records when the cluster was last backed up and archived
     consistency_check.py    compares the digests of a group's replicas

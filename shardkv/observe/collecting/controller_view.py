@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from shardkv.observe.collecting.double_owners import add_double_owners
 from shardkv.observe.collecting.fan_out import FanOut
 from shardkv.observe.collecting.outage import overview_or_outage
 from shardkv.observe.collecting.overview import (
@@ -55,11 +56,18 @@ class ControllerView:
             config=await self._latest_map(),
         )
 
+    async def checked_overview(self, with_sizes: bool = True) -> Overview:
+        """Like `overview`, but also looks for keys that two groups serve."""
+        overview = await self.overview(with_sizes)
+        await add_double_owners(overview, self._dialer)
+        return overview
+
     async def diagnosis(self) -> Overview:
-        """Like `overview`, but if the controllers fail, returns what the other processes report."""
+        """Like `checked_overview`, but if the controllers fail, returns what the other processes report."""
         is_brief = has_many_shards(self._local_map())
+        fetching = self.checked_overview()
         return await overview_or_outage(
-            self.overview(), self._client, self._dialer, MAP_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, is_brief
+            fetching, self._client, self._dialer, MAP_TIMEOUT_SECONDS, STATUS_TIMEOUT_SECONDS, is_brief
         )
 
     async def shard_counters(self, overview: Overview) -> ShardCounters:

@@ -27,6 +27,7 @@ from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes_pb2 import Node, NodeList
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer, Rejection
+from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.rpc.candidates import candidates_of
 from shardkv.wire.rpc.lookups import lookup_failure
 from shardkv.wire.rpc.resolver import LookupFailure
@@ -66,6 +67,9 @@ class Overview:
     # Why the controllers did not serve the map. The overview then has neither a map nor `nodes` (outage.py).
     failure: ControllerUnavailable | None = None
     is_brief: bool = False  # The statuses of the groups omit most shards.
+    # The keys that both groups of a pair serve, and the leaders of such groups. See `double_owners.py`.
+    double_owners: dict[tuple[Gid, Gid], KeyRanges] = field(default_factory=dict)
+    double_owner_addresses: dict[Gid, str] = field(default_factory=dict)
 
     @property
     def has_nodes(self) -> bool:

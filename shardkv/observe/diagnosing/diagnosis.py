@@ -30,7 +30,7 @@ from shardkv.observe.diagnosing.node_summary import (
     planner_notes,
 )
 from shardkv.observe.diagnosing.old_disks import abandoned_replicas
-from shardkv.observe.diagnosing.ownership import ownership_problems
+from shardkv.observe.diagnosing.ownership import REASSIGN_COMMAND, ownership_problems
 from shardkv.observe.diagnosing.recovery_advice import rebuild_problems, recovery_problems
 from shardkv.observe.symptoms.backup_problems import backup_problems
 from shardkv.observe.symptoms.login_problems import has_expired_certificate, has_invalid_certificate
@@ -61,8 +61,9 @@ from shardkv.shardctrler.nodes.state import name_of
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import Reason
 from shardkv.wire.status import Statuses, documents, reachable
+from shardkv.wire.util.key_text import range_arguments
 from shardkv.wire.util.steps import Steps, run_at_once
-from shardkv.wire.util.text import format_mib
+from shardkv.wire.util.text import format_mib, plural
 
 MAX_BALANCER_CHANGES = 3  # Only this many of the balancer's latest changes are shown.
 
@@ -156,7 +157,7 @@ def problem_steps(overview: Overview) -> Steps[list[Problem]]:
     for gid in sorted(overview.groups):
         found += _wrong_incarnation(overview, gid) + _undecided_transactions(overview, gid)
     if overview.failure is None:
-        found += restore_problems(overview) + ownership_problems(overview)
+        found += _double_owners(overview) + restore_problems(overview) + ownership_problems(overview)
         yield
         found += stuck_migrations(overview) + outdated_groups(overview)
         found += backup_problems(overview.controllers)
@@ -323,6 +324,20 @@ def _exposed_processes(overview: Overview) -> list[Problem]:
         if exposure := EXPOSURES.get(protection):
             names = f"{first} (and {len(others)} more)" if others else first
             found.append(Problem(exposure.kind, f"{names} {exposure}", addresses=[first]))
+    return found
+
+
+def _double_owners(overview: Overview) -> list[Problem]:
+    found = []
+    for (one, other), keys in overview.double_owners.items():
+        more = f" and {plural(len(keys) - 1, 'more range')}" if len(keys) > 1 else ""
+        leaders = [overview.double_owner_addresses[gid] for gid in (one, other)]
+        text = (
+            f"groups {one} and {other} BOTH serve the keys from {range_arguments(*keys.spans[0], ' to ')}"
+            f"{more}, at {' and '.join(leaders)}, so each lacks the other's writes. Stop the writers of these "
+            f"keys. {REASSIGN_COMMAND} shows which copy it would delete: save that one before you confirm"
+        )
+        found.append(Problem(ProblemKind.TWO_OWNERS, text, facts=[bool(more)], addresses=leaders))
     return found
 
 

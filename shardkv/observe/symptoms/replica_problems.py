@@ -81,6 +81,7 @@ class ProblemKind(StrEnum):
     SPACE = auto()
     STUCK = auto()
     SUSPECT_DISK = auto()
+    TWO_OWNERS = auto()
     UNDECIDED = auto()
 
 

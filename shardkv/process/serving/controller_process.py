@@ -95,7 +95,7 @@ class ControllerProcess(ServerProcess):
         metrics, replica, nodes = self._resources.metrics, self._replica, self.server.nodes
         metrics.export_backups(self._backups)
         metrics.export(lambda: placement_metrics(replica, nodes.node_list()) if replica.is_leader else ())
-        problems = ProblemExporter(replica, partial(self._view.overview, with_sizes=False))
+        problems = ProblemExporter(replica, partial(self._view.checked_overview, with_sizes=False))
         metrics.export(problems.gather)
         self._tasks.append(asyncio.create_task(problems.diagnose_on_demand()))
 

@@ -136,9 +136,9 @@ class Listeners:
 
         async def fetch(with_sizes: bool) -> Overview:
             """For a browser, a cluster of nodes is also diagnosed while the controllers have no majority."""
-            if with_sizes and controls_nodes():
-                return await view.diagnosis()
-            return await view.overview(with_sizes)
+            if not with_sizes:  # Only the history of the load needs this overview.
+                return await view.overview(with_sizes=False)
+            return await (view.diagnosis() if controls_nodes() else view.checked_overview())
 
         names = {
             socket.gethostname(),
