@@ -272,7 +272,8 @@ def _fetch_overview(options: Mapping[str, Any]) -> Overview:
     is_flag=True,
     help=(
         "All disks of these groups are lost: show which keys are lost with them. With --yes, the cluster "
-        "continues without these groups and keys."
+        "continues without these groups and keys. All other groups must reply. One that has left, but may "
+        "still have some of the keys, must reply or be named too."
     ),
 )
 @click.option("--yes", is_flag=True, help="Confirm --data-is-lost.")
@@ -287,8 +288,9 @@ def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **o
     A group takes its retained changes (`admin retain`) with it. To lose none, move its shards away first, and
     wait for the retention time.
 
-    For a day after a group has left, `status` keeps contacting it. Later it does so only while some shard is
-    not being served. If the group's machines are off, this delays `status` by about a second.
+    For a day after a group has left, `status` keeps contacting it. Later it does so only while the group
+    calls the controllers, or some shard is not being served. If the group's machines are off, this delays
+    `status` by about a second.
 
     \b
     Example:

@@ -34,7 +34,8 @@ def _login() -> Login | Operator | NodeLogin | None:
 @click.option(
     "--data-is-lost",
     is_flag=True,
-    help="Make empty shards of the keys that no group has. Use this only if all disks of their group are lost.",
+    help="Allow a plan that loses data: keys that no group has begin empty, and if two groups serve a key, one "
+    "deletes its copy. First start every group that still has its disks.",
 )
 @controllers_option
 @timeout_option
@@ -57,7 +58,9 @@ def rebuild_map(
     with their usual commands, including the same --cluster. The groups keep serving meanwhile, and the users
     are restored from them too. Groups find the controllers by themselves; give HOST:PORT for one that does not.
 
-    Also run this after `shardkv recover` of a controller.
+    Also run this after `shardkv recover` of a controller, and when `shardkv status` reports keys that are lost
+    or that two groups serve. Keys on which the groups disagree go to the group with their newest copy. That
+    raises feature levels, which rules out a rollback to 0.11.
 
     \b
     Examples:

@@ -51,6 +51,9 @@ def recover(data: tuple[Path, ...], address: str, writes_may_be_lost: bool, forc
     Without nodes, stop the replica first, start it again afterwards, and add others with `admin member add`.
     Former members that start again are ignored until you add them too.
 
+    A recovered group serves nothing until the controllers have a complete map, which needs `admin rebuild-map`
+    if they were recovered too. It holds back a shard that may have moved away until the target group replies.
+
     The files keep the owner of DATA, even if you are root.
 
     \b
