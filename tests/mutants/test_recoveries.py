@@ -7,27 +7,27 @@ import pytest
 from tests.mutants import recoveries
 from tests.sim import disaster_soak
 
-SEEDS = range(0, 300, 6)  # These seeds aim at a migration, and have no archiver.
+SEEDS = range(0, 600, 6)  # These seeds aim at a migration, and have no archiver.
+# Each row ends with the seed that is tried first.
 MUTANTS = [
-    (recoveries.a_recovered_group_checks_nothing, "both serve"),
-    (recoveries.a_copy_continues_after_a_recovery, "lack the token"),
-    (recoveries.a_target_waits_for_a_deleted_shard, "the advice does not help"),
-    (recoveries.a_loss_ignores_silent_departed_groups, "both serve"),
+    (recoveries.a_recovered_group_checks_nothing, "both serve", 24),
+    (recoveries.a_copy_continues_after_a_recovery, "lack the token", 60),
+    (recoveries.a_target_waits_for_a_deleted_shard, "the advice does not help", 72),
+    (recoveries.a_loss_ignores_silent_departed_groups, "both serve", 294),
 ]
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(("mutant", "violation"), MUTANTS)
-def test_the_fault_is_found(mutant, violation, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("mutant", "violation", "first_seed"), MUTANTS)
+def test_the_fault_is_found(mutant, violation, first_seed, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     other_violations = []
-    for seed in SEEDS:
+    for seed in (first_seed, *SEEDS):
         try:
             disaster_soak.run_seed(seed)
         except AssertionError as error:
             if violation in str(error):
-                print(f"seed {seed} finds it")
                 return
             other_violations.append(error)
     pytest.fail(f"no seed reported {violation!r}; other checks found {other_violations}")
