@@ -48,6 +48,7 @@ from tests.sim.world import World
 GROUPS = (1, 2, 3)
 ARCHIVED_KEYS = [key + b"/archived" for key in KEYS[::3]]  # Nobody changes these, so `put-back` restores all.
 CALL_SECONDS = 1.0
+IN_FLIGHT_SECONDS = 0.02  # A reply arrives, and its effect is on a disk, within this time.
 LIMIT_SECONDS = 1000.0
 
 
@@ -267,8 +268,10 @@ class Scenario:
                 await world.leave(shard.gid, timeout=3.0)
 
     async def _excuse_losses(self) -> None:
-        """Tell the model what has survived. All of it is captured before the first pause."""
+        """Tell the model what has survived."""
         writes = list(self.survival.writes)
+        # A source rightly deletes its copy for a reply that its target has sent just before it was lost.
+        await asyncio.sleep(IN_FLIGHT_SECONDS)
         processes = [each for each in self.world.processes.values() if each.gid not in (CONTROLLER, *self.lost)]
         disks = [(each.disk.copy(), each.gid) for each in processes]
         states = [await state_on(disk, gid) for disk, gid in disks]
