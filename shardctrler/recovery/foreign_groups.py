@@ -175,7 +175,11 @@ class ForeignGroups:
                 if isinstance(holdings, str):
                     check_lookups(self._dialer, addresses)
             message, reassignment = plan_with_reassignment(
-                reports, self._machine.config.num, self._machine.next_shard, request.data_is_lost
+                reports,
+                self._machine.config.num,
+                self._machine.next_shard,
+                request.data_is_lost,
+                known=self._machine.config.groups.values() if self._machine.in_doubt else (),
             )
             if reassignment.shards or any(holdings.is_recovering for holdings in reports):
                 self._check_all_replied(message, request.data_is_lost)

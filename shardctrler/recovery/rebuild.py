@@ -18,7 +18,7 @@ reassigns those keys (`reassignment.py`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -87,11 +87,12 @@ def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: 
 
 
 def plan_with_reassignment(
-    found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: bool
+    found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: bool, known: Iterable[Group] = ()
 ) -> tuple[pb.Rebuild, Reassignment]:
     """Plan the changes that rebuild the map. `num` is the controllers' own configuration, which they replace.
 
-    With `data_is_lost`, keys that no group has become empty shards. Raises AdminRejection.
+    With `data_is_lost`, keys that no group has become empty shards. Otherwise the `known` groups of that
+    configuration stay in the map, even if they are silent. Raises AdminRejection.
     """
     groups = _by_number(found)
     if not groups:
@@ -121,6 +122,8 @@ def plan_with_reassignment(
             live.setdefault(group.gid, group)
         if not reassignment.includes(migration.move):
             later.setdefault(migration.epoch, []).append(migration.move)
+    for group in () if data_is_lost else known:
+        live.setdefault(group.gid, group)
     shards, next_shard = reassignment.applied_to(claimed), reassignment.next_shard
     gaps = list(_gaps(shards))
     if gaps and not data_is_lost:
@@ -263,7 +266,12 @@ def _gaps(shards: Sequence[Shard]) -> Iterable[tuple[bytes, bytes]]:
 def _with_moving_shards(shards: tuple[Shard, ...], moves: Sequence[Move]) -> tuple[Shard, ...]:
     """Add the moving shards that are merged away later, because a change can move only shards in its map."""
     present: set[ShardId] = {shard.id for shard in shards}
-    return (*(Shard(move.shard, move.start, move.end) for move in moves if move.shard not in present), *shards)
+    added = [Shard(move.shard, move.start, move.end) for move in moves if move.shard not in present]
+    if not added:
+        return shards
+    # Each shard ends at the next one, because this configuration can be queried like any other.
+    by_start = {shard.start: shard for shard in (*shards, *added)}
+    return tuple(replace(by_start[start], end=end) for start, end in pairwise([*sorted(by_start), b""]))
 
 
 def describe_rebuild(

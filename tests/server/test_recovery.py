@@ -317,6 +317,35 @@ async def test_the_map_is_not_rebuilt_without_a_group_that_may_have_taken_keys(s
     assert "group 2 may have taken keys" in await site.admin("rebuild-map --yes", status=1)
 
 
+@simulated
+async def test_a_silent_group_without_shards_stays_in_a_rebuilt_map(site):
+    world = site.world
+    await site.change("move 2 3")
+    world.kill(world.of(2)[0])
+    await site.recover(Survivor(world, CONTROLLER))
+    await site.admin("rebuild-map --yes")
+    await world.start_all()
+    await asyncio.sleep(2)
+    await site.change("move 1 2")
+    await site.assert_one_owner()
+
+
+@simulated
+async def test_a_rebuilt_history_is_whole_although_a_moving_shard_is_merged_away(site):
+    world = site.world
+    await site.change(SPLIT, "move 1 2")
+    survivor = Survivor(world, CONTROLLER)
+    await world.controller.admin(ctl.AdminRequest(set_move_rate={"bytes_per_second": 100_000}), 10.0)
+    epoch = await world.move(4, 2)
+    await world.merge(1, force=True)
+    await asyncio.sleep(0.1)
+    await site.recover(survivor)
+    await site.admin("rebuild-map --yes")
+    assert (await world.config(epoch)).lookup(HIGH).id == 4
+    await world.settle()
+    assert await site.read() == dict.fromkeys(KEYS, OLD)
+
+
 @pytest.mark.parametrize("has_finished", [False, True])
 def test_a_loss_waits_for_a_departed_group_only_if_that_may_have_the_keys(has_finished):
     async def scenario(site):
