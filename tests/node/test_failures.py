@@ -180,8 +180,8 @@ CASES = {
         State(
             "after recover",
             None,
-            "degraded",
-            ("rebuild-map", "A recovery has given up that disk", "group 1 has only 1 voter"),
+            "critical",
+            ("rebuild-map", "A recovery has given up that disk", "group 1 has only 1 voter", "serves nothing"),
             rebuild_map,
         ),
         State("a single copy", None, "degraded", ("group 1 has only 1 voter", "The planner waits"), repair),
