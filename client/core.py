@@ -115,6 +115,8 @@ log = logger_with_aliases(__name__, "shardkv.client.clerk_core")
 BATCHER_OPTIONS = BatcherOptions()
 # The interval at which deadlines are checked.
 SWEEP_SECONDS = 0.05
+# The interval grows by that much for so many outstanding operations, which bounds the sweeps' share of the CPU.
+SWEEP_OPERATIONS = 25_000
 # The delay before routing is retried, while no group serves the shard or the size limits are unknown.
 REROUTE_SECONDS = 0.05
 # An attempt to load the shard map lasts as long as any caller waits, but at least this long.
@@ -848,8 +850,7 @@ class ClerkCore:
             self._next_part_deadline = min(deadlines, default=inf)
         self._route_all(unparked)
         self._overflow.forget_counts()
-        # Beyond the limit, sweeps become rarer, so that their share of the CPU does not grow any further.
-        seconds = SWEEP_SECONDS * (1 + len(outstanding) // MAX_OUTSTANDING)
+        seconds = SWEEP_SECONDS * (1 + len(outstanding) // SWEEP_OPERATIONS)
         self._sweep_timer = self.loop.call_later(seconds, self._sweep) if outstanding else None
         self._slow_calls.on_sweep(now)
 

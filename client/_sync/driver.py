@@ -32,7 +32,7 @@ from typing import Any, Self, TypeVar
 from weakref import WeakValueDictionary, ref
 
 from shardkv.client import forks
-from shardkv.client.core import ClerkCore
+from shardkv.client.core import BATCHER_OPTIONS, ClerkCore
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
 from shardkv.client.limits import LearnedLimits
@@ -264,6 +264,9 @@ class Driver(ClerkBase):
         for request in requests:
             try:
                 self._check_caller()
+                if make is not Operation and len(self._submitted) >= BATCHER_OPTIONS.max_frame_operations:
+                    # Let the background thread catch up, because small calls wait in the same queue.
+                    self._on_loop(partial(asyncio.sleep, 0))
                 waiters.append(self._begin(*request, traffic_class, timeout, make))
             except ShardKVError as error:  # This operation was not sent, but the earlier ones may have been.
                 if not return_errors:

@@ -8,7 +8,8 @@ from itertools import count
 
 import pytest
 
-from shardkv.client import BatchError, Busy, DeadlineExceeded
+from shardkv.client import BatchError, Busy, DeadlineExceeded, ShardClerk
+from shardkv.client._sync import driver
 from shardkv.client.operations import BULK_LANE, DETACHED, GUARDED_LANE, Operation, TransactionOperation
 from shardkv.client.transport import result_sizes
 from shardkv.client.transport.lanes import update_lane
@@ -16,7 +17,7 @@ from shardkv.client.transport.result_sizes import ResultSizes
 from shardkv.server.expiry import throttle
 from shardkv.wire.kv.frames import PUT
 from tests.client.one_clerk import against_one_group
-from tests.client.one_group import operations
+from tests.client.one_group import OneGroup, operations
 from tests.client.scripted_transactions import body_of
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.loop import run
@@ -199,6 +200,18 @@ async def test_writes_of_mixed_sizes_keep_their_order_and_share_frames(group, cl
     await asyncio.gather(*[clerk.append("k", value) for value in values])
     assert [value for frame in group.frames for *_, value in operations(frame)] == values
     assert len(group.frames) == 2
+
+
+def test_a_blocking_batch_is_bulk_and_does_not_flood_the_background_thread(monkeypatch):
+    monkeypatch.setattr(driver, "TcpDialer", lambda **_: OneGroup())
+    monkeypatch.setattr(driver, "BATCHER_OPTIONS", replace(driver.BATCHER_OPTIONS, max_frame_operations=10))
+    with ShardClerk(["c:1"]) as clerk:
+        enqueue, lengths = clerk._enqueue, []
+        clerk._enqueue = lambda *arguments: (lengths.append(len(clerk._submitted)), enqueue(*arguments))
+        with clerk.batch() as batch:
+            for number in range(500):
+                batch.put(f"{number}", "v")
+        assert max(lengths) < 10 and bulk_operations(clerk) == 500
 
 
 # ---- Slowed writes
