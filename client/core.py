@@ -47,6 +47,7 @@ from shardkv.client.history import HistoryPager, PastChange
 from shardkv.client.limits import LimitLearner
 from shardkv.client.operations import (
     BULK_LANE,
+    CLAIM_TRAFFIC,
     CONTROLLER,
     DETACHED,
     GUARDED_LANE,
@@ -60,6 +61,7 @@ from shardkv.client.operations import (
     TRAFFIC_CLASS_MASK,
     TRAFFIC_CLASSES,
     WRITE_TRAFFIC,
+    ClaimRenewal,
     GroupClocks,
     IdempotentTransaction,
     InSeveralGroups,
@@ -692,20 +694,19 @@ class ClerkCore:
             shard, gid = found
             if operation.kind in TTL_KINDS:
                 self._divert_ttl_write(operation, gid)
-            must_select = True
+            elif type(operation) is ClaimRenewal:
+                traffic_class = CLAIM_TRAFFIC
         else:
             shard, gid = self._router.lookup(operation.key)
-            must_select = size > MAX_SMALL_BYTES or self._lanes.has_learned
         if gid == NO_GROUP:
             operation.reason = f"no group serves shard {shard.id}"
             self._router.refresh()
             self.loop.call_later(REROUTE_SECONDS, self._route_all, [operation])
             return
         operation.shard = shard.id
-        if must_select:
+        lane = traffic_class
+        if operation.lane_bits or size > MAX_SMALL_BYTES or self._lanes.has_learned:
             lane = self._lanes.select(operation, traffic_class)
-        else:
-            lane = traffic_class | operation.lane_bits
         batcher = self._batchers.get((gid, lane))
         if batcher is None:
             batcher = self._add_batcher(gid, lane)
