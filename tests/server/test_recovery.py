@@ -16,6 +16,7 @@ from shardkv.client import ShardKVError
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.recovery.gate import GATED_CALLS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.machine import PLACEMENT_LEVEL, REASSIGNMENT_LEVEL
 from shardkv.shardctrler.recovery import loss
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.state import commands
@@ -293,6 +294,7 @@ def test_only_a_shard_that_a_silent_group_may_have_is_held_back(gids):
         await site.admin(f"member add 1 {newcomer.replica}={newcomer.address}")
         await site.admin("transfer-leader 1")
         await site.write(b"later", [LOW])
+        assert site.group(1).leader_tasks.reconciler.status().awaits_map  # It would have to begin again.
         for gid in gids:
             with pytest.raises(RpcFailure):
                 await site.grpc(gid, "Get", pb.GetRequest(key=HIGH))
@@ -433,3 +435,46 @@ def test_a_group_that_is_recovered_from_before_a_reassignment_keeps_its_copy(lev
         await site.assert_one_owner()
 
     simulate(scenario, level)
+
+
+@simulated
+async def test_a_reassignment_raises_the_level_of_the_controllers_only_once_it_is_confirmed(site):
+    controller = site.world.of(CONTROLLER)[0].controller
+    controller.machine.level, controller._is_founder = PLACEMENT_LEVEL, False
+    survivor = Survivor(site.world, 2)
+    await site.change("move 1 2")
+    await site.recover(survivor)
+    await asyncio.sleep(2)
+    await site.admin("rebuild-map --data-is-lost")
+    assert controller.machine.level == PLACEMENT_LEVEL
+    await site.admin("rebuild-map --data-is-lost --yes")
+    assert controller.machine.level == REASSIGNMENT_LEVEL
+
+
+def test_no_shard_is_halted_if_a_group_cannot_raise_its_level():
+    async def scenario(site):
+        survivors = [Survivor(site.world, gid) for gid in (1, 3)]
+        await site.change("move 1 2", "move 1 3")
+        await site.recover(*survivors)
+        await asyncio.sleep(2)
+        assert "rules out a rollback" in await site.admin("rebuild-map")
+        with mock.patch.object(site.group(3)._upgrader, "find_obstacles", return_value=["one is older"]):
+            output = await site.admin("rebuild-map --yes", status=1)
+        assert "group 3 cannot prepare the reassignment" in output and "one is older" in output
+        assert not site.shard_at(1).halted_for and not site.shard_at(3).halted_for
+
+    simulate(scenario, AUTOMATIC_LEVEL)
+
+
+@simulated
+async def test_a_group_that_missed_the_departure_of_a_returning_shard_loses_its_claim(site):
+    survivors = [Survivor(site.world, gid) for gid in (CONTROLLER, 1)]
+    await site.change("move 1 2")
+    await site.write(NEW)
+    site.world.kill(site.world.of(1)[0])
+    await site.world.move(1, 1)
+    await asyncio.sleep(1)
+    await site.recover(*survivors)
+    await asyncio.sleep(11)
+    assert "Group 1 deletes its older copy" in await site.admin("rebuild-map --yes")
+    assert await site.read() == dict.fromkeys(KEYS, NEW)
