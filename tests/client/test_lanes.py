@@ -10,14 +10,26 @@ import pytest
 
 from shardkv.client import BatchError, Busy, DeadlineExceeded, ShardClerk
 from shardkv.client._sync import driver
-from shardkv.client.operations import BULK_LANE, DETACHED, GUARDED_LANE, Operation, TransactionOperation
+from shardkv.client.operations import (
+    BULK_LANE,
+    DETACHED,
+    GUARDED_LANE,
+    LOAD_LANE,
+    PARTICIPANT_TRAFFIC,
+    READ_TRAFFIC,
+    SLOWED_LANE,
+    WRITE_TRAFFIC,
+    Operation,
+    TransactionOperation,
+)
 from shardkv.client.transport import result_sizes
-from shardkv.client.transport.lanes import update_lane
+from shardkv.client.transport.lanes import LaneSelector, bulk_maker, update_lane
 from shardkv.client.transport.result_sizes import ResultSizes
+from shardkv.client.txn.reservations import Reservation
 from shardkv.server.expiry import throttle
-from shardkv.wire.kv.frames import PUT
-from tests.client.one_clerk import against_one_group
-from tests.client.one_group import OneGroup, operations
+from shardkv.wire.kv.frames import GET, PREPARE, PUT, SETTLE, WITH_TTL
+from tests.client.one_clerk import against_one_group, fates
+from tests.client.one_group import LOST, OneGroup, operations
 from tests.client.scripted_transactions import body_of
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.loop import run
@@ -217,6 +229,29 @@ def test_a_blocking_batch_is_bulk_and_does_not_flood_the_background_thread(monke
 # ---- Slowed writes
 
 
+@pytest.mark.parametrize(
+    ("kind", "traffic_class", "bits"),
+    [
+        (PUT, WRITE_TRAFFIC, SLOWED_LANE),
+        (PREPARE, PARTICIPANT_TRAFFIC, SLOWED_LANE),
+        (SETTLE, PARTICIPANT_TRAFFIC, 0),
+        (GET, READ_TRAFFIC, 0),
+    ],
+)
+def test_writes_and_prepares_take_the_slowed_lane_until_their_shard_has_moved(kind, traffic_class, bits):
+    lanes, operation = LaneSelector(None), Operation(kind, b"k", b"", 0.0, DETACHED)
+    assert lanes.on_slowed(operation.shard) and not lanes.on_slowed(operation.shard)
+    assert lanes.select(operation, traffic_class) == traffic_class | bits
+    lanes.on_moved(operation.shard)
+    assert lanes.select(operation, traffic_class) == traffic_class
+
+
+@pytest.mark.parametrize(("ttls", "idle_timeout", "bits"), [(64, 1.0, 0), (65, 1.0, LOAD_LANE), (65, None, 0)])
+def test_a_load_has_more_than_64_ttls_and_no_fixed_deadline(ttls, idle_timeout, bits):
+    requests = [(PUT, b"k", b"")] + [(WITH_TTL, b"k", b"")] * ttls
+    assert bulk_maker(requests, idle_timeout)(*requests[0], 0.0, DETACHED).lane_bits == BULK_LANE | bits
+
+
 @pytest.mark.costly
 @pytest.mark.parametrize(
     ("other_key", "size"), [("0/index", 15_000), ("z/index", 15_000), ("0/index", 100_000)]
@@ -373,6 +408,15 @@ def test_a_busy_watch_does_not_starve_a_quiet_one():
 
 
 # ---- Transactions beside the clerk's own writes
+
+
+@against_one_group
+async def test_the_reservation_of_another_transaction_lets_no_commit_overtake(group, clerk):
+    reservations = clerk._core.reservations
+    reservations.active[Reservation(reservations)] = None
+    group.fate = fates(LOST)
+    await asyncio.gather(clerk.put("k", "earlier"), clerk.atomic().put("k", "later").commit())
+    assert group.value(b"k") == b"later"
 
 
 def test_a_write_never_follows_a_commit_into_the_guarded_lane():
