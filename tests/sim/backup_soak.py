@@ -74,7 +74,9 @@ class Machines(World):
 
     def __init__(self, seed: int, skews_ms: dict[int, int], compact_bytes: int) -> None:
         self.skews_ms = skews_ms
-        settings = Settings(controllers=1, replicas=len(skews_ms), shards=3, compact_bytes=compact_bytes)
+        settings = Settings(
+            controllers=1, replicas=len(skews_ms), shards=3, compact_bytes=compact_bytes, preflight=True
+        )
         super().__init__(seed, settings)
 
     def _add(self, gid: int, replica: int, peers: dict[int, str]) -> Process:
@@ -119,7 +121,8 @@ class Scenario:
         has_short_logs = self.has_short_logs = self.has_drains and rng.random() < 0.3
         self.world = Machines(seed, skews_ms, compact_bytes=2000 if has_short_logs else Settings.compact_bytes)
         self.may_have_gaps = has_short_logs  # If so, a restore may reject a time that is not offered.
-        self.unreliable_machine = rng.choice(self.machines)  # Only the clock of this machine is stepped.
+        # Only this machine's clock is stepped, because nothing can correct the clocks of a majority.
+        self.unreliable_machine = rng.choice(self.machines)
         self.model = Model(self.world, rng)
         self.store = SlowStore()
         self.archiver = SimArchiver(self.world, self.store, rng, self.note)
@@ -265,7 +268,6 @@ class Scenario:
     async def departing(self, is_slow: bool = False) -> AsyncIterator[int]:
         """Yield a group that has shards, and has just left. It stays out of the map until the block ends."""
         self.are_groups_fixed = True
-        await self.world.settle()
         config = await self.world.config()
         gid = self.rng.choice(list(config.shards())).gid
         if len(config.groups) == 1:
@@ -328,7 +330,7 @@ class Scenario:
         world = self.world
         if self.rng.random() < 0.5:
             return
-        await world.settle()
+        await world.settle()  # To delete a group that still has shards would lose their keys.
         if world.owes_nothing(gid):
             self.note("removal of a group", gid)
             self.may_have_gaps = True
@@ -349,20 +351,21 @@ class Scenario:
             key = bytes([rng.randrange(1, 255)])
             shard, gid = config.lookup(key), rng.choice(GIDS)
             change = rng.choice(["move", "move", "move", "split", "merge", "leave"])
+            force = rng.random() < 0.5
             if self.are_groups_fixed and (gid not in config.groups or change == "leave"):
-                return
+                return  # That could end the drain which the current fault is about.
             if gid not in config.groups:
                 change = "join"
                 await world.join(gid)
-            elif change == "leave" and len(config.groups) > 1:
-                await world.leave(gid)
+            elif change == "leave" and len(config.groups) > 1:  # A backup needs a group.
+                await world.leave(gid, force=force)
             elif change == "merge":
-                await world.merge(shard.id)
+                await world.merge(shard.id, force=force)
             elif change == "move" and gid != shard.gid:
                 await world.move(shard.id, gid)
             else:
                 change = "split"
-                await world.split(shard.id, key)
+                await world.split(shard.id, key, force=force)
             self.note(change, f"(shard {shard.id}, group {gid})")
             self.map_changes_ms.append(true_ms())
 

@@ -85,7 +85,7 @@ async def insert_forever(clerk: AsyncShardClerk, rng: Random, inserted: list[byt
 
 async def scenario(seed: int, steps: int) -> Counter[str]:
     rng = Random(seed)
-    world = World(seed, Settings(replicas=3 if seed % 3 == 2 else 1, shards=12, auto=ON))
+    world = World(seed, Settings(replicas=3 if seed % 3 == 2 else 1, shards=12, auto=ON, preflight=True))
     await world.start_all()
     await world.join(*GIDS)
     work = Workload(seed, is_alone=False)
@@ -102,7 +102,7 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
     assert not inserting.done(), f"an insert has failed: {inserting.exception()!r}"
     await cancel_and_wait(inserting)
     await work.stop()
-    await world.set_auto(OFF)
+    await world.set_auto(OFF)  # At these thresholds, the balancer may never come to rest.
     await world.settle(SETTLE_SECONDS)
     await work.read_all(world.clerk())
     stored = {key async for key, _ in world.clerk().scan(b"", b"")}

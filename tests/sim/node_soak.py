@@ -38,7 +38,9 @@ OPERATIONS_PER_SEED = 3
 async def scenario(seed: int, printing, operations, has_probes=False) -> Counter:
     rng = Random(seed)
     faults = NetworkFaults(loss=rng.choice((0.0, 0.0, 0.005)), repeat=0.01, long_delay=0.02)
-    world = NodeWorld(seed, Settings(network_faults=faults, compact_bytes=rng.choice((2000, 1 << 20))))
+    world = NodeWorld(
+        seed, Settings(network_faults=faults, compact_bytes=rng.choice((2000, 1 << 20)), preflight=True)
+    )
     if printing is not None:
         world.note = lambda text: printing(f"{world_time():8.3f} {text}")
     workload = Workload(seed)

@@ -39,6 +39,7 @@ class Scenario:
             controllers=1,
             replicas=3,
             shards=2,
+            preflight=True,
             drift=drawn.drift,
             process_death=drawn.process_death,
         )
@@ -72,7 +73,7 @@ class Scenario:
 
     async def disturb(self, clerk: AsyncShardClerk) -> None:
         world, work, rng = self.world, self.work, self.rng
-        faults = Faults(world, rng, without={"join", "leave"}, change_rate=0.3)
+        faults = Faults(world, rng, change_rate=0.3)
         world.network.faults = self.network_faults
         admins = []
         for _ in range(STEPS):
@@ -97,7 +98,7 @@ class Scenario:
         self.counts += faults.counts
 
     async def split_and_move(self, clerk: AsyncShardClerk) -> None:
-        """Split the queue at one of its keys, and move the upper part to the other group."""
+        """Split the queue at one of its keys, and move the upper part to another group."""
         world = self.world
         with suppress(ShardKVError, AdminRefused, BadQuery, ControllerUnavailable):
             keys = [key async for key in clerk.scan(prefix=JOBS, keys_only=True)]
@@ -105,8 +106,10 @@ class Scenario:
             shard = (await world.controller.query(None, ADMIN_SECONDS)).lookup(boundary)
             await world.split(shard.id, boundary, ADMIN_SECONDS, force=True)
             self.counts["splits within the queue"] += 1
-            upper = (await world.controller.query(None, ADMIN_SECONDS)).lookup(boundary)
-            await world.move(upper.id, 1 if upper.gid == 2 else 2, ADMIN_SECONDS)
+            config = await world.controller.query(None, ADMIN_SECONDS)
+            upper = config.lookup(boundary)
+            target = self.rng.choice(sorted(config.groups.keys() - {upper.gid}) or [upper.gid])
+            await world.move(upper.id, target, ADMIN_SECONDS)
             self.counts["moves of a part of the queue"] += 1
 
 

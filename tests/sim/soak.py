@@ -130,11 +130,15 @@ async def scenario(
     """
     rng = Random(seed * 7919 + 1)
     settings = replace(
-        settings_of(rng), auto=ON if auto else "", narrow_links=seed % 5 == 4, certificates=seed % 4 == 2
+        settings_of(rng),
+        preflight=True,
+        auto=ON if auto else "",
+        narrow_links=seed % 5 == 4,
+        certificates=seed % 4 == 2,
     )
     is_distant = has_distant_sites(seed)
     # Each chunk takes a round trip. If that is long and the chunks are tiny, a snapshot outlasts the log that
-    # is kept for it, and a migration takes minutes.
+    # is kept for it, and a migration takes minutes. Users cannot configure such chunks.
     if is_distant or settings.narrow_links:
         settings.chunk_bytes = max(settings.chunk_bytes, 4096)
     if is_distant and settings.migration.chunk_items < 10:
@@ -159,7 +163,7 @@ def _trickles(settings: Settings) -> bool:
     """Return whether a replica that is far behind can never catch up under continuous writes.
 
     It gets one small message per round trip, or its snapshot so slowly that the log after it is compacted
-    meanwhile.
+    meanwhile. Users cannot configure such limits, so nothing is promised about progress under them.
     """
     core = settings.core
     has_one_on_the_way = core.window_messages == 1 or core.window_bytes == 100
@@ -229,6 +233,8 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
             watching.pause_factor
         ) = holding.pause_factor = versioning.pause_factor = rest
     await cancel_and_wait(slow_reads)
+    if seed % 6 == 4:
+        await faults.remove_all_groups()
     await faults.stop()
     acts = 0
     if world.settings.auto:
@@ -242,12 +248,12 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     # A new replica must be able to catch up under load, and many of them take too much CPU under the full load.
     can_replace = work.pause_factor > 1 and not _trickles(world.settings)
     if can_replace and rng.random() < 0.7 and world.settings.replicas >= 3:
+        # The key must stay in the follower's group, or its clients would leave without noticing the stall.
         await world.settle(SETTLE_SECONDS)
         fault = rng.choice(stalled_follower.FAULTS)
         await stalled_follower.stall_a_follower(world, rng, fault)
         faults.counts[f"stalled follower: {fault}"] += 1
     if can_replace and rng.random() < 0.6:
-        await world.settle(SETTLE_SECONDS)
         faults.counts["members replaced one by one"] += await replace_everyone(world, rng)
     await world.settle(SETTLE_SECONDS)
     async with asyncio.timeout(SETTLE_SECONDS):
@@ -379,10 +385,8 @@ async def _serve_while_target_lacks_space(world: World, rng: Random, work: Workl
     """Migrate shards to a target whose disks fill up during the migration and stay full. Every key must be
     served.
 
-    That also holds while admins request splits and merges of these shards, which have to wait. The map must be
-    stable first, because `faults/schedule.py` also forces such changes.
+    That also holds while admins request splits and merges of these shards, which have to wait.
     """
-    await world.settle(SETTLE_SECONDS)
     config = await world.config()
     gid = rng.choice(sorted(config.groups))
     others = sorted(shard.id for shard in config.by_id.values() if shard.gid != gid)

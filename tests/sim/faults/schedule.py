@@ -101,6 +101,14 @@ class Faults:
             self.counts[kind.__name__.strip("_")] += 1
             kind()
 
+    async def remove_all_groups(self) -> None:
+        """Let all groups leave. This is not among the steps, because no call works until a group joins."""
+        self.on_logs_lost()
+        with suppress(AdminRefused, ControllerUnavailable):
+            config = await self.world.controller.query(None, ADMIN_SECONDS)
+            await self.world.leave(*config.groups, timeout=ADMIN_SECONDS, force=True)
+            self.counts["all groups left"] += 1
+
     async def stop(self) -> None:
         """Repair everything. If something is still broken afterwards, that is a bug."""
         for timer, undo in list(self._undo.items()):
@@ -189,7 +197,7 @@ class Faults:
         """Slow down one part of a replica, or the same part of all replicas of its group."""
         chosen = self._leader_or_any()
         if chosen.gid in self._slowed:
-            return
+            return  # Each slow part undoes its own patch, so two of them cannot overlap.
         self._slowed.add(chosen.gid)
         processes = self.world.of(chosen.gid) if self.rng.random() < 0.25 else [chosen]
         name = self.rng.choice(list(slow_parts.SEVERE))
@@ -330,7 +338,10 @@ class Faults:
             self._begin_replacing(process)
 
     def _lose_departed_group(self) -> None:
-        """Wipe all disks of a group that has left and has no more duties. Its ID will be reused."""
+        """Wipe all disks of a group that has left and has no more duties. Its ID will be reused.
+
+        Any earlier, that would be a loss of data, which `lost_groups.py` tests.
+        """
         gids = sorted({process.gid for process in self._processes()} - {0, *self._replacing})
         gone = [gid for gid in gids if self.world.owes_nothing(gid)]
         if gone:
@@ -341,7 +352,10 @@ class Faults:
                 self._for_a_while(3.0, partial(self.world.start_soon, process))
 
     def _can_lose_a_state(self, gid: int) -> bool:
-        """Whether a quorum still has its state if one more replica of the group loses its own."""
+        """Whether a quorum still has its state if one more replica of the group loses its own.
+
+        A group does not survive more by itself. `version_soak.py` and `lost_groups.py` test what an admin does.
+        """
         process = self._corrupted.get(gid)
         if process is not None and process.server is not None and not process.raft.core.state_lost:
             with suppress(StorageError):
@@ -423,7 +437,7 @@ class Faults:
     async def _change(self) -> None:
         world, rng = self.world, self.rng
         kind = rng.choice([each for each in ADMIN_OPERATIONS if each not in self._without])
-        # A forced change happens at any step of a migration. Others wait until the shard has arrived.
+        # A forced change happens at any step of a migration. Others may wait, or be rejected.
         force = rng.random() < 0.5
         try:
             config = await world.controller.query(None, ADMIN_SECONDS)
@@ -431,9 +445,9 @@ class Faults:
             match kind:
                 case "join":
                     await world.join(rng.choice([1, 2, 3, 4]), timeout=ADMIN_SECONDS)
-                case "leave" if len(config.groups) > 1:
+                case "leave" if len(config.groups) > 1:  # `remove_all_groups` covers the last one.
                     self.on_logs_lost()
-                    await world.leave(rng.choice(sorted(config.groups)), timeout=ADMIN_SECONDS, force=True)
+                    await world.leave(rng.choice(sorted(config.groups)), timeout=ADMIN_SECONDS, force=force)
                 case "split":
                     key = shard.start + bytes([rng.randrange(40, 120)])
                     await world.split(shard.id, key, timeout=ADMIN_SECONDS, force=force)
