@@ -12,6 +12,7 @@ from random import Random
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import AsyncShardClerk, ShardKVError
+from shardkv.wire.util.tasks import cancel_and_wait
 from tests.cluster.grpc_world import MAX_ATTEMPTS, FrontEnd, RpcFailure, after_attempts, service_at
 from tests.majority.liveness.model import Caller, Model, Place
 from tests.majority.liveness.operations import AREAS
@@ -22,6 +23,7 @@ from tests.sim.world import World
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
 STORED = b"stored"  # The name and the value of a key that each area has from the beginning.
+REPEAT_SECONDS = 0.5  # A call on an unavailable key is repeated this long after it has failed.
 TTL_SECONDS = 1.0
 EXPIRY_SECONDS = 15.0  # A key may outlive its TTL by this much, after an election or a move.
 
@@ -195,11 +197,31 @@ async def failure_of(call: Awaitable[None]) -> str:
     return ""
 
 
-async def run_probes(world: World, probes: list[Probe]) -> tuple[int, list[str]]:
-    """Make each call that must work. Returns their number, and the failures."""
+async def _keep_calling(probe: Probe, keys: list[bytes]) -> None:
+    """Keep a call pending for as long as it fails."""
+    while await failure_of(probe.call(probe.client, *keys)):
+        await asyncio.sleep(REPEAT_SECONDS)
+
+
+async def run_probes(world: World, probes: list[Probe], lead_seconds: float) -> tuple[int, list[str]]:
+    """Make each call that must work. Returns their number, and the failures.
+
+    The same callers also wait for their other keys, which must not hold these calls up. They begin with that
+    `lead_seconds` earlier.
+    """
     before = Situation(world)
-    calls = [(probe, keys) for probe in probes for keys in probe.key_sets() if probe.must_work(before, keys)]
+    calls, pending = [], []
+    for probe in probes:
+        demanded = [keys for keys in probe.key_sets() if probe.must_work(before, keys)]
+        calls += [(probe, keys) for keys in demanded]
+        others = [keys for keys in probe.key_sets() if demanded and keys not in demanded]
+        pending += [asyncio.create_task(_keep_calling(probe, keys)) for keys in others]
+    await asyncio.sleep(lead_seconds if pending else 0.0)
     errors = await asyncio.gather(*(failure_of(probe.call(probe.client, *keys)) for probe, keys in calls))
+    for task in pending:
+        if task.done():
+            task.result()  # A call that need not work must still not give a wrong result.
+    await cancel_and_wait(*pending)
     after = Situation(world)  # The planner may have changed a group's members or its leader meanwhile.
     failures = [
         f"{probe.name} in area {'+'.join(key[:1].decode() for key in keys)}: {error}"

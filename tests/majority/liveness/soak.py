@@ -39,6 +39,7 @@ from tests.sim.workloads.console import Console
 from tests.sim.world import World
 
 GRACE_SECONDS = 30.0
+LEAD_SECONDS = (0.0, 0.5, 3.0)  # The calls on unavailable keys begin this long before the others.
 MAX_OPERATIONS = 4
 MAX_PHASES = 7  # A move has about this many phases.
 PHASE_SECONDS = 2.0  # An operation without a new phase for this long has ended, or is stalled.
@@ -169,9 +170,8 @@ class LivenessRun:
         """Check everything while the faults last, and again after their repair. Raises Unavailability."""
         await asyncio.sleep(GRACE_SECONDS)
         self._demand(self._unfinished_work())
-        calls, failures = await probes.run_probes(
-            self.world, self._probes + probes.new_probes(self.world, self._any_replica())
-        )
+        callers = self._probes + probes.new_probes(self.world, self._any_replica())
+        calls, failures = await probes.run_probes(self.world, callers, self.rng.choice(LEAD_SECONDS))
         self.counts["probes"] += calls
         self._demand(failures)
         self._demand(await self._locked_keys())
