@@ -197,7 +197,7 @@ class Faults:
         """Slow down one part of a replica, or the same part of all replicas of its group."""
         chosen = self._leader_or_any()
         if chosen.gid in self._slowed:
-            return  # Each slow part undoes its own patch, so two of them cannot overlap.
+            return  # Two slow parts could patch the same replica, and the patches cannot be nested.
         self._slowed.add(chosen.gid)
         processes = self.world.of(chosen.gid) if self.rng.random() < 0.25 else [chosen]
         name = self.rng.choice(list(slow_parts.SEVERE))
@@ -354,7 +354,7 @@ class Faults:
     def _can_lose_a_state(self, gid: int) -> bool:
         """Whether a quorum still has its state if one more replica of the group loses its own.
 
-        A group does not survive more by itself. `version_soak.py` and `lost_groups.py` test what an admin does.
+        A group does not survive more by itself. `disaster_soak.py` tests what an admin does then.
         """
         process = self._corrupted.get(gid)
         if process is not None and process.server is not None and not process.raft.core.state_lost:

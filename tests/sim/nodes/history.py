@@ -29,6 +29,7 @@ from tests.sim.workloads.mixed import Workload
 STEP_FAULTS = 0.25  # The probability of a fault at each step of the planner.
 FAULTS = ("leader", "leader", "node", "host", "process", "partition", "one-way partition", "slow part")
 OUTAGE_SECONDS = (0.1, 0.5, 2.0, 2.0, 1.5 * REPLACE_AFTER)
+LAG_SECONDS = (0.0, 1.0, 3.0)  # The survivor of a lost majority has missed this much.
 # The methods of `History` that are operations, with their weights.
 OPERATIONS = {
     "add": 2,
@@ -108,7 +109,7 @@ class History:
         elif kind in ("node", "host"):
             for each in [node] if kind == "node" else world.nodes_on(host_of(node.address)):
                 world.restart_node(each, seconds)
-        elif "partition" in kind and not world.network.blocked_links:
+        elif "partition" in kind and not world.network.blocked_links:  # The end of one heals all links.
             if kind == "partition":
                 world.isolate_node(node)
             else:
@@ -154,7 +155,7 @@ class History:
         await self.world.until(lambda: addresses <= {each.address for each in self.world.table.nodes.values()})
 
     async def _until_redundant(self):
-        """Wait until one more disk can be lost without the loss of a majority."""
+        """Wait until one more disk can be lost without the loss of a majority, which needs an operator."""
         world = self.world
 
         def defects():
@@ -175,7 +176,11 @@ class History:
         return self.rng.choice([node for node in self._members() if node in holders] or self._members())
 
     async def _until_calm(self):
-        """Suspend the transient faults, and wait until neither replicas nor shards move."""
+        """Suspend the transient faults, and wait until neither replicas nor shards move.
+
+        The workload's model must know which keys a loss takes. `disaster_soak.py` has a model for losses during
+        moves of shards. No soak has a loss during the move of a replica.
+        """
         self.has_faults = False
         await reach_goals(self.world, self.may_grow, 1.0)
         await self.world.settle()
@@ -410,7 +415,8 @@ class History:
         lost = old_machines.choose_majority(world, rng)
         # A recovery rebuilds the assignments, which the goals compare with the lasting faults of machines.
         if lost and all(node.is_usable for node in world.nodes if not node.is_gone):
-            await old_machines.lose_and_recover(world, lost)
+            config, lag_seconds = await world.config(), rng.choice(LAG_SECONDS)
+            lag = await old_machines.lose_and_recover(world, lost, lag_seconds)
             is_revoked = rng.random() < 0.5
             self.counts[f"old machines return: {'revoked' if is_revoked else 'not revoked'}"] += 1
             for node in lost:
@@ -419,6 +425,9 @@ class History:
                 await self._until_registered(*(self._new_node(node.zone) for node in lost))
             await self._pause()
             self.counts["writes beside old machines"] += await old_machines.bring_back(world, lost, rng)
+            if lag_seconds:
+                self.counts["recoveries from a lagging replica"] += 1
+                old_machines.excuse_lag(self.workload, config, lag)
             for node in lost if is_revoked else ():
                 world.lose_node(node)
         self.has_faults = True

@@ -10,13 +10,17 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from random import Random
+from typing import NamedTuple
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import ShardKVError
+from shardkv.shardctrler.shard_map import Config
+from tests.check.linearizability import READS, Operation
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import world_time
 from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.mixed import Workload
 
 WRITE_SECONDS = 6.0  # This is enough for old controllers and groups to elect leaders.
 # The workload scans all keys, and ignores those that are not its own. Its deletions end below this prefix.
@@ -31,8 +35,19 @@ def choose_majority(world: NodeWorld, rng: Random):
     return rng.sample(candidates, 2) if len(nodes) == 3 else []
 
 
-async def lose_and_recover(world: NodeWorld, lost):
-    """Cut the power at a moment when the survivors have all writes, and follow docs/failures.md."""
+class Lag(NamedTuple):
+    """The recovered groups, and the period whose writes their survivors lack."""
+
+    gids: set[int]
+    since: float
+    until: float
+
+
+async def lose_and_recover(world: NodeWorld, lost, lag_seconds: float = 0.0) -> Lag:
+    """Cut the power `lag_seconds` after the survivors have stopped, and follow docs/failures.md.
+
+    They stop at a moment when they have all writes, so that it is known which ones they lack.
+    """
     lost_voters = Counter(each.gid for each in world.running() if world.node_of(each) in lost)
     survivors = [each for each in world.running() if lost_voters[each.gid] == 2]
     survivors = [each for each in survivors if world.node_of(each) not in lost]
@@ -46,13 +61,20 @@ async def lose_and_recover(world: NodeWorld, lost):
         is_idle = ends == previous and len(ends) == len(survivors)
         previous = ends
         if is_idle:
-            for node in lost:
+            for node in () if lag_seconds else lost:
                 world.lose_node(node)
             for node in restarted:
                 world.crash_node(node, power=False)
         return is_idle
 
     await world.until(crash_when_idle)
+    lag = Lag({each.gid for each in survivors}, world_time(), world_time() + lag_seconds)
+    if lag_seconds:
+        await asyncio.sleep(lag_seconds)
+        for node in lost:
+            world.lose_node(node)
+        for node in restarted:  # The end of an earlier fault may have started it.
+            world.crash_node(node, power=False)
     for survivor in survivors:
         await world.force_single_voter(survivor)
     for node in restarted:
@@ -67,6 +89,19 @@ async def lose_and_recover(world: NodeWorld, lost):
         await world.until(lambda: all(world.rules.ordered_at[each] > recovered_at for each in running))
         await world.rebuild_map()
         await world.resume()
+    return lag
+
+
+def excuse_lag(workload: Workload, config: Config, lag: Lag) -> None:
+    """Give the writes that the survivors lacked an unknown outcome, and drop the reads that may show them."""
+    history = []
+    for each in workload.history:
+        is_in_period = lag.since <= each.returned and each.called <= lag.until
+        if not is_in_period or config.lookup(each.key).gid not in lag.gids:
+            history.append(each)
+        elif each.kind not in READS:
+            history.append(Operation(each.kind, each.key, each.argument, None, each.called))
+    workload.history = history
 
 
 async def bring_back(world: NodeWorld, lost, rng: Random) -> int:
