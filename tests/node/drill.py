@@ -77,9 +77,10 @@ PROGRAMS = {
 
 
 class Drill:
-    """`nodes` founded nodes with one slot each, and `spares` machines for `add`. Machines count from 0."""
+    """`nodes` founded nodes with `slots` each, and `spares` machines for `add`. Machines count from 0."""
 
-    def __init__(self, directory, nodes=3, spares=1, replace_after=10):
+    def __init__(self, directory, nodes=3, spares=1, replace_after=10, slots=1):
+        self.slots = slots
         self._directory, self._nodes, self._replace_after = directory, nodes, replace_after
         self._hosts = Hosts(nodes + spares + 1, "10.0.0")
         self.addresses = self._hosts.addresses[:ADMIN]
@@ -138,7 +139,7 @@ class Drill:
         nodes = ",".join(self.addresses)
         self.run(ADMIN, f"shardkv certs pki --node {nodes}; shardkv certs pki --client --name root")
         with ThreadPoolExecutor() as pool:
-            list(pool.map(self.add, range(self._nodes)))
+            list(pool.map(lambda host: self.add(host, f"--slots {self.slots}"), range(self._nodes)))
         login = "--tls-cert pki/10.0.0.1/node.pem --tls-key pki/10.0.0.1/node.key"
         shown = self.run(
             ADMIN, f"shardkv init --admin root --replace-after {self._replace_after} {login} -o json"
