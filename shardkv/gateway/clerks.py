@@ -49,6 +49,7 @@ from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import NO_SESSION, Limits
 from shardkv.wire.kv.transactions import Body
+from shardkv.wire.rpc.dialer import start_bulk_call_of
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.security.auth import Login
 
@@ -120,6 +121,7 @@ class BorrowedDialer:
 
     def __init__(self, dialer: Dialer) -> None:
         self.call = dialer.call
+        self.start_bulk_call = start_bulk_call_of(dialer)
         self._dialer = dialer
 
     def confirm_group(self, address: str, group: int) -> None:

@@ -21,6 +21,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
+from shardkv.client.operations import MAX_SMALL_CALL_OPERATIONS
+from shardkv.client.transport.result_sizes import ResultSizes
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion
@@ -32,6 +34,7 @@ from shardkv.server.group import GroupServer
 from shardkv.wire.calls import NOT_CONFIRMED, Code, Reason, Rejection, Unreachable, parse_reply, retry_after
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import FIRST_BUSY, NO_SESSION, RANGE_BACK, Limits, SectionReply, Status
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
@@ -163,6 +166,7 @@ class Dispatcher:
         # Sessions that no call has borrowed, with their next numbers. One call at a time uses a session, so
         # each write acknowledges all earlier ones, and the session entries stay minimal.
         self._idle_sessions: list[WriteIdentity] = []
+        self.result_sizes: dict[int, ResultSizes] = {}  # For each kind of read that has had a large result.
         self.pacer = RetryPacer(OPTIONS.backoff_seconds)
 
     @property
@@ -401,7 +405,13 @@ class _Execution:
         if principal.can_forward:
             packed = self._pack(frame, principal.forwarded_session(session))
             reply = await self._forwarder.call(
-                principal, target.gid, target.address, self._method, packed, remaining
+                principal,
+                target.gid,
+                target.address,
+                self._method,
+                packed,
+                remaining,
+                self._expects_large_reply(frame),
             )
             if not rejects_assertion(reply):
                 return reply
@@ -413,6 +423,14 @@ class _Execution:
             raise CallFailed(ErrorCode.NOT_LEADER, f"not the leader; try {leader}", address=leader)
         text = f"group {self._server.machine.gid} does not serve this key; try {leader}"
         raise CallFailed(ErrorCode.WRONG_GROUP, text, address=leader)
+
+    def _expects_large_reply(self, frame: _Frame) -> bool:
+        if self._method == WRITE:
+            return False
+        reads, sizes = frame.operations, self._dispatcher.result_sizes
+        if len(reads) > MAX_SMALL_CALL_OPERATIONS:
+            return True
+        return any(read.kind in sizes and sizes[read.kind].is_large(read.key) for read in reads)
 
     def _pack(self, frame: _Frame, session: bytes) -> bytes:
         is_write = self._method == WRITE
@@ -501,7 +519,17 @@ class _Execution:
             else:
                 self._on_status(operation, status)
         if self._method != WRITE:
+            if not target.is_local and len(members) <= MAX_SMALL_CALL_OPERATIONS:
+                self._learn_sizes(members)
             self._limit_reply(members, reply)
+
+    def _learn_sizes(self, reads: list[KeyOperation]) -> None:
+        by_kind = self._dispatcher.result_sizes
+        for read in reads:
+            is_large = len(read.result) > MAX_SMALL_BYTES
+            was_expected = read.kind in by_kind and by_kind[read.kind].is_large(read.key)
+            if read.is_done and is_large != was_expected:
+                by_kind.setdefault(read.kind, ResultSizes()).record(read.key, is_large)
 
     def _reissue(self, gid: int, shard: int, clock_ms: int) -> bool:
         """Adopt the time of a group that has rejected this replica's as too old. Returns whether to retry.

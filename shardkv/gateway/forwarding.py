@@ -11,9 +11,11 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import cached_property
 from random import Random
+from weakref import WeakValueDictionary
 
 from shardkv.client.transport.replica_selector import ReplicaSelector
 from shardkv.client.transport.router import Router
+from shardkv.gateway.bulk_frames import MAX_SMALL_FRAME_BYTES, BulkDialer, SendWindow
 from shardkv.gateway.logins import MIN_LOGINS, LoginPool
 from shardkv.gateway.principal import Principal
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
@@ -60,6 +62,7 @@ class Forwarder:
         self._loading: asyncio.Task[None] | None = None
         self._statuses: dict[int, tuple[float, asyncio.Task[Statuses]]] = {}  # With the time of the request.
         self._readers: dict[int, ReplicaSelector] = {}  # These choose the replica for each group's reads.
+        self._windows = WeakValueDictionary[tuple[str, int], SendWindow]()  # By user and group.
         self.denial = ""  # Why the controllers have just refused to send the shard map, if they have.
         self._common_level = 0  # A feature level that every replica has reported supporting.
 
@@ -109,11 +112,36 @@ class Forwarder:
     # ---- Frames
 
     async def call(
-        self, principal: Principal, gid: int, address: str, method: str, frame: bytes, timeout: float
+        self,
+        principal: Principal,
+        gid: int,
+        address: str,
+        method: str,
+        frame: bytes,
+        timeout: float,
+        has_large_reply: bool = False,
     ) -> bytes:
         """Send a frame to `address`, or to the group's presumed leader if that is empty. Raises Unreachable,
         CallFailed.
         """
+        if len(frame) <= MAX_SMALL_FRAME_BYTES:
+            return await self._call(principal, gid, address, method, frame, timeout, is_bulk=has_large_reply)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        async with self._windows.setdefault((principal.user, gid), SendWindow()).sending(len(frame), deadline):
+            principal.recheck()
+            return await self._call(principal, gid, address, method, frame, deadline - clock(), is_bulk=True)
+
+    async def _call(
+        self,
+        principal: Principal,
+        gid: int,
+        address: str,
+        method: str,
+        frame: bytes,
+        timeout: float,
+        is_bulk: bool,
+    ) -> bytes:
         reader = None
         if not address and method == READ:  # As for a clerk, a follower serves it if the leader is unreachable.
             reader = self._reader_of(gid)
@@ -122,7 +150,7 @@ class Forwarder:
         login = principal.login
         try:
             with nullcontext(self._own_dialer) if login is None else self._logins.use(login) as dialer:
-                reply = await dialer.call(address, method, frame, timeout)
+                reply = await (BulkDialer(dialer) if is_bulk else dialer).call(address, method, frame, timeout)
                 if _rejects_first_section(reply):
                     confirm_group(dialer, [address], gid)
         except Unreachable:

@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from copy import copy
+from functools import cached_property
 from math import inf
 
+from shardkv.gateway.bulk_frames import BulkDialer
 from shardkv.wire.calls import (
     CALLS,
     LONG_POLLS,
@@ -20,6 +23,7 @@ from shardkv.wire.calls import (
     Reason,
     Rejection,
     ServerKind,
+    StartCall,
     Unreachable,
     WatchStalled,
     ok_reply,
@@ -27,6 +31,7 @@ from shardkv.wire.calls import (
 )
 from shardkv.wire.kv.frames import as_retry
 from shardkv.wire.kv.watches import WatchUpdate, pack_updates, unpack_poll
+from shardkv.wire.rpc.dialer import start_call_of
 from shardkv.wire.rpc.lookups import confirm_group, resolver_of
 from shardkv.wire.security.auth import Authorizer, Caller, UnvalidatedLogin, recheck_permissions
 
@@ -90,6 +95,13 @@ class LocalDialer:
         else:
             self._rejected_at = -inf
         return reply
+
+    @cached_property
+    def start_bulk_call(self) -> StartCall:
+        """See `TcpDialer.start_bulk_call`."""
+        twin = copy(self)
+        twin._asserting = None if self._asserting is None else BulkDialer(self._asserting)
+        return start_call_of(twin)
 
     def confirm_group(self, address: str, group: int) -> None:
         confirm_group(self._asserting, [address], group)
