@@ -27,7 +27,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
-from shardkv.gateway.retry_pacing import Groups, RetryPacer
+from shardkv.gateway.retry_pacing import Obstacle, RetryPacer
 from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
@@ -167,7 +167,7 @@ class Dispatcher:
         # each write acknowledges all earlier ones, and the session entries stay minimal.
         self._idle_sessions: list[WriteIdentity] = []
         self.result_sizes: dict[int, ResultSizes] = {}  # For each kind of read that has had a large result.
-        self.pacer = RetryPacer(OPTIONS.backoff_seconds)
+        self.pacer = RetryPacer(OPTIONS.backoff_seconds, OPTIONS.election_seconds / 2)
 
     @property
     def server(self) -> GroupServer:
@@ -242,6 +242,7 @@ class _Execution:
         # A replica that lags may route wrongly. So after its route has failed, one round follows the shard map.
         self._local_route_failed = False
         self._retry_after = 0.0  # The longest wait that a replica has requested in this round.
+        self._unavailable_frames = 0  # The frames of this round that have found their groups unavailable.
 
     @property
     def _server(self) -> GroupServer:
@@ -255,9 +256,10 @@ class _Execution:
                 operation.fail(CallFailed.from_status(Status.VALUE_SIZE))
         pending = [operation for operation in operations if not operation.is_done]
         failures = 0  # This counts the consecutive rounds that have completed no operation.
-        awaited: Groups | None = None  # The groups for which it has slept before this round.
+        awaited: Obstacle | None = None  # Why it has slept before this round.
         while pending:
             routed = self._route(pending)
+            self._unavailable_frames = 0
             sends = [self._send(target, frame) for target, frame in routed.items()]
             if len(sends) == 1:
                 await sends[0]  # This saves the task that `gather` would create.
@@ -270,13 +272,15 @@ class _Execution:
                 self._dispatcher.pacer.on_success(awaited)
             if not pending:
                 return
-            awaited = frozenset(target.gid for target in routed) if failures else None
+            # A single failure may only be a redirect to the leader.
+            is_outage = failures > 1 and 0 < self._unavailable_frames == len(routed)
+            awaited = Obstacle(frozenset(target.gid for target in routed), is_outage) if failures else None
             if not await self._back_off(failures, awaited):
                 break
         for operation in pending:
             operation.fail(operation.error or CallFailed(ErrorCode.LATE, "the deadline has passed"))
 
-    async def _back_off(self, failures: int, awaited: Groups | None) -> bool:
+    async def _back_off(self, failures: int, awaited: Obstacle | None) -> bool:
         """Wait for the next round. Returns False at once if there is to be none."""
         pacer, call = self._dispatcher.pacer, self._call
         requested, self._retry_after = self._retry_after, 0.0
@@ -476,6 +480,7 @@ class _Execution:
             self._on_unavailable(target, frame, text, was_sent=True)
 
     def _on_unavailable(self, target: Target, frame: _Frame, reason: str, was_sent: bool) -> None:
+        self._unavailable_frames += 1
         self._on_route_failed(target)
         error = CallFailed(ErrorCode.LATE, f"group {target.gid} did not serve the call in time: {reason}")
         for operation in frame.operations:

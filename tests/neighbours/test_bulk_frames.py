@@ -55,8 +55,7 @@ def test_a_full_window_admits_requests_in_order_until_their_deadlines():
                 async with window.sending(size, began + timeout):
                     return await asyncio.sleep(1, round(now() - began))
             except Unreachable as error:
-                assert not error.was_sent
-                return None
+                return "sent" if error.was_sent else None
 
         sends = send(WINDOW_BYTES - 1), send(1), send(1, timeout=0.5), send(2 * WINDOW_BYTES), send(1), send(1)
         assert await asyncio.gather(*sends) == [0, 0, None, 1, 2, 2]

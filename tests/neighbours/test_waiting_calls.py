@@ -8,9 +8,10 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.open_calls import LIMITS
 from shardkv.wire.calls import Code, reject
-from tests.cluster.grpc_world import failure, identity
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.cluster.grpc_world import failure, identity, lock_keys
 from tests.neighbours.ways import Grpc
-from tests.neighbours.world import DOOMED, NEAR, make_world, now
+from tests.neighbours.world import DOOMED, FAR, NEAR, TROUBLED, make_world, now
 from tests.sim.loop import run
 
 pytestmark = pytest.mark.costly
@@ -53,6 +54,52 @@ def test_waiting_calls_share_their_retries_and_all_follow_the_first_success(coun
         outage.end()
         await asyncio.wait_for(asyncio.gather(*calls), recovery_seconds)
         assert not outage.way.service._dispatcher.pacer._sleepers
+
+    run(scenario())
+
+
+def test_a_call_that_joins_an_outage_makes_few_attempts():
+    async def scenario():
+        outage, calls = await Outage().begin(), []
+        for _ in range(300):
+            calls += outage.start(1, "Put", seconds=10.0)
+            await asyncio.sleep(1 / 150)
+        await asyncio.gather(*calls, return_exceptions=True)
+        assert outage.attempts < 7 * len(calls)
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("seconds", [0.02, 0.3, 1.0, 2.0, 4.0])
+@pytest.mark.parametrize("count", [3, 30, 100])
+def test_calls_end_soon_after_an_outage_of_any_length(count, seconds):
+    async def scenario():
+        outage = await Outage().begin()
+        calls = outage.start(count)
+        await asyncio.sleep(seconds)
+        outage.end()
+        await asyncio.wait_for(asyncio.gather(*calls), 0.3)
+
+    run(scenario())
+
+
+def test_a_brief_lock_is_not_waited_for_longer_because_others_wait_in_its_group():
+    async def scenario():
+        world = await make_world()
+        way = Grpc(world)
+        await lock_keys(world, TROUBLED, DOOMED)
+        world.kill(world.of(3)[0])
+        crowd = asyncio.gather(*(way.get(TROUBLED) for _ in range(50)))
+        await asyncio.sleep(0.5)
+        writer = world.clerk()
+        await writer.atomic().put(NEAR, "old").put(FAR, "old").commit()
+        world.network.slow["g2-1:1", writer._core._dialer._address] = 0.1
+        commit = asyncio.create_task(writer.atomic().put(NEAR, "new").put(FAR, "new").commit())
+        await asyncio.sleep(0.02)
+        began = now()
+        await way.get(NEAR)
+        assert 0.05 < now() - began < 0.3
+        await cancel_and_wait(crowd, commit)
 
     run(scenario())
 
