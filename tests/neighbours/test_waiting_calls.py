@@ -6,8 +6,11 @@ from collections import Counter
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.gateway.dispatch import STALE_READ, Call, KeyOperation, WriteIdentity, _Execution
 from shardkv.gateway.open_calls import LIMITS
+from shardkv.gateway.principal import Principal
 from shardkv.wire.calls import Code, reject
+from shardkv.wire.kv.frames import GET
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.cluster.grpc_world import failure, identity, lock_keys
 from tests.neighbours.ways import Grpc
@@ -163,5 +166,23 @@ def test_an_evicted_write_has_an_unknown_outcome_and_its_repetition_is_applied_o
         await asyncio.gather(*others)
         (repeated,) = outage.start(1, "Incr", by=1, identity=identity(1))
         assert (await repeated).value == 1
+
+    run(scenario())
+
+
+def test_a_call_that_makes_progress_yields_between_its_rounds_and_outlasts_a_partition():
+    async def scenario():
+        dispatcher = Grpc(await make_world()).service._dispatcher
+        execution = _Execution(dispatcher, Call.begin(Principal(), 10), STALE_READ, WriteIdentity(b"", 0))
+        events = []
+
+        async def serve_one(target, frame):
+            frame.operations[0].is_done = True
+            events.append("round")
+            asyncio.get_running_loop().call_soon(events.append, "others")
+
+        execution._send, execution._is_probably_partitioned = serve_one, lambda: True
+        await execution.run([KeyOperation(GET, FAR), KeyOperation(GET, FAR)])
+        assert events == ["round", "others", "round"]
 
     run(scenario())
