@@ -23,6 +23,7 @@ from shardkv.shardctrler.nodes import bookkeeping, placement, planner
 from shardkv.shardctrler.nodes.client import list_nodes, node_history
 from shardkv.shardctrler.nodes.reports import fetch_report
 from shardkv.shardctrler.nodes.state import changed
+from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
 from shardkv.wire.security.secrets import Verifier
 from tests.cases import cases
