@@ -16,7 +16,7 @@ from shardkv.backup.restoring.incident_advice import (
     how_to_restore_consistently,
     past_incident_warnings,
 )
-from shardkv.backup.restoring.incident_times import Timeline, running_terms
+from shardkv.backup.restoring.incident_times import Timeline, departed_terms, running_terms
 from shardkv.backup.restoring.put_back import PutBackCounts, archive_end_ms, before_loss, lost_groups, put_back
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point, cluster_of
@@ -95,6 +95,7 @@ class PutBackRun:
         joins = await controller.joins(CONTROLLER_TIMEOUT_SECONDS)
         config = await controller.query(None, CONTROLLER_TIMEOUT_SECONDS)
         terms = await running_terms(self._session.dialer, config)
+        terms |= await departed_terms(controller, self._session.dialer)
         recoveries = []
         for cluster in await group_by_cluster(store, await catalog.list_backups(store)):
             timeline = Timeline(store, cluster, joins)

@@ -13,6 +13,7 @@ from shardkv.backup.creation.create import Backup
 from shardkv.wire.util.text import format_time
 from tests.backup.in_memory import InMemory
 from tests.doubles import inline
+from tests.sim.faults.disasters import Survivor
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
@@ -139,6 +140,20 @@ def test_a_group_that_has_left_with_no_data_is_no_incident(simulate):
         assert await operator.restore("restore URL --at latest") == (2, [])
         await operator.back_up()
         assert await operator.restore("restore URL --at latest") == (2, [])
+
+    simulate(scenario)
+
+
+def test_before_loss_covers_the_recovery_of_a_group_that_has_left_since(simulate):
+    async def scenario(operator):
+        world = operator.world
+        survivor = Survivor(world, 1)
+        await operator.write()
+        await operator.archive()
+        await survivor.recover(operator.now_ms())
+        await world.leave(1)
+        await world.settle()
+        assert "1 is back" in (await operator.run("backup put-back URL --before-loss")).stdout
 
     simulate(scenario)
 

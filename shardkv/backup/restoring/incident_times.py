@@ -27,7 +27,9 @@ from shardkv.backup.stores.clusters import BackedUpCluster, claimed_groups, grou
 from shardkv.backup.stores.store import Store
 from shardkv.raft.protocol.messages import Index, Term
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.shard_map import Config
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.shard_map import Config, Group
+from shardkv.shardctrler.whereabouts import poll_groups
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.text import MAX_TIME_MS
@@ -190,6 +192,16 @@ def _stored_joins(
     # The number of a join matters only for a group that no backup has.
     joined = newest.config_num + 1
     return former + [pb.Claim(gid=gid, incarnation=incarnation, joined=joined) for gid, incarnation in present]
+
+
+async def departed_terms(controller: ControllerClient, dialer: Dialer) -> dict[ArchivedGroup, Term]:
+    """Like `running_terms`, for the groups that have left the map but still reply."""
+    status = await fetch_status(dialer, controller.last_address, "ctl.status")
+    departed = [Group(gid, tuple(addresses)) for gid, addresses in status.departed.items()] if status else []
+    statuses = await poll_groups(dialer, departed)
+    return {
+        ArchivedGroup(gid, each.incarnation): each.term for gid, each in statuses.items() if each.incarnation
+    }
 
 
 async def running_terms(dialer: Dialer, config: Config) -> dict[ArchivedGroup, Term]:
