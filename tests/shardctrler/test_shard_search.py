@@ -180,3 +180,33 @@ def test_previous_owners_are_traced_through_splits_and_merges(cluster, max_reply
     cluster.move(3, 10)
     owners.drop_outdated(config)
     assert sources(4) and not sources(3)
+
+
+@pytest.mark.parametrize(("rejecting", "routed"), [(3, 4), (2, 1)])
+def test_only_redirects_that_keep_leading_to_further_ones_start_a_search(cluster, rejecting, routed):
+    async def scenario():
+        cluster.move(1, 2, 3)
+        cluster.rows[1] = {1: LENDING}
+        router = cluster.router()
+        for _ in range(3):
+            assert not cluster.asked_at
+            router.on_wrong_group(1, rejecting, 4, GROUPS[4].addresses)
+            await asyncio.sleep(1)
+        assert router.lookup(b"a")[1] == routed
+        cluster.asked_at.clear()
+        router.on_wrong_group(1, routed, 2, GROUPS[2].addresses)
+        await asyncio.sleep(1)
+        assert not cluster.asked_at, "a single redirect has started a search"
+
+    loop.run(scenario())
+
+
+def test_the_owner_is_asked_if_the_group_of_a_redirect_fails(cluster):
+    async def scenario():
+        cluster.move(1, 2)
+        cluster.rows[2] = {1: ShardStatus(state="SERVING")}
+        router = cluster.router()
+        router.on_wrong_group(1, 2, 1, GROUPS[1].addresses)
+        assert await search(router, 0.1) == 2
+
+    loop.run(scenario())
