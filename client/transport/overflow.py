@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Container
 
 from shardkv.client.operations import BULK_LANE, LOAD_LANE, Operation, WaitCause
 from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 
 # These are multiples of the clerk's limit.
 LOAD_FACTOR = 4  # Loads are admitted up to this total, which is a full page for each of 48 of them.
@@ -39,7 +40,9 @@ class Overflow:
             return False
         if operation.lane_bits & LOAD_LANE:
             return len(self._outstanding) < LOAD_FACTOR * limit
-        if operation.lane_bits & BULK_LANE or len(self._outstanding) >= TOTAL_FACTOR * limit:
+        # A lone write gets its lane only after it has been admitted.
+        is_large = operation.lane_bits & BULK_LANE or len(operation.value) > MAX_SMALL_BYTES
+        if is_large or len(self._outstanding) >= TOTAL_FACTOR * limit:
             return False
         if self._counts is None:
             self._counts = Counter(
