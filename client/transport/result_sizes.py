@@ -25,7 +25,7 @@ class ResultSizes:
             return self._prefixes[key] is not None
         for neighbour in self._neighbours(key):
             prefix = self._prefixes[neighbour]
-            if prefix is not None and key.startswith(prefix):
+            if prefix and key.startswith(prefix):
                 return True
         return False
 
@@ -39,7 +39,8 @@ class ResultSizes:
         large = [each for each in self._neighbours(key) if self._prefixes[each] is not None]
         insort(self._keys, key)
         if is_large:
-            shared = {each: commonprefix([key, each]) or b"" for each in large}  # noqa: RUF071
+            # An empty prefix would match every key.
+            shared = {each: prefix for each in large if (prefix := commonprefix([key, each]))}  # noqa: RUF071
             nearest = max(shared, key=lambda each: len(shared[each]), default=key)
             self._prefixes[key] = self._prefixes[nearest] = shared.get(nearest, key)
         else:
