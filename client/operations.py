@@ -196,6 +196,16 @@ class LoadWrite(Operation):
             self.deadline = max(self.deadline, last_reply_at + self.idle_timeout)
 
 
+class JointRead(Operation):
+    """One of several reads that take the same lane, because only reads in one frame see the same instant."""
+
+    __slots__ = ()
+
+    def joint_keys(self) -> Sequence[bytes]:
+        """Return the keys of all these reads. Each of them returns the same object."""
+        raise NotImplementedError
+
+
 def last_unfinished(predecessor: Operation | None, key: bytes) -> Operation | None:
     """Return `predecessor` if it is unfinished, or else the last unfinished write to `key` before it."""
     while predecessor is not None and predecessor.waiter is None:

@@ -31,6 +31,7 @@ from shardkv.client.operations import (
     SLOWED_LANE,
     WRITE_TRAFFIC,
     ClaimRenewal,
+    JointRead,
     LoadWrite,
     Operation,
     TransactionOperation,
@@ -106,7 +107,11 @@ class LaneSelector:
         if traffic_class == WRITE_TRAFFIC or operation.kind in PREPARES:
             return lane | SLOWED_LANE if self._slowed_shards and self._is_slowed(operation) else lane
         sizes = self._result_sizes.get(operation.kind)
-        return lane | BULK_LANE if sizes is not None and sizes.is_large(operation.key) else lane
+        if sizes is None or lane & BULK_LANE:
+            return lane
+        if isinstance(operation, JointRead):
+            return lane | BULK_LANE if sizes.is_any_large(operation.joint_keys()) else lane
+        return lane | BULK_LANE if sizes.is_large(operation.key) else lane
 
     def _is_slowed(self, write: Operation) -> bool:
         if isinstance(write, TransactionOperation):

@@ -7,6 +7,7 @@ keys with large results stand for all keys with their common prefix, up to the n
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Sequence
 from os.path import commonprefix
 
 MAX_SAMPLES = 1024  # With more stored keys than this, the classifier starts afresh.
@@ -19,6 +20,7 @@ class ResultSizes:
         self._keys: list[bytes] = []  # The stored keys, in order.
         # For each of them, the prefix of the keys that it predicts to be large, or None if it was small.
         self._prefixes: dict[bytes, bytes | None] = {}
+        self._last_any: tuple[Sequence[bytes], bool] = (), False  # The cache of `is_any_large`.
 
     def is_large(self, key: bytes) -> bool:
         if key in self._prefixes:
@@ -29,8 +31,15 @@ class ResultSizes:
                 return True
         return False
 
+    def is_any_large(self, keys: Sequence[bytes]) -> bool:
+        """The last result is cached, because each read of a batch asks about the same keys."""
+        if keys is not self._last_any[0]:
+            self._last_any = keys, any(map(self.is_large, keys))
+        return self._last_any[1]
+
     def record(self, key: bytes, is_large: bool) -> None:
         """Store a key for which the prediction was wrong."""
+        self._last_any = (), False
         if key in self._prefixes:
             self._keys.remove(key)
         elif len(self._keys) >= MAX_SAMPLES:

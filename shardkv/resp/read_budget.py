@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
+from functools import cached_property
 
 from shardkv.client.errors import ShardKVError
-from shardkv.client.operations import BULK_LANE, MAX_SMALL_CALL_OPERATIONS, Operation
+from shardkv.client.operations import BULK_LANE, MAX_SMALL_CALL_OPERATIONS, JointRead, Operation
 from shardkv.client.requests import Request
 from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError
 
@@ -54,7 +55,7 @@ class ReadBudget:
             )
 
 
-class Read(Operation):
+class Read(JointRead):
     """A read that is its own waiter (`client/operations.py::Waiter`)."""
 
     __slots__ = ("_batch", "arrival", "is_sliced", "result")
@@ -65,6 +66,9 @@ class Read(Operation):
         self.result: Result | None = None
         self.arrival = 0  # The number of results of the batch that arrived before this one.
         self.is_sliced = False
+
+    def joint_keys(self) -> Sequence[bytes]:
+        return self._batch.keys
 
     def on_sliced_reply(self) -> None:
         self.is_sliced = True
@@ -99,6 +103,10 @@ class ReadBatch:
                 read.lane_bits = BULK_LANE
         self._budget, self._arrived = ReadBudget.current.get(), 0
         self._finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    @cached_property
+    def keys(self) -> list[bytes]:
+        return [read.key for read in self.reads]
 
     async def run(self, submit: Callable[[Operation], None]) -> list[Read]:
         """Returns the reads up to the first one that was cancelled."""
