@@ -60,6 +60,7 @@ from shardkv.client.operations import (
     SPANNING_LANE,
     TRAFFIC_CLASS_MASK,
     TRAFFIC_CLASSES,
+    TTL_LANE,
     WRITE_TRAFFIC,
     ClaimRenewal,
     GroupClocks,
@@ -738,7 +739,7 @@ class ClerkCore:
         if not write.lane_bits and write.predecessor is None:
             batcher = self._batchers.get((gid, WRITE_TRAFFIC))
             if batcher is not None and len(batcher.queue) >= MAX_SMALL_CALL_OPERATIONS:
-                write.lane_bits = SLOWED_LANE
+                write.lane_bits = TTL_LANE
 
     def _change_lanes(self, frame_kind: int) -> None:
         """Move the queued reads or writes that the lane selector has just learned to be large or slowed."""

@@ -509,7 +509,9 @@ class LeaseSession(Session):
 WRITE_TRAFFIC, READ_TRAFFIC, ANY_READ_TRAFFIC, STALE_READ_TRAFFIC, PARTICIPANT_TRAFFIC, LEASE_TRAFFIC = range(6)
 CLAIM_TRAFFIC = 6
 # These bits lie above the traffic classes, and divide each of them into lanes (`transport/lanes.py`).
-BULK_LANE, LOAD_LANE, SLOWED_LANE, SPANNING_LANE, BLOCKED_LANE, GUARDED_LANE = (8 << bit for bit in range(6))
+BULK_LANE, LOAD_LANE, TTL_LANE, SLOWED_LANE, SPANNING_LANE, BLOCKED_LANE, GUARDED_LANE = (
+    8 << bit for bit in range(7)
+)
 TRAFFIC_CLASS_MASK = BULK_LANE - 1
 # For each class: the kind of its frames, its RPC method, whether every replica serves that method, and the
 # method for the follower-read fallback, if any.

@@ -6,7 +6,8 @@ bits, and a clerk creates a batcher for each group and lane that it uses:
 
     BULK_LANE       a large call, or a read that is expected to have a large result (`result_sizes.py`)
     LOAD_LANE       a large batch with TTLs, which the group slows to the rate at which it can expire keys
-    SLOWED_LANE     a write to a shard whose move slows its writers, or one of very many lone writes with TTLs
+    TTL_LANE        a lone write with a TTL that finds many writes queued, and so may be part of a load
+    SLOWED_LANE     a write to a shard whose move slows its writers
     SPANNING_LANE   a single-group transaction over several shards, of which any may be slowed unnoticed
     BLOCKED_LANE    an operation that keeps finding its key locked or its shard frozen
     GUARDED_LANE    a commit whose guard may be holding back the frames of other lanes (`txn/reservations.py`)
