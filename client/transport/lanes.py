@@ -12,7 +12,8 @@ bits, and a clerk creates a batcher for each group and lane that it uses:
     BLOCKED_LANE    an operation that keeps finding its key locked or its shard frozen
     GUARDED_LANE    a commit whose guard may be holding back the frames of other lanes (`txn/reservations.py`)
 
-The bulk lanes also use a second connection (`wire/rpc/dialer.py`).
+The bulk lanes also use a second connection if the dialer has `start_bulk_call`, unless the user has a quota of
+connections (`wire/rpc/dialer.py`).
 
 Lanes affect neither deduplication nor the order of writes. All lanes share a shard's session, and a write is
 sent only once its predecessor has finished or is ahead of it in the same frame (`operations.py`).

@@ -15,7 +15,7 @@ from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 
 # These are multiples of the clerk's limit.
-LOAD_FACTOR = 4  # Loads are admitted up to this total, which is a full page for each of 48 of them.
+LOAD_FACTOR = 4  # Loads are admitted up to this total. By default, that suffices for 48 loads of any size.
 TOTAL_FACTOR = LOAD_FACTOR + 1  # Nothing is admitted beyond this total.
 CROWD_FACTOR = 0.01  # A small call is rejected if so many others are at its shard, or wait for its key.
 

@@ -912,7 +912,8 @@ class CommitState:
         # The caller's error names this if the deadline passes now.
         self.reason: str | Rejection = NO_REPLY_REASON
         self.give_up_at = 0.0  # The deadline of the queries.
-        self.lane_bits = 0  # Those of its prepares. Queries and decisions are small, and unlock keys.
+        # The lane of the prepares. Queries and decisions do not take it: they are small, and they unlock keys.
+        self.lane_bits = 0
         self.losses = 0  # The number of attempts that found a key locked.
         self.reservation: Reservation | None = None  # Only a contended transaction has one.
         # The requests to cancel when the attempt ends. A timer stands for a query that is about to be repeated.
