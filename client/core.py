@@ -751,6 +751,8 @@ class ClerkCore:
                 for _ in range(len(batcher.queue)):
                     operation = batcher.queue.popleft()
                     must_move = self._lanes.select(operation, traffic_class) & bit
+                    if type(operation) is LoadWrite and isinstance(batcher, LoadBatcher):
+                        batcher.extend_deadline(operation)  # Its next lane may have had no reply yet.
                     (moving if must_move else batcher.queue).append(operation)
         self._route_all(moving)
 
@@ -838,8 +840,8 @@ class ClerkCore:
                 continue
             if type(operation) is LoadWrite and not waiter.done():
                 batcher = self._batcher_for(operation)
-                if batcher is not None:
-                    operation.extend_deadline(batcher.flow.last_reply_at)
+                if isinstance(batcher, LoadBatcher):
+                    batcher.extend_deadline(operation)
                 if operation.deadline > now:
                     continue
             self._withdraw_and_time_out(operation, unparked)

@@ -184,16 +184,22 @@ class LoadWrite(Operation):
     """A write of a large batch with TTLs. The group slows such loads, so it may queue beyond its timeout."""
 
     __slots__ = ("idle_timeout",)
-    idle_timeout: float  # It times out once its lane has had no reply for this long.
+    idle_timeout: float  # It times out once its lane has made no progress for this long.
 
-    def extend_deadline(self, last_reply_at: float) -> None:
-        """Count the timeout from the lane's last reply, unless the write has met an obstacle of its own.
+    def has_met_obstacle(self) -> bool:
+        """Whether its last attempt failed for a reason that need not affect the other writes of its lane."""
+        return bool(self.reason) and self.cause not in (WaitCause.OVERLOAD, WaitCause.NO_LEADER)
 
-        The wait stays bounded, because each reply advances the lane's queue.
+    def extend_deadline(self, last_reply_at: float, last_served_at: float) -> None:
+        """Count the timeout from the lane's last progress, unless the write waits for a lock or a quota.
+
+        Each reply advances the lane's queue. But after an obstacle, such as a split or a move, only replies
+        that finish a write count. If the obstacle lasts, the write enters `BLOCKED_LANE`, where the healthy
+        writes no longer extend its deadline.
         """
-        only_queues = not self.reason or self.cause in (WaitCause.OVERLOAD, WaitCause.NO_LEADER)
-        if only_queues and self.kind != ABANDON:
-            self.deadline = max(self.deadline, last_reply_at + self.idle_timeout)
+        if self.kind != ABANDON and self.cause not in (WaitCause.LOCKED_KEY, WaitCause.QUOTA):
+            progress_at = last_served_at if self.has_met_obstacle() else last_reply_at
+            self.deadline = max(self.deadline, progress_at + self.idle_timeout)
 
 
 class JointRead(Operation):

@@ -401,11 +401,21 @@ class Batcher:
 class LoadBatcher(Batcher):
     """The batcher of a `LOAD_LANE`, whose writes wait for as long as the group keeps replying."""
 
+    _last_served_at = 0.0  # When a reply last finished a write.
+
+    def extend_deadline(self, write: LoadWrite) -> None:
+        write.extend_deadline(self.flow.last_reply_at, self._last_served_at)
+
+    def _release_slot(self, operations: tuple[Operation, ...]) -> None:
+        if any(operation.waiter is None for operation in operations):
+            self._last_served_at = self.flow.last_reply_at
+        super()._release_slot(operations)
+
     def _shed_if_late(self, operation: Operation) -> bool:
         return False
 
     def _take_batch(self) -> tuple[Operation, ...]:
         for operation in islice(self.queue, self._options.max_frame_operations):
             if type(operation) is LoadWrite:
-                operation.extend_deadline(self.flow.last_reply_at)
+                self.extend_deadline(operation)
         return super()._take_batch()

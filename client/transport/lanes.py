@@ -9,7 +9,7 @@ bits, and a clerk creates a batcher for each group and lane that it uses:
     TTL_LANE        a lone write with a TTL that finds many writes queued, and so may be part of a load
     SLOWED_LANE     a write to a shard whose move slows its writers
     SPANNING_LANE   a single-group transaction over several shards, of which any may be slowed unnoticed
-    BLOCKED_LANE    an operation that keeps finding its key locked or its shard frozen
+    BLOCKED_LANE    an operation that keeps meeting an obstacle, such as a locked key or a frozen shard
     GUARDED_LANE    a commit whose guard may be holding back the frames of other lanes (`txn/reservations.py`)
 
 The bulk lanes also use a second connection if the dialer has `start_bulk_call`, unless the user has a quota of
@@ -81,7 +81,10 @@ def _make_bulk(kind: int, key: bytes, value: bytes, deadline: float, waiter: Wai
 
 def update_lane(operation: Operation) -> None:
     """Choose the lane of an operation that is routed again, after a failed attempt or after it was parked."""
-    if operation.failures > 1 and operation.cause in (WaitCause.LOCKED_KEY, WaitCause.MOVE):
+    if operation.failures > 1 and (
+        operation.cause in (WaitCause.LOCKED_KEY, WaitCause.MOVE)
+        or (type(operation) is LoadWrite and operation.has_met_obstacle())
+    ):
         operation.lane_bits |= BLOCKED_LANE
     predecessor = operation.predecessor
     if predecessor is not None and predecessor.waiter is not None:
