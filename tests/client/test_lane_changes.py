@@ -1,0 +1,100 @@
+"""Calls whose lane is guessed, chosen late, or changed on the way (`client/transport/lanes.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from shardkv.client import BatchError, Busy
+from shardkv.server.expiry import throttle
+from tests.client.lane_world import LARGE, LEADER, PROMISED_SECONDS, bulk_operations, load, now, simulate
+from tests.resp.simulated import SimulatedProxy
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("change", ["split", "move"])
+def test_a_slowed_load_outlasts_a_change_of_its_shard(monkeypatch, change):
+    monkeypatch.setattr(throttle, "OPTIONS", replace(throttle.OPTIONS, assumed_key_seconds=1.5e-3))
+
+    async def scenario(world, clerk):
+        loading = asyncio.create_task(load(clerk, "a", 12_000, ttl=3600))
+        await asyncio.sleep(3)
+        shard, changed_at = (await world.config()).lookup(b"a").id, now()
+        await (world.split(shard, b"a/0500") if change == "split" else world.move(shard, 2))
+        await loading
+        assert now() - changed_at > clerk.timeout
+
+    simulate(scenario)
+
+
+def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads():
+    async def scenario(world, clerk):
+        await world.split((await world.config()).lookup(b"a").id, b"b")
+        await world.settle()
+        clerk._core._router.on_wrong_group = lambda *_: None  # The clerk never learns of the split.
+        loading, began = asyncio.create_task(load(clerk, "c", 65, ttl=3600)), now()
+        while not loading.done():
+            assert now() - began < clerk.timeout + 0.5
+            await load(clerk, "0", 65, ttl=3600)
+            await asyncio.wait([loading], timeout=0.5)
+        with pytest.raises(BatchError, match="0 were done"):
+            await loading
+
+    simulate(scenario)
+
+
+def test_a_large_lone_put_is_not_admitted_beyond_the_limit():
+    async def scenario(world, clerk):
+        clerk._core._max_outstanding = 10
+        puts = [clerk.put(f"a/{number}", LARGE) for number in range(11)]
+        *_, large, small = await asyncio.gather(*puts, clerk.get("0/small"), return_exceptions=True)
+        assert isinstance(large, Busy) and small == b"v"
+
+    simulate(scenario)
+
+
+def test_large_values_without_a_common_prefix_predict_nothing_about_other_keys():
+    async def scenario(world, clerk):
+        for key in "a", "c":
+            await clerk.put(key, LARGE)
+            await clerk.get(key)
+        before = bulk_operations(clerk)
+        await asyncio.gather(*map(clerk.get, ["0", "a", "b", "c", "d"]))
+        assert bulk_operations(clerk) - before == 2
+
+    simulate(scenario)
+
+
+def test_an_mget_takes_one_frame_in_the_lane_of_its_largest_value():
+    async def scenario(world, clerk):
+        proxy, methods = SimulatedProxy(world), []
+        connection = proxy.connect()
+        world.network.on_arrival = lambda method, *_: methods.append(method)
+        for value, bulk in (LARGE, 0), (LARGE, 2), (b"v", 2), (b"v", 0):
+            await clerk.put("0/big", value)
+            methods.clear()
+            before = bulk_operations(proxy.clerk)
+            await connection.pipeline([("MGET", "small", "big")])
+            assert methods.count("kv.read") == 1 and bulk_operations(proxy.clerk) - before == bulk
+
+    simulate(scenario)
+
+
+def test_a_put_with_a_ttl_in_a_burst_does_not_queue_behind_a_slowed_shard():
+    async def scenario(world, clerk):
+        def send(address, method, frame, timeout, done):
+            delay = 2 if address == LEADER and b"a/slowed" in frame else 0
+            core.loop.call_later(delay, send_now, address, method, frame, timeout, done)
+
+        core = clerk._core
+        send_now, core._send_request = core._send_request, send
+        core.on_slowed(core.locate(b"a")[0])
+        keys = [f"{prefix}/{number}" for prefix in ("a/slowed", "0") for number in range(64)]
+        others, began = asyncio.gather(*[clerk.put(key, "v") for key in keys]), now()
+        await asyncio.create_task(clerk.put("0/session", "v", ttl=60))
+        assert now() - began < PROMISED_SECONDS
+        await others
+
+    simulate(scenario)
