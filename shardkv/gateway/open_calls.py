@@ -27,8 +27,9 @@ class CallLimits:
     # The running calls of one user, and separately its parked calls and its streams. Once a process has that
     # many, the users get even shares (`FairSlots`), so that none can lock out another.
     calls_per_owner: int = 4096
-    # A call may be parked at this age. A connection's pool then fills in 0.4 s, which is the longest that a
-    # burst of waiting calls delays the calls behind it.
+    # A call may be parked at this age. A connection's pool then fills in 0.4 s, so a burst of waiting calls
+    # that fits into it delays others by at most that. A larger one delays them until parked calls end or are
+    # evicted (`parking.py`).
     park_seconds: float = 0.05
     parked_per_connection: int = 1024
     parked_bytes_per_connection: int = 64 << 20  # The size of their requests.
