@@ -53,7 +53,7 @@ def _lost_shard_problem(overview: Overview, gid: Gid, shard: ShardId, row: Shard
     keys = f" ({range_arguments(in_map.start, in_map.end, ' to ')})" if in_map and not row.waiting else ""
     text = (
         f"the data of shard {shard}{keys} is LOST: group {gid} waits for it after a recovery, but group "
-        f"{row.peer} has deleted its copy. {REASSIGN_COMMAND} starts the keys that no group has empty, and "
+        f"{row.peer} has deleted its copy. {REASSIGN_COMMAND} recreates the lost range without its keys, and "
         "says how to put them back from a backup"
     )
     return Problem(ProblemKind.LOST_SHARD, text, facts=["orphaned"])
@@ -70,7 +70,7 @@ def _recovery_problems(
         )
         yield Problem(ProblemKind.RECOVERING, text, facts=["map"])
     for peer in recovery.awaited_groups:
-        text = f"group {gid} was recovered, and holds back {shards} until group {peer} says what it has taken"
+        text = f"group {gid} was recovered, and holds back {shards} until group {peer} confirms what it has"
         is_running = peer in leaders and bool(leaders[peer].joined)
         is_older = is_running and leaders[peer].knows_level < Feature.REASSIGNMENTS.level
         if is_older:

@@ -113,7 +113,7 @@ class LeaderTasks:
             elif descriptor.state is State.FROZEN or descriptor.is_returning:
                 self._start(("release", shard, epoch), partial(self._release, shard, epoch))
         migrating = [descriptor for descriptor in descriptors.values() if descriptor.state in MIGRATING_STATES]
-        self._log.update(migrating, descriptors)
+        self._log.update([each for each in migrating if not self.gate.holds_back(each)], descriptors)
 
     def status(self, descriptor: ShardDescriptor) -> ShardStatus:
         """The fields that a migration adds to the status of its shard: the copy's progress, and any stall."""

@@ -103,7 +103,7 @@ class Reconciler:
                 backoff = next_delay(backoff, self.options.reconcile_seconds)
             else:
                 self.replica.node.change_membership(self.replica.membership, ends_recovery=True)
-                log.info("the recovery is complete: no other group has taken this group's shards")
+                log.info("the recovery is complete: this group knows which shards it owns")
 
     async def _run_round(self) -> None:
         await self.replica.read_barrier()
@@ -237,6 +237,7 @@ class Reconciler:
             step = commands.freeze(shard, epoch, descriptor.attempt)
         else:
             step = commands.release(shard, epoch)
+            log.info("shard %d has a later owner, so its outdated copy here is deleted", shard)
         # The state machine may serve an empty shard between these steps, which no client must see.
         self.gate.admits_clients = False
         return bool(await self.replica.propose(step))
