@@ -446,7 +446,12 @@ class ReplyHandler:
             self.retry(tuple(expired), f"the clerk's time was behind that of group {self._gid}")
         for status, waiting in delayed.items():
             cause = WaitCause.LOCKED_KEY if status == Status.LOCKED else None
-            self.retry(tuple(waiting), DELAYED[status], min_delay=self._crowd_backoff(waiting), cause=cause)
+            min_delay = self._crowd_backoff(waiting)
+            if status == Status.NOT_YET and self._are_about_to_time_out(waiting, min_delay):
+                # A last attempt could leave the outcome unknown, and their callers could then not fall back to
+                # an older operation.
+                min_delay += self._options.max_unreachable_backoff_seconds
+            self.retry(tuple(waiting), DELAYED[status], min_delay=min_delay, cause=cause)
         if scattered:
             self._clerk.on_wrong_group(shard, self._gid, 0, ())
             self.retry(
@@ -474,6 +479,11 @@ class ReplyHandler:
         return type(error)(f"{subject}: {error}")
 
     # ---- Retries
+
+    def _are_about_to_time_out(self, waiting: Sequence[Operation], min_delay: float) -> bool:
+        """Whether the reply to another attempt may come after the deadlines of all these operations."""
+        max_delay = max(min_delay, 2 * self._options.backoff_seconds[1])  # This allows for the jitter.
+        return max(map(_deadline_of, waiting)) < self._clock() + max_delay + self._flow.needed_seconds()
 
     def _crowd_backoff(self, waiting: Sequence[Operation]) -> float:
         """The backoff of postponed operations that keeps thousands of them from using up the leader's CPU.
