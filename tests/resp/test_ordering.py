@@ -163,7 +163,14 @@ def test_del_is_atomic_across_groups(seconds: int) -> None:
                 assert other == before
             seen.add(before)
 
-        await alongside([write, read], asyncio.sleep(seconds))
+        async def until_enough_seen():
+            """It is a matter of chance how often a read falls between the two writes."""
+            await asyncio.sleep(seconds)
+            async with asyncio.timeout(seconds):
+                while len(seen) <= 5:
+                    await asyncio.sleep(0.05)
+
+        await alongside([write, read], until_enough_seen())
         assert None in seen and len(seen) > 5
 
     scenario()
