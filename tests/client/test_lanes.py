@@ -75,6 +75,7 @@ LARGE_CALLS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("name", LARGE_CALLS)
 def test_small_calls_pass_large_ones_on_a_narrow_link(name):
     async def scenario(world, clerk):

@@ -11,7 +11,6 @@ from collections.abc import Collection
 from shardkv.raft.replica import align_log_with_state
 from shardkv.raft.wal import open_wal
 from shardkv.state.machine import ShardMachine
-from tests.sim.backups.writers import true_ms
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.cluster.engine import SimEngine, recover_image
 from tests.sim.environment.disk import SimDisk
@@ -19,7 +18,7 @@ from tests.sim.environment.slow_reads import ReadSpeed
 from tests.sim.loop import world_time
 from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import NAMED, Console
-from tests.sim.world import World
+from tests.sim.world import START_MS, World
 
 REPAIR_SECONDS = 120.0
 # A cluster that was started by hand keeps these problems until it gets new replicas and better clocks.
@@ -52,7 +51,8 @@ class Survivor:
     async def recover(self, wall_ms: int | None = None) -> None:
         """By default, the operator's clock is right."""
         self.lose_others()
-        await self._world.recover(self._process, true_ms() if wall_ms is None else wall_ms)
+        true_ms = START_MS + int(world_time() * 1000)
+        await self._world.recover(self._process, true_ms if wall_ms is None else wall_ms)
 
 
 async def state_on(disk: SimDisk, gid: int) -> ShardMachine:
