@@ -306,10 +306,12 @@ class TransactionResolver(Service):
             replies = await self._client.query([query])
             if query in replies.statuses:
                 statuses[number], _ = replies.statuses[query]
-            elif (status := await self._client.query_source(query)) is not None:
+                continue
+            # Operators see the reason during the search among earlier owners, which can take long.
+            self._findings.setdefault(key, Findings()).reason = replies.reason
+            if (status := await self._client.query_source(query)) is not None:
                 statuses[number] = status
             else:
-                self._findings.setdefault(key, Findings()).reason = replies.reason
                 unreachable = _GroupUnreachable(replies.reason)
         action = decide(statuses.values())
         has_committed_elsewhere = ParticipantStatus.COMMITTED in statuses.values()

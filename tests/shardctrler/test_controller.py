@@ -331,9 +331,9 @@ async def test_groups_learn_large_changes_page_by_page(world: World) -> None:
     learns: list[int] = []
     apply = ShardMachine._learn
 
-    def learn(self: ShardMachine, message: kv.Learn):  # type: ignore[no-untyped-def]
+    def learn(self: ShardMachine, message: kv.Learn, index: int):  # type: ignore[no-untyped-def]
         learns.append(message.ByteSize())
-        return apply(self, message)
+        return apply(self, message, index)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ShardMachine, "_learn", learn)
