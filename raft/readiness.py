@@ -16,6 +16,8 @@ from shardkv.raft.protocol.messages import NO_NODE
 from shardkv.raft.replica import Replica
 from shardkv.wire.calls import Code, ok_reply, reject
 
+ONLY_IF_VOTER = b"only-if-voter"  # With this payload, a replica that does not vote counts as ready.
+
 
 class ReplicaReadiness:
     """Serves `node.ready` for one replica."""
@@ -24,8 +26,10 @@ class ReplicaReadiness:
         self._replica = replica
         self._has_caught_up = False
 
-    async def handle(self) -> bytes:
+    async def handle(self, payload: bytes = b"") -> bytes:
         """Reply OK, or RETRY with the reason why the replica is not ready."""
+        if payload == ONLY_IF_VOTER and not self._replica.is_voter:
+            return ok_reply(b"")
         reason = await self._reason()
         return reject(Code.RETRY, reason) if reason else ok_reply(b"")
 

@@ -11,7 +11,7 @@ So if all nodes are ready, any one of them may stop. A disruption budget of one 
   because an empty disk looks like that of a spare. The confirmation is latched, so that an outage of the
   controllers does not make further nodes unready.
 - After that, a learner counts only if its group is short of voters. Any other learner replaces a voter, for
-  which that voter's node is responsible.
+  which that voter's node is responsible until the learner is promoted.
 
 The controllers' part is only their list of the nodes, which every release with nodes serves.
 """
@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError
 
 from shardkv.node.abandonment import describe_abandonment
 from shardkv.node.agent import IS_EMPTY, IS_REMOVED, NodeAgent
+from shardkv.raft.readiness import ONLY_IF_VOTER
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes
@@ -71,6 +72,8 @@ class NodeReadiness:
             return IS_REMOVED
         required = [replica for replica in self._agent.replicas if self._is_required(replica)]
         checks = [self._replica_reason(replica) for replica in required]
+        successors = [each for each in self._agent.replicas if each.state in RUNNING and each not in required]
+        checks += [self._successor_reason(replica) for replica in successors]
         if not self._is_confirmed:
             checks.append(self._controllers_reason({replica.replica for replica in required}))
         for reason in await asyncio.gather(*checks):
@@ -95,6 +98,15 @@ class NodeReadiness:
         if result.error is not None:
             return f"{describe_replica(replica)} does not reply. If this lasts, see `shardkv status`"
         return "" if result.code is Code.OK else f"{describe_replica(replica)}: {result.text}"
+
+    async def _successor_reason(self, replica: pb.Assignment) -> str:
+        """Why a successor that already votes is not ready, or an empty string.
+
+        A node that is cut off from the controllers does not learn of the promotion, so it asks the replica.
+        """
+        result = await call_once(self._dialer, replica.address, "node.ready", ONLY_IF_VOTER, CALL_SECONDS)
+        is_unready = result.error is None and result.code is Code.RETRY
+        return f"{describe_replica(replica)}: {result.text}" if is_unready else ""
 
     async def _controllers_reason(self, checked: Collection[int]) -> str:
         """Why the controllers do not confirm that the `checked` replicas are all that belong here."""

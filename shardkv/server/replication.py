@@ -35,4 +35,4 @@ class ReplicationService(Service):
         return transfer_leader(self._replica, payload)
 
     async def _on_ready(self, payload: bytes) -> bytes:
-        return await self._readiness.handle()
+        return await self._readiness.handle(payload)

@@ -317,12 +317,14 @@ class NodeWorld(World):
 
     def isolate_node(self, node):
         self.note(f"{node.address} is isolated")
+        self.rules.observe_all()  # The rules need the exact time until which each replica has worked.
         self.network.isolate(host_of(node.address), [host_of(each.address) for each in self.nodes])
 
     def block(self, sources, targets):
         """A one-way partition: drop all packets from the hosts of some nodes to those of others."""
         links = {(host_of(source.address), host_of(target.address)) for source in sources for target in targets}
         self.note(f"packets are dropped on {sorted(links)}")
+        self.rules.observe_all()
         self.network.blocked_links |= {(source, target) for source, target in links if source != target}
 
     def close_ports(self, node, only_replicas=False):

@@ -125,7 +125,7 @@ class NodeRules:
             set(config.groups),
             config.num,
         )
-        self._observe_all()
+        self.observe_all()
         for each in self.table.replicas.values():
             # A rebuilt map and an operator's `join` add groups that have been in a map before.
             if each.gid in added - self.have_joined and each.state in RUNS:
@@ -302,7 +302,7 @@ class NodeRules:
 
     def on_can_stop(self, nodes, asked_at):
         """Without these nodes, each of their groups must have had a working majority during the call."""
-        self._observe_all()
+        self.observe_all()
         for gid, (_, membership) in self._memberships.items():
             if (gid and gid not in self.joined) or self._changed_at[gid] > asked_at:
                 continue
@@ -337,7 +337,7 @@ class NodeRules:
         if is_connected and not node.closed_ports and node.level >= self.levels[process.gid]:
             self._working_at[process.replica] = world_time()
 
-    def _observe_all(self):
+    def observe_all(self):
         for process in self._world.processes.values():
             self.observe(process)
 
@@ -348,7 +348,7 @@ class NodeRules:
     def sample(self):
         world, now = self._world, world_time()
         elapsed, self._sampled_at = now - self._sampled_at, now
-        self._observe_all()
+        self.observe_all()
         running = {each.replica: each for each in world.processes.values() if each.server is not None}
         leaders = {each.gid: each for each in running.values() if each.raft.is_leader}
         if CONTROLLER in leaders and now - self._majority_at[CONTROLLER] > SLACK_SECONDS:

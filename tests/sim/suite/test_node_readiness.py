@@ -181,6 +181,27 @@ async def test_a_spare_stays_ready_as_it_takes_over_and_a_decommissioned_node_is
 
 
 @with_nodes()
+async def test_a_spare_that_is_cut_off_before_it_learns_of_a_promotion_becomes_unready(world):
+    leaving, spare = world.nodes[0], world.add_node()
+    await until_ready(world)
+    await world.admin(decommission=leaving.address)
+
+    def has_voter():
+        return any(
+            each.server and each.raft.is_voter
+            for each in world.processes.values()
+            if world.node_of(each) is spare
+        )
+
+    async with asyncio.timeout(30):
+        while not has_voter():
+            await asyncio.sleep(0.001)
+    world.isolate_node(spare)
+    await until_unready(world, spare, "no contact with a leader")
+    assert {each.state for each in spare.agent.replicas} == {pb.Assignment.JOINING}
+
+
+@with_nodes()
 async def test_a_spare_needs_the_controllers_once_after_each_start(world):
     spare = world.add_node()
     await until_ready(world)
