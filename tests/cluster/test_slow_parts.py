@@ -64,7 +64,11 @@ def test_a_group_of_slow_replicas_keeps_serving(name):
         group.inject(name, *group.replicas)
         assert await group.longest_call(40) < 30
         # Two leaders may try a successor. At 0.03 Mbit/s, no successor has all entries, and one of them loses.
-        assert group.elections <= (0 if "syncs" in name else 3 if "0.03 Mbit/s" in name else 2)
+        max_elections = 0 if "syncs" in name else 3 if "0.03 Mbit/s" in name else 2
+        # At 0.1 Mbit/s, the successor races with the other follower for the leader's last entries. If it loses,
+        # an election without a handover follows, and its winner lets the successor try again.
+        has_lost_race = "0.1 Mbit/s" in name and group.elections == sum(group.handovers.values()) + 1
+        assert group.elections <= max_elections + (2 if has_lost_race else 0)
 
     simulate(scenario)
 
