@@ -139,7 +139,8 @@ async def scenario(
     is_distant = has_distant_sites(seed)
     # Each chunk takes a round trip. If that is long and the chunks are tiny, a snapshot outlasts the log that
     # is kept for it, and a migration takes minutes. Users cannot configure such chunks.
-    if is_distant or settings.narrow_links:
+    # A snapshot also takes minutes in tiny chunks if it follows a long log, because it then has megabytes.
+    if is_distant or settings.narrow_links or settings.compact_bytes >= 1 << 20:
         settings.chunk_bytes = max(settings.chunk_bytes, 4096)
     if is_distant and settings.migration.chunk_items < 10:
         settings.migration = MigrationOptions()
