@@ -336,7 +336,7 @@ class RecoveryStatus(Document):
     """What keeps a group from agreeing with the others on its shards (`shardkv/server/recovery/`)."""
 
     awaits_map: bool = False  # The group has not learned a map yet that is known to be complete.
-    awaited_groups: list[int] = []  # These may have taken shards, and have not said yet whether they have.
+    awaited_groups: list[int] = []  # These may have taken shards, and have yet to report whether they did.
     needs_reassignment: bool = False  # Only `admin rebuild-map` can end the disagreement.
     shards: list[int] = []  # The shards that are held back meanwhile.
     serves_nothing: bool = False  # The group's other shards are closed to clients too.

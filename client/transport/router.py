@@ -83,7 +83,7 @@ class Router:
         self._reported = ReportedShards()
         self._renewing: asyncio.Task[None] | None = None  # It asks their groups for new reports.
         self._outages: dict[Gid, _Outage] = {}  # The last outage of each group.
-        self._detours: dict[ShardId, _Outage] = {}  # The last series of redirects that did not lead to a shard.
+        self._failed_redirects: dict[ShardId, _Outage] = {}  # The last series that did not lead to a shard.
         self._previous_owners = PreviousOwners(controller)
         self._searches: dict[Gid, ShardSearch] = {}  # The search for the shards of each group.
         self._rounds: dict[Gid, asyncio.Task[None]] = {}  # The last round of each search.
@@ -241,8 +241,8 @@ class Router:
         shard = self.config.by_id.get(id) if self.config is not None else None
         if shard is None or shard.gid == gid:
             return
-        if _record_failure(self._detours, id).is_lasting and not self._is_searching(shard.gid):
-            lasting = {each for each, detour in self._detours.items() if detour.is_lasting}
+        if _record_failure(self._failed_redirects, id).is_lasting and not self._is_searching(shard.gid):
+            lasting = {each for each, outage in self._failed_redirects.items() if outage.is_lasting}
             self.search(shard.gid, lasting, failed=lasting)
 
     def _count_rejection(self, shard: ShardId) -> None:
@@ -370,7 +370,7 @@ class Router:
         await asyncio.sleep(SEARCH_SECONDS)  # No other renewal starts until this task has ended.
 
     def _redirect_to_found(self, shard: Shard, gid: Gid) -> None:
-        self._detours.pop(shard.id, None)
+        self._failed_redirects.pop(shard.id, None)
         if gid == shard.gid:
             self._redirects.pop(shard.id, None)
             self._found.pop(shard.id, None)
@@ -410,7 +410,9 @@ class Router:
         self._redirects = {id: self._redirects[id] for id in self._found}
         self._reported.drop(lambda shard: config.by_id.get(shard.id) == shard)  # The map has caught up.
         ended_at = asyncio.get_running_loop().time() - OUTAGE_GAP_SECONDS
-        self._detours = {id: detour for id, detour in self._detours.items() if detour.last_at > ended_at}
+        self._failed_redirects = {
+            id: outage for id, outage in self._failed_redirects.items() if outage.last_at > ended_at
+        }
         self._previous_owners.drop_outdated(config)
 
     def _remember_addresses(self, config: Config) -> None:
