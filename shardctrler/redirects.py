@@ -1,13 +1,13 @@
 """The preflight step for requests that *redirect* a shard: they move it on before it has arrived.
 
 A shard follows its chain of owners one migration after the other (`shardkv/state/ownership.py`). If a move from
-A to B is redirected to C, then C pulls from B, and the move cannot end while B is down. Clerks up to 0.11 do
-not even find A then, which has all keys. So the shard first returns to A. That cancels the first migration
-without any help from B, and C then pulls from A. This is done even if B is up, because B may fail later, and it
-saves a copy.
+A to B is redirected to C, then C pulls from B, and the move cannot end while B is down. So the shard first
+returns to A. That cancels the first migration without any help from B, and C then pulls from A. This is done
+even if B is up, because B may fail later, and it saves a copy.
 
-A shard cannot return to a group that has left the map. Its moves are then chained, and clerks find it by a
-search (`shard_search.py`).
+A shard cannot return to a group that has left the map, so its moves would be chained. Clerks find it by a
+search (`shard_search.py`), but those up to 0.11 do not while B is down. For their sake, a redistribution then
+leaves that shard alone if it can. Otherwise the request is rejected.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import suppress
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import placement_to_pb
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine, is_redistribution
+from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine, is_redistribution, joining_groups
 from shardkv.shardctrler.redistribution import Redistributor
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import NO_GROUP, RETURN_REASON, Gid, ShardId
@@ -47,6 +47,7 @@ class RedirectGuard:
             await self._locate([shard for shard, _ in planned])
             # The map may have changed during the poll.
             moves = [(shard, gid) for shard, gid in planned if shard in self._machine.config.by_id]
+            moves = self._avoid_dead_ends(moves)
             returns = {shard: self._located[shard].gid for shard, gid in moves if self._must_return(shard, gid)}
             if not returns:
                 return
@@ -105,7 +106,52 @@ class RedirectGuard:
         is_cancellable = not self._located[shard].is_frozen and next_owner == config.by_id[shard].gid
         return is_cancellable or self._is_down(next_owner)
 
+    def _dead_end(self, shard: ShardId, target: Gid) -> str:
+        """Why the move would hide the shard from older clerks even after a return, or an empty string."""
+        location = self._located.get(shard)
+        if location is None or location.is_frozen or location.gid == target:
+            return ""
+        source, next_owner = location.gid, self._waits_for(shard)
+        if not self._is_down(next_owner):
+            return ""
+        situation = f"group {source} still has shard {shard} for group {next_owner}, which is down"
+        if self._is_redirected(shard, target) and source not in self._machine.config.groups:
+            return (
+                f"{situation}. Start that group, or let group {source} join again (`shardkv admin join`), so "
+                "that the shard can return to it"
+            )
+        at_target = self._statuses[target].shards.get(shard) if target in self._statuses else None
+        if location.target and at_target and at_target.state == "PULLING" and at_target.peer != source:
+            return (
+                f"{situation}, and group {target} already waits for it behind that group. Start group "
+                f"{next_owner}. If its disks are gone, run `shardkv admin leave {next_owner} --data-is-lost`"
+            )
+        return ""
+
+    def _avoid_dead_ends(self, moves: list[tuple[ShardId, Gid]]) -> list[tuple[ShardId, Gid]]:
+        """Replace each dead end by the source or the owner of its shard. Raises AdminRejection."""
+        config, request = self._machine.config, self._request
+        remaining = {*config.groups, *joining_groups(request)} - set(request.leave.gids)
+        replacements = {}
+        for shard, target in moves:
+            if reason := self._dead_end(shard, target):
+                places = [
+                    gid for gid in (self._located[shard].gid, config.by_id[shard].gid) if gid in remaining
+                ]
+                if not places or not self._can_fix_moves:
+                    raise AdminRejection(RejectionCode.UNSAFE, reason)
+                replacements[shard] = places[0]
+        if not replacements:
+            return moves
+        replaced = [(shard, replacements.get(shard, target)) for shard, target in moves]
+        self._fix_moves(replaced)
+        return replaced
+
+    @property
+    def _can_fix_moves(self) -> bool:
+        return is_redistribution(self._request) and self._machine.level >= PLACEMENT_LEVEL
+
     def _fix_moves(self, moves: list[tuple[ShardId, Gid]]) -> None:
         """Let the request make these moves, whatever the map is by then, if its entry can say so."""
-        if is_redistribution(self._request) and self._machine.level >= PLACEMENT_LEVEL:
+        if self._can_fix_moves:
             self._request.placement.CopyFrom(placement_to_pb(dict(moves)))

@@ -28,7 +28,7 @@ def test_a_user_with_one_prefix_reaches_the_source_of_a_move_to_a_dead_group(is_
         live.run("admin", "move", str(first_shard["id"]), str(target))
         if is_chained:
             live.run("admin", "leave", str(first_shard["gid"]))
-            live.run("admin", "move", str(first_shard["id"]), str(bystander))
+            live.run("admin", "leave", str(target), "--force")
 
         with ShardClerk(live.controllers, login=Login("app", token)) as clerk:
             clerk.put("0/key", "value")

@@ -19,6 +19,7 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.service import MigrationService
 from shardkv.server.migration.source import FreezePolicy
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.state import commands
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Unreachable
@@ -365,8 +366,10 @@ def test_disturbed_moves_along_a_chain_end_where_the_map_says() -> None:
 
 
 @in_world(groups=(1, 2, 3))
-async def test_a_dead_group_leaves_while_one_that_has_left_serves_a_shard_for_it(world: World) -> None:
-    """The shard moves on to a third group, which waits for the dead group. Clerks still find the source."""
+async def test_no_group_leaves_while_one_that_has_left_serves_a_shard_for_it(world: World) -> None:
+    """Otherwise the shard would move on to a third group, which would pull it from the dead group, and its keys
+    would wait.
+    """
     values = await fill(world)
     for process in world.of(2):
         await world.crash(process)
@@ -380,6 +383,12 @@ async def test_a_dead_group_leaves_while_one_that_has_left_serves_a_shard_for_it
         server, dialer, lambda: fetch_overview(world.controller, dialer, world.controllers, 2.0)
     )
     leave = pb.AdminRequest(leave=pb.Leave(gids=[2]))
+    with pytest.raises(
+        AdminRejection, match=f"group 1 has left, and serves it meanwhile.*admin move {shard} 1"
+    ):
+        await guards.check(leave)
+    await world.join(1)
+    await world.move(shard, 1)
     assert not await guards.check(leave)
     await world.leave(2)
     moved = (await world.config()).by_id[shard]

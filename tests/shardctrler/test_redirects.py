@@ -136,29 +136,42 @@ async def test_the_balancer_redirects_no_stalled_move(world: World) -> None:
     await assert_available(world)
 
 
-@pytest.mark.parametrize("command", ["move", "leave"])
-def test_a_shard_whose_source_has_left_stays_available_when_it_is_moved_on(command: str) -> None:
-    @four_groups
-    async def scenario(world: World) -> None:
-        await stall(world)
-        await world.leave(1)
-        await (world.move(1, 2) if command == "move" else world.leave(3))
-        await assert_available(world)
-        await world.join(1)
-        await assert_available(world)
-        await lose_group_3(world)
-
-    scenario()
+@four_groups
+async def test_a_shard_whose_source_has_left_stays_until_it_can_return(world: World) -> None:
+    await stall(world)
+    await world.leave(1)
+    with pytest.raises(AdminRefused, match="let group 1 join again"):
+        await world.move(1, 2)
+    await world.split(2, b"@", force=True)
+    server = world.of(0)[0].controller
+    request = pb.AdminRequest(rebalance={}, placement={"shards": [1, 2], "gids": [2, 4]})
+    await server.host.preflight(request)
+    assert [move.shard for move in server.machine.plan_change(request).moves] == [2]
+    await assert_available(world)
+    await world.join(1)
+    await world.move(1, 2)
+    await assert_available(world)
 
 
 @four_groups
-async def test_a_shard_stays_available_wherever_its_chain_of_moves_leads(world: World) -> None:
+async def test_a_shard_whose_source_has_left_stays_available_after_a_forced_leave(world: World) -> None:
+    await stall(world)
+    await world.leave(1)
+    await world.leave(3, force=True)
+    await assert_available(world)
+    await world.join(1)
+    await assert_available(world)
+    await lose_group_3(world)
+
+
+@four_groups
+async def test_a_chained_shard_can_return_but_not_go_where_older_clerks_would_miss_it(world: World) -> None:
     await stall(world, 2)
     await assert_available(world)
     await world.move(1, 1)
     await assert_available(world)
-    await world.move(1, 2)
-    await assert_available(world)
+    with pytest.raises(AdminRefused, match="group 2 already waits for it behind that group"):
+        await world.move(1, 2)
     await world.move(1, 4)
     await assert_available(world)
     await world.start_all()

@@ -100,7 +100,9 @@ class PreflightChecks:
             )
 
     async def _check_leave(self, request: pb.AdminRequest) -> None:
-        """Check that the data fits, and that no shard is frozen for a leaving group that is down."""
+        """Check that the data fits, and that each shard which migrates to a leaving group that is down can
+        return to its source.
+        """
         config = self._config
         gids = set(request.leave.gids)
         present = [config.groups[gid] for gid in sorted(gids & config.groups.keys())]
@@ -120,11 +122,12 @@ class PreflightChecks:
             overview.groups[group.gid] = dict(own)
         blocked = [each for each in blocked_migrations(overview).values() if each.target in down]
         for each in blocked:
-            if not each.is_served:
+            if not each.is_served or each.source_has_left:
+                to_whom = " to clerks up to 0.11" if each.is_served else ""
                 raise AdminRejection(
                     RejectionCode.UNSAFE,
-                    f"{each}. With --force group {each.target} leaves, and the shard's keys are unavailable "
-                    "until it replies",
+                    f"{each}. With --force group {each.target} leaves, and the shard's keys are unavailable"
+                    f"{to_whom} until it replies",
                 )
 
     async def _check_space(
