@@ -37,6 +37,7 @@ HEADER = struct.Struct("<QQII")
 REPLY_HEADER = struct.Struct("<QI")  # Each non-empty reply is preceded by its sequence number and its length.
 
 DEFAULT_TTL_MS = 3600 * 1000
+SWEEP_INTERVAL_MS = 100  # Replicated time between two steps of the sweep for expired session entries.
 MAX_SEQ_WINDOW = 16_384  # This value is part of the format: replicas with different values would diverge.
 CLOCK = struct.Struct(">QQ")  # The fields are `now_ms` and `keep_until_ms` of a `SessionClock`.
 # A client time further ahead than this is a mistake (microseconds, say), and is treated as now.

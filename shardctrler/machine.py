@@ -293,6 +293,15 @@ class ControllerMachine(InMemoryMachine):
         check_level(level, LEVEL, "the controllers'")
         self.level = max(self.level, level)
 
+    def session_tick(self) -> bytes | None:
+        """See `raft/idle_sessions.py`. Every `initialize` but the first changes nothing."""
+        if not self._sessions or self.config.num == 0:
+            return None
+        return pb.AdminRequest(initialize=pb.Initialize()).SerializeToString()
+
+    def is_sweeping_sessions(self) -> bool:
+        return False  # `_advance_clock` checks all sessions at once.
+
     def _advance_clock(self, now_ms: int) -> None:
         """Advance the replicated clock, and expire sessions once a minute. A full scan is cheap, because only
         admins have sessions.

@@ -89,6 +89,14 @@ class SessionStore:
         assert not self._changed
         self._cache.clear()
 
+    def has_entries(self) -> bool:
+        return bool(self._batch.first_keys(*layout.ALL_SESSIONS, 1))
+
+    def is_sweeping(self) -> bool:
+        """Whether the sweep has checked some of the session entries, and not yet the last one."""
+        low, _ = layout.ALL_SESSIONS
+        return (self._batch.get(layout.SWEEP_CURSOR) or low) != low
+
     def pay_debt(self, clock: SessionClock) -> None:  # Hot path: runs per log entry.
         """Sweep the whole pages that are owed. The work is proportional to that of the previous log entry."""
         while self._debt >= SWEEP_PAGE_SESSIONS:
