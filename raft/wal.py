@@ -57,6 +57,8 @@ RECORD_BASE = 3
 NEWEST_SEGMENT_FILE = "newest-segment"
 NEWEST_MAGIC = b"SKVNEWST"
 NEWEST_VERSION = 1
+# A segment also ends at this many entries. A restart reads all of the oldest one, even its compacted entries.
+MAX_SEGMENT_ENTRIES = 20_000
 
 
 @dataclass(slots=True)
@@ -137,9 +139,11 @@ class Wal:
         self._file: File | None = None
         self._salt = b""
         self._size = 0
+        self._entry_count = 0
         self._sequence = 0  # The number of the next batch. The numbers continue across segments.
         self._segments: list[_Segment] = []  # The oldest segment is first.
-        self._removing: asyncio.Task[None] | None = None  # This task deletes obsolete segments.
+        self._obsolete: list[str] = []  # These segments wait to be deleted.
+        self._removing: asyncio.Task[None] | None = None  # This task runs `_remove_obsolete`.
         self._recording_newest: asyncio.Task[None] | None = None  # This task runs `_record_newest`.
         # Each new segment begins with a copy of these two.
         self._hard_state = recovered.hard_state
@@ -159,7 +163,8 @@ class Wal:
         if not records:
             return
         record_bytes = sum(map(len, records))
-        if self._file is None or self._size + record_bytes > self._segment_bytes:
+        is_full = self._size + record_bytes > self._segment_bytes or self._entry_count >= MAX_SEGMENT_ENTRIES
+        if self._file is None or is_full:
             await self._roll()
         assert self._file is not None
         batch = self._pack_batch(*records)
@@ -167,6 +172,7 @@ class Wal:
         self._size += len(batch)
         self._sequence += 1
         if entries:
+            self._entry_count += len(entries)
             segment = self._segments[-1]
             segment.last_index = max(segment.last_index, entries[-1].index)
 
@@ -198,14 +204,19 @@ class Wal:
             self._size += len(batch)
             self._sequence += 1
         obsolete = self._count_obsolete_segments(index)
+        self._obsolete += [segment.name for segment in self._segments[:obsolete]]
+        del self._segments[:obsolete]
         is_removing = self._removing is not None and not self._removing.done()
         if obsolete and not is_removing:
             await self.wait_for_removal()  # The last removal is over, so this only raises its error, if any.
-            names = [segment.name for segment in self._segments[:obsolete]]
-            del self._segments[:obsolete]
             # Remove in the background, because appends must not wait for it. If a crash interrupts this, a
             # later removal deletes the remaining segments.
-            self._removing = asyncio.get_running_loop().create_task(self._directory.remove(names))
+            self._removing = asyncio.get_running_loop().create_task(self._remove_obsolete())
+
+    async def _remove_obsolete(self) -> None:
+        while self._obsolete:  # Further segments may become obsolete meanwhile.
+            names, self._obsolete = self._obsolete, []
+            await self._directory.remove(names)
 
     def _count_obsolete_segments(self, base_index: Index) -> int:
         """Return how many of the oldest segments have only entries below the base. The newest always stays."""
@@ -247,6 +258,7 @@ class Wal:
         first = header + self._pack_batch(state)
         self._file = await self._directory.create(name, first)
         self._size = len(first)
+        self._entry_count = 0
         self._sequence += 1
         self._segments.append(_Segment(name, 0))
         # A task that is still running will record this segment too.

@@ -466,6 +466,7 @@ class ReplicaStatus(Document):
     term: int = 0
     commit_index: int = 0
     applied_index: int = 0
+    replay_entries: int = 0  # This many entries from before the replica's start remain to be applied again.
     last_index: int = 0
     last_term: int | None = None
     log_bytes: int = 0

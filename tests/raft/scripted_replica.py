@@ -18,6 +18,7 @@ from random import Random
 
 import google_crc32c
 
+from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.machine import STAMP, pack_state
 from shardkv.raft.node import NodeOptions
 from shardkv.raft.protocol.membership import Membership
@@ -88,12 +89,15 @@ class Script:
         self.peer_updates: list[dict[int, str]] = []
         self.applied_indexes: list[int] = []
 
-    async def open(self, members=MEMBERS, compact_bytes=1 << 20, disks=None, state_lost=False, **node_options):
+    async def open(
+        self, members=MEMBERS, compact_bytes=1 << 20, disks=None, state_lost=False, aging=None, **node_options
+    ):
         directory = self.disk.open()
         self.machine = ListMachine(directory, self)
         if not state_lost:
             self.machine.recover()
-        options = ReplicaOptions(NodeOptions(**{"tick_seconds": NEVER_SECONDS} | node_options), compact_bytes)
+        node = NodeOptions(**{"tick_seconds": NEVER_SECONDS} | node_options)
+        options = ReplicaOptions(node, compact_bytes, aging=aging or AgingOptions())
         self.replica = await open_replica(
             1, members, directory, self, self.machine, Random(1), lambda: WALL_MS, options, disks, state_lost
         )

@@ -22,6 +22,7 @@ from shardkv.raft.wal import (
     is_log_empty,
     open_wal,
 )
+from tests.raft.scripted_replica import hold_calls
 from tests.sim.checks.durability import recover
 from tests.sim.environment.disk import SimDirectory, SimDisk, SimFile
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -204,9 +205,8 @@ async def test_a_compaction_neither_waits_for_a_running_removal_nor_starts_anoth
     async with asyncio.timeout(SLOW_SECONDS / 2):
         for base in (1, 2, 3):
             await wal.set_base(base, 1)
-    await asyncio.sleep(2 * SLOW_SECONDS)
+    await asyncio.sleep(SLOW_SECONDS / 2)
     assert removals == [[first]]
-    await wal.set_base(3, 1)
     await wal.wait_for_removal()
     assert removals == [[first], [second]]
 
@@ -258,3 +258,21 @@ async def test_a_failure_to_record_a_segment_is_raised_when_the_next_one_begins(
     await asyncio.sleep(2 * SLOW_SECONDS)
     with pytest.raises(OSError, match="cannot record"):
         await wal.append(None, [entry(2)])
+
+
+@in_virtual_time
+async def test_segments_that_become_obsolete_during_a_removal_are_removed_too(disk, monkeypatch):
+    monkeypatch.setattr("shardkv.raft.wal.MAX_SEGMENT_ENTRIES", 2)
+    directory = disk.open()
+    wal, _ = await open_wal(directory, Random(1))
+    for index in range(1, 8):
+        await wal.append(None, [entry(index)])
+    assert len(wal.segment_names) == 4
+    removals = hold_calls(monkeypatch, directory, "remove")
+    await wal.set_base(3, 1)
+    await wal.set_base(7, 1)
+    removals.release()
+    removals.release()
+    await wal.wait_for_removal()
+    assert len([name for name in directory.names() if name.startswith("wal-")]) == 1
+    wal.close()

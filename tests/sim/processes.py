@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Replica
@@ -68,6 +69,7 @@ class Settings:
     core: Options = field(default_factory=Options)
     compact_bytes: int = 1 << 20
     segment_bytes: int = 1 << 16
+    aging: AgingOptions = field(default_factory=AgingOptions)
     chunk_bytes: int = 4096  # The size of a snapshot chunk.
     migration: MigrationOptions = field(default_factory=MigrationOptions)
     drift: float = 0.0  # Clocks run up to this much too fast or too slow.

@@ -21,6 +21,7 @@ from random import Random
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
+from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.sessions import DEFAULT_TTL_MS
@@ -136,6 +137,8 @@ async def scenario(
         narrow_links=seed % 5 == 4,
         certificates=seed % 4 == 2,
     )
+    if seed % 3 == 2:
+        settings.aging = AgingOptions(interval_seconds=2.0, replay_entries=5, kept_entries=20)
     is_distant = has_distant_sites(seed)
     # Each chunk takes a round trip. If that is long and the chunks are tiny, a snapshot outlasts the log that
     # is kept for it, and a migration takes minutes. Users cannot configure such chunks.

@@ -106,6 +106,7 @@ class World(Inspection):
             NodeOptions(core=self.settings.core, snapshots=StreamOptions(self.settings.chunk_bytes)),
             compact_bytes=self.settings.compact_bytes,
             segment_bytes=self.settings.segment_bytes,
+            aging=self.settings.aging,
         )
         self._dialer = SimDialer(self.network, "admin:1")
         for n in range(1, self.settings.controllers + 1):

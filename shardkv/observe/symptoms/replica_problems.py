@@ -25,6 +25,7 @@ LATE_EXPIRY_SECONDS = 10  # Keys that expire at least this late get a note.
 SHORT_WINDOW_SECONDS = 60  # A change buffer that covers less time than this gets a note.
 USERS_DELAY_SECONDS = 2.0  # A change of the users normally reaches every replica within milliseconds.
 MAX_LAG_ENTRIES = 10_000  # A replica that is further behind the commit index is a problem.
+MAX_APPLY_SECONDS = 3.0  # So is one whose committed entries wait longer to be applied.
 MAX_CLOCK_SKEW_MS = 2000  # A wall clock that is further from its group's median is a problem.
 STALL_SECONDS = 0.7  # A replica reports a stall once its disk has been silent for this long.
 HANG_FACTOR = 3  # A stall is a hang once it exceeds this multiple of the disk's recent syncs.
@@ -149,13 +150,28 @@ def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool 
     lag = commit_index - status.applied_index
     # Without a working disk or a leader, the replica does not catch up, and another problem names the cause.
     can_catch_up = has_leader and not disk_hangs(status) and status.space != "FULL"
-    if lag > MAX_LAG_ENTRIES and can_catch_up:
+    if _has_long_replay(status):
+        text = f" {_describe_replay(status)}. That ends by itself; if the number does not fall, read its log"
+        found.append(Problem(ProblemKind.BEHIND, text, facts=["replay"]))
+    elif lag > MAX_LAG_ENTRIES and can_catch_up:
         text = (
             f" is {lag:,} entries behind. It catches up by itself; "
             f"if the number grows, its disk or network is too slow: {relocation_advice(has_nodes)}"
         )
         found.append(Problem(ProblemKind.BEHIND, text, facts=["lag"]))
     return found
+
+
+def _has_long_replay(status: ReplicaStatus) -> bool:
+    """Whether the replica is replaying its log, and that takes long enough to be a problem."""
+    has_taken_long = status.pace is not None and status.pace.apply_seconds > MAX_APPLY_SECONDS
+    return status.replay_entries > (0 if has_taken_long else MAX_LAG_ENTRIES)
+
+
+def _describe_replay(status: ReplicaStatus) -> str:
+    return (
+        f"is replaying its log after a restart, with {plural(status.replay_entries, 'entry', 'entries')} left"
+    )
 
 
 def relocation_advice(has_nodes: bool) -> str:
@@ -561,6 +577,8 @@ def replica_notes(status: ReplicaStatus, has_nodes: bool = False) -> list[str]:
             "and the leader resends what is missing)"
         )
         lines.append(Phrase(text, ["truncated"]))
+    if status.replay_entries and not _has_long_replay(status):
+        lines.append(Phrase(f"it {_describe_replay(status)}", ["replay"]))
     for node, index in status.forgot.items():
         command = "`shardkv status`" if has_nodes else "`shardkv admin member replace`"
         text = (

@@ -19,7 +19,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from shardkv.observe.symptoms.phrases import Phrase
-from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, disk_hangs, relocation_advice
+from shardkv.observe.symptoms.replica_problems import (
+    MAX_APPLY_SECONDS,
+    Problem,
+    ProblemKind,
+    disk_hangs,
+    relocation_advice,
+)
 from shardkv.raft.protocol.handover import DESCRIPTIONS, Reason
 from shardkv.wire.status import (
     GaveWay,
@@ -49,7 +55,7 @@ class SlownessOptions:
     # A disk whose syncs take longer is slow, whatever the others need.
     max_sync_seconds: float = 0.4
     # A longer wait to apply entries is reported. Shorter ones also occur with a cold cache.
-    max_apply_seconds: float = 3.0
+    max_apply_seconds: float = MAX_APPLY_SECONDS
     # A link is slow if its RTT exceeds this multiple of its own minimum, by `link_margin_seconds`.
     link_factor: float = 2.0
     link_margin_seconds: float = 0.08
@@ -149,7 +155,8 @@ def _slow_syncs(replicas: Statuses, has_nodes: bool) -> list[str]:
 
 def _slow_reads(replicas: Statuses) -> list[str]:
     """Describe the replicas whose committed entries wait long to be applied, usually for disk reads."""
-    paces = _paces(replicas)
+    # A replay after a restart is a problem of its own.
+    paces = _paces({address: each for address, each in reachable(replicas).items() if not each.replay_entries})
     waits = {address: pace.apply_seconds for address, pace in paces.items()}
     texts: list[str] = []
     for address, pace in paces.items():
