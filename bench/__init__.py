@@ -14,7 +14,7 @@ command line (`command.py`), the isolation from the shell's settings (`isolation
                     `slow_syncs.py` delays syncs, and `cold_data.py` has more data than cache.
     Size            `scale.py` has many keys, shards or watchers, and `many_groups.py` many groups.
                     `scale_out.py` measures how the rate grows with the groups, and `life/` takes one group
-                    through its life.
+                    through its life. `aging.py` restarts replicas that have run for long.
     Large clusters  `large.py` simulates them, `controllers/` measures their controllers, and `node_planner.py`
                     one round of their planner.
     Acceptance      `acceptance.py` runs scenarios on real input, such as killing every leader in turn.
