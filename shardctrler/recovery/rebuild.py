@@ -143,7 +143,13 @@ def plan_with_reassignment(
     creations = tuple(Move(shard.id, shard.start, shard.end, None, new_owner) for shard in empty)
     named = tuple(live[gid] for gid in sorted(live))
     changes = [
-        Change(epoch, moves=tuple(moves), initial=_with_moving_shards(initial, moves), readdressed=named)
+        Change(
+            epoch,
+            joined=tuple(live[gid] for gid in _targets_with_unclaimed_join(moves, groups)),
+            moves=tuple(moves),
+            initial=_with_moving_shards(initial, moves),
+            readdressed=named,
+        )
         for epoch, moves in sorted(later.items())
     ]
     joined = tuple(group for group in named if group.gid in groups)
@@ -168,9 +174,21 @@ def plan_with_reassignment(
             message.claims.add(gid=group.gid, joined=group.joined, incarnation=ANY_INCARNATION)
             continue
         claim = groups[group.gid].group
-        for join in (claim.joined, last):
+        # The group can learn a change in which it joins only after it has claimed that join.
+        new_joins = [change.num for change in changes if group in change.joined]
+        for join in (claim.joined, *new_joins):
             message.claims.add(gid=claim.gid, incarnation=claim.incarnation, joined=join)
     return message, reassignment
+
+
+def _targets_with_unclaimed_join(moves: Iterable[Move], groups: Mapping[Gid, pb.Holdings]) -> list[Gid]:
+    """The targets that have left and joined again, but have not learned of that join.
+
+    The change must repeat their join, which makes them claim it first. Otherwise they would take the move for
+    that of another group with their number, and the shard would never arrive.
+    """
+    targets = [move.target for move in moves if move.target is not None and move.target.gid in groups]
+    return sorted({target.gid for target in targets if target.joined > groups[target.gid].group.joined})
 
 
 def _claimed_shards(

@@ -478,3 +478,33 @@ async def test_a_group_that_missed_the_departure_of_a_returning_shard_loses_its_
     await asyncio.sleep(11)
     assert "Group 1 deletes its older copy" in await site.admin("rebuild-map --yes")
     assert await site.read() == dict.fromkeys(KEYS, NEW)
+
+
+@pytest.mark.parametrize("is_join_lost", [True, False])
+@pytest.mark.parametrize("is_down_during_rebuild", [False, True])
+def test_a_shard_reaches_a_group_that_has_missed_its_second_join(is_join_lost, is_down_during_rebuild):
+    async def scenario(site):
+        world = site.world
+        (target,) = world.of(2)
+        await site.change("leave 2")
+        before_join = Survivor(world, CONTROLLER)
+        world.kill(target)
+        await world.join(2)
+        await world.move(3, 2)
+        await asyncio.sleep(1)
+        await site.recover(before_join if is_join_lost else Survivor(world, CONTROLLER))
+        if not is_down_during_rebuild:
+            await world.start(target)
+        await asyncio.sleep(11)
+        await site.admin("rebuild-map --yes")
+        if is_down_during_rebuild:  # The rebuilt map lacks its first join, by which it identifies itself.
+            await world.start(target)
+            await asyncio.sleep(5)
+            assert "start it on empty ones" in (await site.operator.type("status")).output
+            world.wipe_group(2)
+            await world.start(world.of(2)[0])
+        await site.operator.repair()
+        assert site.group(2).machine.ownership.descriptors[3].serves
+        assert await site.read() == dict.fromkeys(KEYS, OLD)
+
+    simulate(scenario)
