@@ -34,7 +34,7 @@ from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import ANY_INCARNATION, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, ControllerMachine
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.recovery.foreign_groups import (
     CALL_TIMEOUT_SECONDS,
@@ -377,6 +377,9 @@ class GroupLossRecovery:
             held = await asyncio.gather(*map(self._held_at, group.addresses))
             present = {number for pair in held for number in pair if number}
             joins = [claim for claim in machine.claims() if claim.gid == gid]
+            # A group that was silent during a rebuild claims only its last join, but has the earlier ones too.
+            last_join = max((joined for _, joined in held), default=0)
+            joins = [each for each in joins if each.incarnation != ANY_INCARNATION or each.joined > last_join]
             lost |= {(gid, claim.joined) for claim in joins if not present & {claim.joined, claim.incarnation}}
         return lost
 

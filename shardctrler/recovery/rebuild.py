@@ -117,13 +117,15 @@ def plan_with_reassignment(
     )
     later: dict[int, list[Move]] = {}
     for migration in pending:
-        for group in (migration.source, migration.target):
-            # A group that does not reply stays in the map until it does, or is removed.
-            live.setdefault(group.gid, group)
         if not reassignment.includes(migration.move):
             later.setdefault(migration.epoch, []).append(migration.move)
-    for group in () if data_is_lost else known:
+    mentioned = [group for migration in pending for group in (migration.source, migration.target)]
+    mentioned += () if data_is_lost else known
+    for group in sorted(mentioned, key=lambda group: -group.joined):
+        # A group that does not reply stays in the map until it does, or is removed.
         live.setdefault(group.gid, group)
+    joins = _joins_by_number(groups, mentioned)
+    rejoined = _unclaimed_joins(groups, joins)
     shards, next_shard = reassignment.applied_to(claimed), reassignment.next_shard
     gaps = list(_gaps(shards))
     if gaps and not data_is_lost:
@@ -145,12 +147,12 @@ def plan_with_reassignment(
     changes = [
         Change(
             epoch,
-            joined=tuple(live[gid] for gid in _targets_with_unclaimed_join(moves, groups)),
-            moves=tuple(moves),
-            initial=_with_moving_shards(initial, moves),
+            joined=tuple(replace(live[gid], joined=epoch) for gid in rejoined.get(epoch, ())),
+            moves=tuple(later.get(epoch, ())),
+            initial=_with_moving_shards(initial, later.get(epoch, ())),
             readdressed=named,
         )
-        for epoch, moves in sorted(later.items())
+        for epoch in sorted(later.keys() | rejoined.keys())
     ]
     joined = tuple(group for group in named if group.gid in groups)
     absent = tuple(group for group in named if group.gid not in groups)
@@ -170,25 +172,37 @@ def plan_with_reassignment(
     )
     message = pb.Rebuild(num=num, changes=map(change_to_pb, changes), next_shard=next_shard + len(empty))
     for group in named:
-        if group.gid not in groups:
-            message.claims.add(gid=group.gid, joined=group.joined, incarnation=ANY_INCARNATION)
-            continue
-        claim = groups[group.gid].group
-        # The group can learn a change in which it joins only after it has claimed that join.
-        new_joins = [change.num for change in changes if group in change.joined]
-        for join in (claim.joined, *new_joins):
-            message.claims.add(gid=claim.gid, incarnation=claim.incarnation, joined=join)
+        incarnation = groups[group.gid].group.incarnation if group.gid in groups else ANY_INCARNATION
+        for join in sorted({*joins[group.gid], group.joined}):
+            message.claims.add(gid=group.gid, incarnation=incarnation, joined=join)
     return message, reassignment
 
 
-def _targets_with_unclaimed_join(moves: Iterable[Move], groups: Mapping[Gid, pb.Holdings]) -> list[Gid]:
-    """The targets that have left and joined again, but have not learned of that join.
+def _joins_by_number(groups: Mapping[Gid, pb.Holdings], mentioned: Iterable[Group]) -> dict[Gid, set[int]]:
+    """The joins that the rebuilt map must keep. A group that has left and joined again has several.
 
-    The change must repeat their join, which makes them claim it first. Otherwise they would take the move for
-    that of another group with their number, and the shard would never arrive.
+    A migration names its peers by their joins. Only a join that the controllers know can be claimed, or be
+    declared lost.
     """
-    targets = [move.target for move in moves if move.target is not None and move.target.gid in groups]
-    return sorted({target.gid for target in targets if target.joined > groups[target.gid].group.joined})
+    joins = {gid: {holdings.group.joined} for gid, holdings in groups.items()}
+    for group in mentioned:
+        joins.setdefault(group.gid, set()).add(group.joined)
+    return joins
+
+
+def _unclaimed_joins(groups: Mapping[Gid, pb.Holdings], joins: Mapping[Gid, set[int]]) -> dict[int, list[Gid]]:
+    """For each configuration, the groups that have joined again in it, and may not have learned of that.
+
+    The rebuilt history repeats these joins, so that the groups claim them. Otherwise they would take the moves
+    to them for those of another group with their number.
+    """
+    unclaimed: dict[int, list[Gid]] = {}
+    for gid, numbers in sorted(joins.items()):
+        claimed = groups[gid].group.joined if gid in groups else min(numbers)
+        for number in numbers:
+            if number > claimed:
+                unclaimed.setdefault(number, []).append(gid)
+    return unclaimed
 
 
 def _claimed_shards(

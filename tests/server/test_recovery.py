@@ -508,3 +508,36 @@ def test_a_shard_reaches_a_group_that_has_missed_its_second_join(is_join_lost, i
         assert await site.read() == dict.fromkeys(KEYS, OLD)
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("fate", ["lost before", "lost after", "returns", "returns without its second join"])
+def test_a_rebuilt_map_keeps_both_joins_that_unfinished_moves_name(fate):
+    async def scenario(site):
+        world = site.world
+        (twice_joined,) = world.of(1)
+        survivor = Survivor(world, CONTROLLER)
+        with mock.patch.dict(site.group(1).handlers, {"shard.pull": lambda payload: asyncio.Event().wait()}):
+            await world.leave(1, force=True)
+            if fate == "returns without its second join":
+                world.kill(twice_joined)
+            await world.join(1)
+            await world.move(1, 3 if (await world.config()).by_id[1].gid == 2 else 2)
+            await asyncio.sleep(1)
+            if fate in ("lost before", "returns"):
+                world.kill(twice_joined)
+            await site.recover(survivor)
+            await asyncio.sleep(11)
+            await site.admin("rebuild-map --yes")
+        if fate.startswith("lost"):
+            world.wipe_group(1)
+            site.operator = Operator(world, {1})
+        else:
+            await world.start(twice_joined)
+            site.group(1).handlers["shard.pull"] = lambda payload: asyncio.Event().wait()
+            await asyncio.sleep(5)
+            assert "a replica still has the data" in await site.admin("leave 1 --data-is-lost", status=1)
+            await world.restart(twice_joined)
+        await site.operator.repair()
+        assert await site.read() == ({} if fate.startswith("lost") else dict.fromkeys(KEYS, OLD))
+
+    simulate(scenario)
