@@ -26,7 +26,7 @@ from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
 
 
 def max_moves_per_hour(groups: int, shards: int = 0) -> int:
-    """The limit on the moves from and to a group, and on all merges, per hour in a cluster of `groups`.
+    """The limit on the moves from and to a group per hour in a cluster of `groups`.
 
     It lets a group hand a part of its load to each of the others, and move that many `shards` besides.
     """

@@ -99,6 +99,8 @@ class BalancerOptions:
     max_splits_or_merges: int = 32
     # One group gets this many of those splits, because it copies the sessions of each shard.
     max_splits_per_group: int = 8
+    # One group gets as many of those merges, so that they keep up with its splits.
+    max_merges_per_group: int = max_splits_per_group
 
     # ---- Full disks
 

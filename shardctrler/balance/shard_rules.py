@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from itertools import islice, pairwise
 
@@ -58,10 +59,9 @@ def merge_cold(view: ClusterView) -> Steps[None]:
     splits = [record for record in recent if record.kind == "split"]
     fresh = {record.shard for record in splits} | {record.other for record in splits}
     yield
-    merges = len([record for record in recent if record.kind == "merge"])
     remaining = min(
         OPTIONS.max_splits_or_merges,
-        max_moves_per_hour(len(view.config.groups), view.total_size // OPTIONS.split_bytes) - merges,
+        _merges_left_this_hour(view, Counter(record.kind for record in recent)),
         view.shard_count - OPTIONS.min_shards_per_group * len(view.gids),
     )
     # Merges come before moves, so that neighbours which a move has united are not separated again.
@@ -70,12 +70,34 @@ def merge_cold(view: ClusterView) -> Steps[None]:
             return
         if left.id in fresh or right.id in fresh:
             continue
-        if not _may_merge(view, left.gid) or not _may_merge(view, right.gid):
+        if not _may_merge(view, left) or not _may_merge(view, right):
             continue
         operation = _merge_or_move(view, left, right)
         if operation is not None:
             view.add(operation)
             remaining -= 1
+
+
+def _merges_left_this_hour(view: ClusterView, last_hour: Counter[str]) -> int:
+    """How many more merges the hourly limit allows. `last_hour` counts that hour's operations by kind.
+
+    Each split allows a merge, so that merges keep up with a steady flow of keys. The surplus of shards that a
+    burst has left is removed as in TCP's slow start: each merge of an earlier hour allows another one. So a new
+    cluster that was given many shards does not lose them before its data arrives.
+    """
+    config = view.config
+    splits = last_hour["split"] + last_hour["tail"]
+    merges = last_hour["merge"]
+    # Ids are consecutive and never reused, so each missing one stands for a merge.
+    earlier_merges = max(config.by_id) - len(config.by_id) - merges
+    catch_up = max(0, earlier_merges) if _has_surplus(view) else 0
+    base_limit = max_moves_per_hour(len(config.groups), view.total_size // OPTIONS.split_bytes)
+    return base_limit + splits + catch_up - merges
+
+
+def _has_surplus(view: ClusterView) -> bool:
+    """Whether there are more shards than the balancing of load could need."""
+    return view.shard_count > OPTIONS.max_shards_per_group * len(view.gids)
 
 
 def _cold_neighbours(view: ClusterView) -> Iterator[tuple[Shard, Shard]]:
@@ -96,10 +118,17 @@ def _cold_neighbours(view: ClusterView) -> Iterator[tuple[Shard, Shard]]:
         yield left, right
 
 
-def _may_merge(view: ClusterView, gid: Gid) -> bool:
-    """Whether the recent load of the group's shards is known, and none of them is stuck in a migration."""
+def _may_merge(view: ClusterView, shard: Shard) -> bool:
+    """Whether the shard's recent load is known, and no shard of its group is stuck in a migration.
+
+    With a surplus, other shards of the group may change in the same decision, or splits would outrun merges.
+    """
+    gid = shard.gid
     return (
-        view.is_unchanged(gid)
+        gid in view.settled
+        and (view.is_unchanged(gid) or _has_surplus(view))
+        and shard.id not in view.changed_shards
+        and view.merges[gid] < OPTIONS.max_merges_per_group
         and gid not in view.statistics.excluded.unknown_peaks
         and view.newest[gid].settled
     )
@@ -115,6 +144,7 @@ def _merge_or_move(view: ClusterView, left: Shard, right: Shard) -> BalanceOpera
         return BalanceOperation("merge", left.id, reason, to=larger.gid, size=size)
     if (
         smaller.id in view.cooldowns.moved
+        or not view.is_unchanged(smaller.gid)
         or not view.may_move(smaller.id, larger.gid)
         or larger.gid not in view.targets
         or not view.free_targets(smaller.gid, [larger.gid])

@@ -16,6 +16,7 @@ stays true until the map changes, and then the state machine rejects the operati
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
@@ -70,7 +71,8 @@ class ClusterView:
 
         self.operations: list[BalanceOperation] = []
         self.changed_groups: set[Gid] = set()
-        self._changed_shards: set[ShardId] = set()
+        self.changed_shards: set[ShardId] = set()
+        self.merges = Counter[Gid]()
         self._added_shards = 0
         self._shards: dict[Gid, list[tuple[Shard, ShardLoad]]] = {}  # A cache for `shards`.
         self.notes = describe_slow(
@@ -223,7 +225,7 @@ class ClusterView:
             and shard.gid == gid
             and not self.newest[gid].shards[id].has_pending_change
             and id not in self.statistics.auto.pinned
-            and id not in self._changed_shards
+            and id not in self.changed_shards
         )
 
     def shards(self, gid: Gid) -> list[tuple[Shard, ShardLoad]]:
@@ -231,7 +233,7 @@ class ClusterView:
         if gid not in self._shards:
             ids = [id for id in self.newest[gid].shards if self.may_change(gid, id)]
             self._shards[gid] = [(self.config.by_id[id], self.mean_load(gid, id)) for id in ids]
-        return [(shard, load) for shard, load in self._shards[gid] if shard.id not in self._changed_shards]
+        return [(shard, load) for shard, load in self._shards[gid] if shard.id not in self.changed_shards]
 
     def mean_load(self, gid: Gid, id: ShardId) -> ShardLoad:
         """The newest report of a shard, with its mean load in the newest windows."""
@@ -247,7 +249,7 @@ class ClusterView:
         """The shards with sampled keys whose load stays at the group, including those that may not change."""
         for id, load in self.newest[gid].shards.items():
             shard = self.config.by_id.get(id)
-            if load.keys and shard is not None and shard.gid == gid and id not in self._changed_shards:
+            if load.keys and shard is not None and shard.gid == gid and id not in self.changed_shards:
                 yield shard, self.mean_load(gid, id)
 
     def keys(self, shard: Shard) -> list[list[bytes]]:
@@ -325,10 +327,15 @@ class ClusterView:
     def add(self, operation: BalanceOperation, work: float = 0.0) -> None:
         """Add an operation that moves this much load. Later rules see the cluster as it will be afterwards."""
         source, target = self.config.by_id[operation.shard].gid, operation.to
-        assert operation.shard not in self._changed_shards, "the earlier operation may start a migration"
+        assert operation.shard not in self.changed_shards, "the earlier operation may start a migration"
         self.operations.append(operation)
-        self._changed_shards.add(operation.shard)
+        self.changed_shards.add(operation.shard)
         self.changed_groups.add(source)
+        if operation.kind == "merge":
+            absorbed = self.config.right_neighbour(self.config.by_id[operation.shard])
+            assert absorbed is not None, "a merge names the left one of two shards"
+            self.changed_shards.add(absorbed.id)
+            self.merges[source] += 1
         self._added_shards += {"split": 1, "tail": 1, "merge": -1}.get(operation.kind, 0)
         if target in (NO_GROUP, source):
             return
