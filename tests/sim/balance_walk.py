@@ -5,7 +5,7 @@ These invariants must always hold:
 
 - No shard holds more than twice the size limit. Nothing can be split while a group is unreachable or a
   migration is running, so what is inserted then and in the next ten minutes is allowed on top. So is, for an
-  hour, what an admin unpins.
+  hour, what an admin unpins. The allowance lasts while a large shard waits for an unreachable group.
 - There are only as many shards as the groups and their data require.
 - Each group's moves and all merges per hour are bounded, and every split is justified by inserted bytes.
 - No keys return within half an hour to a group that they left, unless groups join or leave

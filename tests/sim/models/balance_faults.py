@@ -101,8 +101,21 @@ class FaultyModel(BalanceModel):
         if self.is_blocked:
             self.blocked_bytes += size
             self.free_ms = max(self.free_ms, self.real_ms)
+        elif stuck := self._stuck_large_shards():
+            into_stuck = sum(self.config.lookup(key_at(place)).id in stuck for place in places)
+            self.blocked_bytes += into_stuck * size // len(places)
+            self.free_ms = max(self.free_ms, self.real_ms)
         elif self.real_ms - self.free_ms > (10 + 3 * self.blocked_bytes // OPTIONS.split_bytes) * MINUTE:
             self.blocked_bytes = 0
+
+    def _stuck_large_shards(self) -> set[int]:
+        """The shards that need a split, but are migrating or belong to an unreachable group."""
+        return {
+            shard.id
+            for shard in self.config.by_id.values()
+            if shard.id in self.arriving or self.is_away(shard.gid)
+            if self.size(shard.start, shard.end) >= OPTIONS.split_bytes
+        }
 
     def bytes_below(self, place: float) -> float:
         at = place * BUCKETS
