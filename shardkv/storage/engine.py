@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.raft.snapshot import SnapshotSink, SnapshotSource
 from shardkv.storage.prefetch import Prefetcher
+from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.status import ScrubProgress
 
 Range = tuple[bytes, bytes]
@@ -166,7 +167,7 @@ class Engine(Protocol):
         """The progress of the background check of all files (`checksums.Scrub`). Empty if there is none."""
 
     def estimate_bytes(self, start: bytes, end: bytes) -> int:
-        """The approximate number of bytes in [start, end)."""
+        """The approximate number of bytes in [start, end). It is 0 for a range without keys."""
 
     def estimate_keys(self, start: bytes, end: bytes) -> int:
         """The approximate number of keys in [start, end)."""
@@ -195,6 +196,14 @@ class Engine(Protocol):
         """Free what was kept of an interrupted snapshot. The next transfer then starts from the beginning."""
 
     def close(self) -> None: ...
+
+
+def is_known_empty(engine: Engine, start: bytes, end: bytes) -> bool:
+    """Whether a short search shows that [start, end) has no key. The next call continues a longer search."""
+    try:
+        return next(engine.keys(start, end, in_pieces=True), None) is None
+    except TooManyTombstones:
+        return False
 
 
 class WriteBatch:

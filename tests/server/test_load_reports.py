@@ -6,7 +6,7 @@ import asyncio
 import os
 from array import array
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from itertools import count, cycle, pairwise
 from pathlib import Path
 from random import Random
@@ -74,6 +74,9 @@ class Engine:
     def scan(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return iter(())
 
+    def keys(self, start: bytes, end: bytes, in_pieces: bool = False) -> Iterator[bytes]:
+        return iter([start])
+
 
 def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
     starts = [b"", *(b"%05d" % n for n in range(1, shards))]
@@ -90,9 +93,10 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
     )
     replica = replica_double(node=SimpleNamespace(space=Space.ENOUGH))
     controller: Any = None
+    unscanned = mock.Mock(scanned_bytes=lambda shard: None)
     replica.space_status = ReplicaStatus()
     return (
-        LoadReporter(replica, machine, controller, mock.Mock(), mock.Mock(), lambda: (0, 0, 0), WriteBacklog()),
+        LoadReporter(replica, machine, controller, mock.Mock(), unscanned, lambda: (0, 0, 0), WriteBacklog()),
         machine,
         replica,
     )
@@ -383,3 +387,53 @@ def test_a_shard_is_measured_from_the_start_after_a_split() -> None:
     window = reporter._start_window(1.0, window.stats)
     machine.ownership.descriptors[1].end = b"0"
     assert reporter._report(reporter._start_window(2.0, window.stats), 3.0).size == 0
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("deletion", ["keys", "range"])
+def test_an_emptied_shard_reports_neither_its_old_writes_nor_its_neighbours(tmp_path, deletion, is_flushed):
+    reporter, machine, _ = reporter_of(3)
+    keys = [layout.data_key(b"00001%04d" % n) for n in range(2000)]
+    with closing(RocksEngine(tmp_path)) as engine:
+        machine.engine, machine.has_versions = engine, False
+        window = reporter._start_window(0.0, {})
+
+        def size():
+            return next(load.size for load in reporter._report(window, 1.0).shards if load.shard == 2)
+
+        neighbours = dict.fromkeys([layout.data_key(b"00000"), layout.data_key(b"00002")], b"")
+        engine.write([], neighbours | dict.fromkeys(keys, bytes(2000)), SnapshotMeta(1, 1))
+        machine.loads[2].bytes_in += 4_000_000
+        assert size() == 4_000_000
+        if is_flushed:
+            asyncio.run(engine.flush())
+        if deletion == "range":
+            engine.write([layout.data_range(b"00001", b"00002")], {}, SnapshotMeta(2, 1))
+        else:
+            engine.write([], dict.fromkeys(keys), SnapshotMeta(2, 1))
+        assert size() == 0
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1, auto="on")
+async def test_a_shard_that_keeps_a_few_keys_reports_only_those(world: World) -> None:
+    clerk, reported = world.clerk(), [0]
+    make_report = LoadReporter._report
+
+    def record(*arguments):
+        report = make_report(*arguments)
+        reported.append(report.size // 1000)
+        return report
+
+    with (
+        mock.patch.object(LoadReporter, "_report", record),
+        mock.patch.object(MemoryEngine, "estimate_bytes", return_value=0),
+    ):
+        for _ in range(2):
+            await asyncio.sleep(30)
+            for n in range(20):
+                await clerk.put(b"%02d" % n, bytes(1000))
+            await asyncio.sleep(30)
+            assert reported[-1] == 20
+            await clerk.delete_range(b"02", None)
+            await asyncio.sleep(30)
+            assert reported[-1] == 2

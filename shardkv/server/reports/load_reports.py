@@ -32,6 +32,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.shard_load import MAX_KEY_BYTES, ShardWork
 from shardkv.state.values import value_in
+from shardkv.storage.engine import is_known_empty
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import Dialer
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -91,7 +92,7 @@ class _ShardStats:
     work: int = 0
     # The size at the first measurement, if the shard had little in SST files then; see `_scan_if_tiny`.
     scanned_bytes: int = 0
-    bytes_in: int = 0  # The count of written bytes when the shard got its current boundaries.
+    bytes_in: int = 0  # The written bytes up to this count are deleted, or older than the shard's boundaries.
     sst_bytes: int = -1  # The estimated bytes in SST files, or -1 before the first measurement.
     measured_in: int = 0  # The number of reports before the last measurement.
     median_key: bytes = b""
@@ -356,10 +357,22 @@ class LoadReporter(Service):
         stats.sst_bytes = self._machine.engine.estimate_bytes(low, high)
         if is_new and stats.sst_bytes < OPTIONS.tiny_bytes:
             stats.scanned_bytes = self._scan_if_tiny(low, high)
+        self._discount_deleted(descriptor.shard, stats)
         if stats.sst_bytes >= OPTIONS.min_bytes_for_median:
             middle = self._machine.engine.middle_key(low, high)
             # The client's key follows the engine's one-byte prefix.
             stats.median_key = middle[1:][:MAX_KEY_BYTES] if middle else b""
+
+    def _discount_deleted(self, shard: int, stats: _ShardStats) -> None:
+        """Lower the estimates that deletions do not change, if the shard is empty or was scanned recently."""
+        load = self._machine.loads[shard]
+        if _size(stats, load) == stats.sst_bytes:
+            return
+        is_empty = is_known_empty(self._machine.engine, *layout.data_range(stats.start, stats.end))
+        live_bytes = 0 if is_empty else self._sizes.scanned_bytes(shard)
+        if live_bytes is not None:
+            stats.scanned_bytes = min(stats.scanned_bytes, live_bytes)
+            stats.bytes_in = max(stats.bytes_in, load.bytes_in - live_bytes)
 
     def _scan_if_tiny(self, low: bytes, high: bytes) -> int:
         """The exact size of a tiny shard. Any other counts as `tiny_bytes`, since its data may be unflushed."""

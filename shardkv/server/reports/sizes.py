@@ -133,6 +133,13 @@ class ShardSizes:
             if self._is_outgoing(scan) and not scan.is_outdated(self._changes(shard))
         }
 
+    def scanned_bytes(self, shard: int) -> int | None:
+        """The shard's size at its last scan, unless it has changed much since. Starts no measuring."""
+        scan = self._complete.get(shard)
+        if scan is None or not self._is_current(scan) or scan.is_outdated(self._changes(shard)):
+            return None
+        return scan.size
+
     async def refresh(self) -> None:
         """Call this before `all`. After a long time without requests, it waits briefly for fresh sizes, because
         the old ones may be hours old.
