@@ -31,7 +31,7 @@ from shardkv.backup.release_0_1 import INCARNATION
 from shardkv.backup.retention.gc_lock import GcLock, acquire_gc_lock
 from shardkv.backup.stores.clusters import group_by_cluster, had_left_before
 from shardkv.backup.stores.encryption import check_store_key, require_unencrypted
-from shardkv.backup.stores.store import Store, chunk_name, log_entries
+from shardkv.backup.stores.store import MAX_BULK_DELETE, Store, chunk_name, log_entries
 from shardkv.state.digests import Digester
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -246,12 +246,18 @@ async def _prune_series(
     else:
         unneeded = []  # The group has joined after the oldest backup, which needs its whole log.
 
-    for segment in unneeded:
-        await lock.check()
-        await store.delete(segment.name)
+    await _delete_segments(store, [segment.name for segment in unneeded], lock)
     if is_gone:
         await store.delete(watermark_name(cluster, group))
     return len(unneeded)
+
+
+async def _delete_segments(store: Store, names: list[str], lock: GcLock) -> None:
+    """Delete in bulk. Unlike a chunk, an old segment is never reused by a backup that starts meanwhile."""
+    deleted = 0
+    while deleted < len(names):
+        await lock.check()
+        deleted += await store.delete_some(names[deleted : deleted + MAX_BULK_DELETE])
 
 
 async def _backups_of_archived_cluster(

@@ -16,7 +16,7 @@ A full store has no space for `cleaning/now`. Until it has, a deletion checks be
 no backup has begun or ended.
 
 A store cannot make a removal depend on the lock. So a deletion that is suspended between a check and its
-removal still removes that one object. Its next check then warns of any backup that may have run meanwhile
+removal still removes that one chunk. Its next check then warns of any backup that may have run meanwhile
 (docs/backups.md).
 """
 

@@ -16,7 +16,7 @@ import json
 import os
 import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -59,6 +59,9 @@ class EncryptedStore(Store):
 
     async def delete(self, name: str) -> None:
         await self._inner.delete(name)
+
+    async def delete_some(self, names: Sequence[str]) -> int:
+        return await self._inner.delete_some(names)
 
     def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         return self._inner.list(prefix)

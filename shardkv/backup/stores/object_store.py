@@ -15,7 +15,8 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -61,11 +62,15 @@ class ChecksumRequired(BackupError):
 class ObjectStore(Store):
     """A backup store in an S3 bucket."""
 
-    def __init__(self, url: str, inner: Any, with_checksums: Any = None) -> None:
-        """`inner` is obstore's client, and `with_checksums` one that sends a checksum with each upload."""
+    def __init__(self, url: str, inner: Any, with_checksums: Any = None, bulk: Any = None) -> None:
+        """`inner` is obstore's client. `with_checksums` sends a checksum with each upload, and `bulk` deletes
+        many objects with one request.
+        """
         super().__init__(url)
         self._inner = inner
         self._with_checksums = with_checksums or inner
+        self._bulk = bulk or inner
+        self._single_deletions_left = 0  # This many objects are deleted singly before the next bulk request.
         self._has_replied = False
 
     async def put(self, name: str, data: bytes) -> None:
@@ -109,6 +114,18 @@ class ObjectStore(Store):
             await self._request(name, "not deleted", lambda: obstore.delete_async(self._inner, name))
         except MISSING:
             pass  # Another run has already deleted it.
+
+    async def delete_some(self, names: Sequence[str]) -> int:
+        if not self._single_deletions_left:
+            try:
+                await obstore.delete_async(self._bulk, list(names))
+                return len(names)
+            except (BaseError, OSError):
+                # Stores without bulk deletion reply in various ways, and a request can also fail for only some
+                # objects. Single deletions work everywhere, outlast an outage, and name the object that fails.
+                self._single_deletions_left = len(names)
+        self._single_deletions_left -= 1
+        return await super().delete_some(names)
 
     async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         async def list_all() -> list[Any]:
@@ -216,16 +233,28 @@ def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
         options |= {"endpoint": endpoint, "virtual_hosted_style_request": False}
     if region:
         options["region"] = region
-    # Not every store supports bulk deletes, and we delete one object at a time. Older versions of obstore lack
-    # this option, but ignore unknown environment variables.
-    os.environ.setdefault("AWS_DISABLE_BULK_DELETE", "true")
     client = {"allow_http": endpoint.startswith("http://"), "timeout": REQUEST_TIMEOUT}
-    hidden = os.environ.pop("AWS_ENDPOINT_URL_S3", None)  # obstore would prefer it to --endpoint.
+    connect = partial(S3Store.from_url, url, **options, client_options=client, retry_config=RETRIES)
     try:
-        connect = partial(S3Store.from_url, url, **options, client_options=client, retry_config=RETRIES)
-        return ObjectStore(url, connect(), connect(checksum_algorithm="SHA256"))
+        with _environment_variable("AWS_ENDPOINT_URL_S3", None):  # obstore would prefer it to --endpoint.
+            bulk = connect()
+            # obstore would delete even one object with a bulk request, which not every store supports. Its
+            # older versions lack this option, but ignore unknown environment variables.
+            with _environment_variable("AWS_DISABLE_BULK_DELETE", "true"):
+                return ObjectStore(url, connect(), connect(checksum_algorithm="SHA256"), bulk)
     except (BaseError, ValueError) as error:
         raise BackupError(f"{url}: {error}") from None
+
+
+@contextmanager
+def _environment_variable(name: str, value: str | None) -> Iterator[None]:
+    """Set a variable within the block, or remove it if `value` is None."""
+    before = os.environ.pop(name, None)
+    if value is not None:
+        os.environ[name] = value
+    try:
+        yield
     finally:
-        if hidden is not None:
-            os.environ["AWS_ENDPOINT_URL_S3"] = hidden
+        os.environ.pop(name, None)
+        if before is not None:
+            os.environ[name] = before

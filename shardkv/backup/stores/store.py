@@ -69,6 +69,7 @@ OBJECT_NAME = re.compile(
 # This bounds a decompressed chunk or segment, which has 8 MiB and possibly one larger entry or pair.
 MAX_CONTENT_BYTES = 128 << 20
 MAX_OBJECT_BYTES = 512 << 20  # This bounds any object. A manifest of this size describes several terabytes.
+MAX_BULK_DELETE = 1000  # S3 deletes at most this many objects in one request.
 ZLIB_LEVEL = 1  # In both libraries, higher levels cost more time than the saved space is worth.
 SAMPLES, SAMPLE_BYTES = 4, 8 << 10  # These samples of the content show whether it is compressible.
 # Content is compressed only if its samples shrink below this fraction of their size.
@@ -119,6 +120,14 @@ class Store(ABC):
     @abstractmethod
     def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         """List the backup objects below a prefix, in any order."""
+
+    async def delete_some(self, names: Sequence[str]) -> int:
+        """Delete the first of 1 to `MAX_BULK_DELETE` objects, as many as one request can. Returns their number.
+
+        So the caller can renew a lock between the requests. After an error, any of the objects may be deleted.
+        """
+        await self.delete(names[0])
+        return 1
 
     async def sync(self, names: Iterable[str]) -> None:
         """Sync existing objects, because the run that wrote them may have ended before they were durable."""
@@ -305,6 +314,20 @@ class DirectoryStore(Store):
         except FileNotFoundError:
             pass  # Another run has already deleted it.
 
+    async def delete_some(self, names: Sequence[str]) -> int:
+        def remove_all(top: Path) -> None:
+            for name in names:
+                try:
+                    (top / name).unlink(missing_ok=True)
+                except OSError as error:
+                    raise self._error(name, "not deleted", error) from None
+            for directory in {(top / name).parent for name in names}:
+                with suppress(FileNotFoundError):
+                    sync_directory(directory, if_supported=True)
+
+        await self._run("", "not synced", remove_all)
+        return len(names)
+
     async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         def walk(path: Path) -> list[ObjectInfo]:
             return list(self._walk(path))
@@ -366,8 +389,11 @@ class DirectoryStore(Store):
         except (FileNotFoundError, FileExistsError):
             raise
         except OSError as error:
-            kind = StoreFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else BackupError
-            raise kind(f"{self.url}: {name} was {what}: {_describe(error)}") from None
+            raise self._error(name, what, error) from None
+
+    def _error(self, name: str, what: str, error: OSError) -> BackupError:
+        kind = StoreFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else BackupError
+        return kind(f"{self.url}: {name} was {what}: {_describe(error)}")
 
     def _write(self, path: Path, data: bytes, overwrite: bool) -> None:
         self._ensure_directory(path.parent)
