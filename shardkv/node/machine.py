@@ -16,6 +16,7 @@ from shardkv.node.data_directory import HERE, DataDirectory
 from shardkv.node.grpc_port import GrpcPort
 from shardkv.node.options import WEB_OFFSET, SupervisorOptions, metrics_address
 from shardkv.node.retired_logs import retire, trim_retired
+from shardkv.observe.exporting.log_output import MAX_LOG_BYTES, rotate_if_long
 from shardkv.process.child import (
     ABANDONED_VARIABLE,
     FOUNDING_VARIABLE,
@@ -42,7 +43,6 @@ log = logging.getLogger(__name__)
 
 SURVEY_SECONDS = 10.0  # The interval at which the directories are measured, and their logs rotated.
 PAUSE_POLL_SECONDS = 0.5  # The interval at which each replica's directory is checked for a pause.
-MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces the previous one.
 
 
 class RealMachine:
@@ -213,9 +213,8 @@ def _survey(data: Path) -> dict[str, int]:
     """Rotate the replicas' long logs, and return the sizes of their directories by name."""
     sizes = {}
     for directory in (identity.parent for identity in data.glob(f"*/{IDENTITY}")):
-        with suppress(OSError):
-            if (directory / LOG_FILE).stat().st_size > MAX_LOG_BYTES:
-                (directory / LOG_FILE).replace(directory / f"{LOG_FILE}.1")  # The process opens a new one.
+        # A replica rotates its log too, but not if it keeps failing before it has set up its logging.
+        rotate_if_long(directory / LOG_FILE, MAX_LOG_BYTES)
         sizes[directory.name] = 0
         for parent, _, names in os.walk(directory):
             for name in names:

@@ -23,6 +23,7 @@ FOUNDING_VARIABLE = "SHARDKV_FOUNDING"
 # A node passes the abandoned replicas of all groups that it knows in this variable, as in "0/2,1/5".
 ABANDONED_VARIABLE = "SHARDKV_ABANDONED"
 HANDOFF_VARIABLE = "SHARDKV_HANDOFF"  # The descriptor over which a node passes gRPC connections to a replica.
+LOG_VARIABLE = "SHARDKV_LOG_FILE"  # The path of the log, for a proxy, which does not know its directory.
 STOP_SECONDS = 10.0  # A process gets this long to exit after SIGTERM, and is then killed.
 LOG_TAIL_BYTES = 64 << 10  # The reason for an exit is searched in this many bytes at the end of the log.
 
@@ -50,6 +51,12 @@ def handoff_from_node() -> int | None:
     return int(text) if text.isdecimal() else None
 
 
+def log_from_parent() -> Path | None:
+    """The file to which `spawn` has redirected this process's output, if it has started the process."""
+    text = os.environ.get(LOG_VARIABLE, "")
+    return Path(text) if text else None
+
+
 def serve_command(role: str) -> list[str]:
     """The command line of a server, without its options."""
     return [sys.executable, "-P", "-m", "shardkv.cli.main", "serve", role]
@@ -64,6 +71,8 @@ def spawn(
     descriptors: Sequence[int] = (),
 ) -> subprocess.Popen[bytes]:
     """Start a process in the working directory `directory`, with its log in `data`. Raises OSError."""
+    environment = dict(os.environ if variables is None else variables)
+    environment[LOG_VARIABLE] = str(data.absolute() / LOG_FILE)
     with open(data / LOG_FILE, "ab", opener=lambda path, flags: os.open(path, flags, FILE_MODE)) as output:
         return subprocess.Popen(
             command,
@@ -72,7 +81,7 @@ def spawn(
             stderr=output,
             start_new_session=True,
             cwd=directory,
-            env=variables,
+            env=environment,
             preexec_fn=before_exec,
             pass_fds=descriptors,
         )

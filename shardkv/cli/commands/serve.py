@@ -346,6 +346,7 @@ def redis(port: int, host: str, controllers: str | None, prefix: str, timeout: f
     """
     from shardkv.resp.run import CannotOpen, run
 
+    _rotate_proxy_log()
     tls = find_tls()
     announce = partial(_announce_proxy, "Redis", host, tls is not None, output)
     with convert_errors(CannotOpen, Failed):
@@ -389,11 +390,22 @@ def http(
     from shardkv.http.proxy import HttpProxy
     from shardkv.resp.run import CannotOpen, run_proxy
 
+    _rotate_proxy_log()
     tls = find_tls()
     create = partial(HttpProxy, find_controllers(controllers), timeout, (host, *host_names))
     announce = partial(_announce_proxy, "HTTP", host, tls is not None, output)
     with convert_errors(CannotOpen, Failed):
         run_proxy(create, host, port, tls, announce)
+
+
+def _rotate_proxy_log() -> None:
+    """Bound the log of a proxy that `shardkv up` has started."""
+    from shardkv.observe.exporting.log_output import rotate_default_log
+    from shardkv.process.child import log_from_parent
+
+    file = log_from_parent()
+    if file is not None:
+        rotate_default_log(file)
 
 
 def _announce_proxy(protocol: str, host: str, has_tls: bool, output: str, port: int) -> None:

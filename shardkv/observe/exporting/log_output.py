@@ -31,6 +31,7 @@ MAX_MESSAGE_CHARS = 8192  # A longer message is truncated.
 LINES_PER_SECOND, BURST_LINES = 10, 100
 # Beyond this many call sites, all token buckets are discarded to bound memory.
 MAX_CALL_SITES = 10_000
+MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces the previous one.
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
@@ -128,13 +129,15 @@ class _RateLimitedQueueHandler(QueueHandler):
 
 
 class _ReopeningStderrHandler(logging.StreamHandler[TextIO]):
-    """Writes to stderr. For log rotation, it reopens `file` if that was stderr and is moved or deleted."""
+    """Writes to stderr. If that is `file`, it rotates the file, and reopens it once it is moved or deleted."""
 
     def __init__(self, file: Path) -> None:
         super().__init__(sys.stderr)
         self._file = file if _is_stderr(file) else None
 
     def emit(self, record: logging.LogRecord) -> None:
+        if self._file is not None:
+            rotate_if_long(self._file, MAX_LOG_BYTES)
         if self._file is not None and not _is_stderr(self._file):
             with suppress(OSError):  # If the directory is gone too, keep writing to the old file.
                 reopened = os.open(self._file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
@@ -142,6 +145,19 @@ class _ReopeningStderrHandler(logging.StreamHandler[TextIO]):
                     os.dup2(reopened, descriptor)
                 os.close(reopened)
         super().emit(record)
+
+
+def rotate_if_long(file: Path, max_bytes: int) -> None:
+    """Rename a long log. The process that writes it opens a new one for its next line."""
+    with suppress(OSError):
+        if file.stat().st_size > max_bytes:
+            file.replace(f"{file}.1")
+
+
+def rotate_default_log(file: Path) -> None:
+    """Rotate `file`, if it is stderr, in a process that does not call `configure`. The lines stay the same."""
+    logging.lastResort = _ReopeningStderrHandler(file)
+    logging.lastResort.setLevel(logging.WARNING)
 
 
 def _is_stderr(file: Path) -> bool:
