@@ -168,6 +168,7 @@ class AsyncQueue(Generic[ValueT]):
         payload: Key,
         *,
         delay: Ttl = ...,
+        expires: Ttl | None = ...,
         within: Writer | WriterView | None = ...,
         timeout: float | None = ...,
     ) -> str: ...
@@ -178,6 +179,7 @@ class AsyncQueue(Generic[ValueT]):
         payload: ValueT,
         *,
         delay: Ttl = ...,
+        expires: Ttl | None = ...,
         within: Writer | WriterView | None = ...,
         timeout: float | None = ...,
     ) -> str: ...
@@ -187,12 +189,16 @@ class AsyncQueue(Generic[ValueT]):
         payload: Any,
         *,
         delay: Ttl = 0,
+        expires: Ttl | None = None,
         within: Writer | WriterView | None = None,
         timeout: float | None = None,
     ) -> str:
         """Add a job that is due after `delay` seconds, and return its id.
 
         A payload may be as large as a value, but has at most 7 MiB.
+
+        With `expires`, the job is deleted that many seconds after this call, even if it is running or buried.
+        A retry or a burial extends that by the length of the attempt, and `put_back` removes the limit.
 
         `within` is a transaction, an atomic builder or a batch, or a namespace's view of one. The job is then
         one of its writes, and exists only once that is committed.
@@ -207,9 +213,9 @@ class AsyncQueue(Generic[ValueT]):
         job_id = clock.new_id()
         key = self._keys.jobs.key(clock.due_ns(check_duration("delay", delay)), job_id)
         if within is None:
-            await self._clerk.put(key, data, timeout=timeout)
+            await self._clerk.put(key, data, ttl=expires, timeout=timeout)
         else:
-            writer_behind(within).put(key, data)
+            writer_behind(within).put(key, data, ttl=expires)
         return job_id
 
     # ---- Working
@@ -320,10 +326,10 @@ class AsyncQueue(Generic[ValueT]):
                 f"job {job.id} cannot be reinstated: this worker has not finished it, or has undone that"
             )
         if within is None:
-            await self._clerk.put(claim.job, stored_payload_of(job), timeout=timeout)
+            await self._clerk.put(claim.job, stored_payload_of(job), ttl=claim.job_ttl, timeout=timeout)
             claim.can_reinstate = False
         else:
-            writer_behind(within).put(claim.job, stored_payload_of(job))
+            writer_behind(within).put(claim.job, stored_payload_of(job), ttl=claim.job_ttl)
         self._workers.rewind()
 
     # ---- Inspecting and repairing

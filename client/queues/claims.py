@@ -69,6 +69,8 @@ class JobClaim:
     attempt: int  # The first attempt is 1.
     stamp: bytes  # The value that this worker has written to the stamp's key.
     keep_alive: ClaimKeepAlive
+    # The TTL that the payload had left when it was taken. The stamp and a moved payload get it too.
+    job_ttl: float | None = None
     version: int | None = None  # The version of the stamp. It is None while the claim is unconfirmed.
     # A weak reference to the program's `Job` (`jobs.py`). It is None until the queue's `take` returns that.
     job_object: ref[Any] | None = None
@@ -124,7 +126,7 @@ def release_writes(rng: Random) -> ClaimWrites:
 
     def release(transaction: AtomicBuilder, claim: JobClaim) -> None:
         transaction.delete(claim_key(claim.job))
-        transaction.put(stamp_key(claim.job), new_stamp(claim.attempt - 1, rng))
+        transaction.put(stamp_key(claim.job), new_stamp(claim.attempt - 1, rng), ttl=claim.job_ttl)
 
     return release
 
@@ -135,8 +137,8 @@ def retry_writes(new_key: bytes, payload: bytes, rng: Random) -> ClaimWrites:
     def retry(transaction: AtomicBuilder, claim: JobClaim) -> None:
         # The deletes must come first: if the clock has not advanced, the new key is the old one.
         delete_job(transaction, claim.job)
-        transaction.put(new_key, payload)
-        transaction.put(stamp_key(new_key), new_stamp(claim.attempt, rng))
+        transaction.put(new_key, payload, ttl=claim.job_ttl)
+        transaction.put(stamp_key(new_key), new_stamp(claim.attempt, rng), ttl=claim.job_ttl)
 
     return retry
 
@@ -146,7 +148,7 @@ def burial_writes(buried_key: bytes, payload: bytes) -> ClaimWrites:
 
     def bury(transaction: AtomicBuilder, claim: JobClaim) -> None:
         delete_job(transaction, claim.job)
-        transaction.put(buried_key, payload)
+        transaction.put(buried_key, payload, ttl=claim.job_ttl)
 
     return bury
 

@@ -56,6 +56,7 @@ class Candidate:
     payload_version: int
     stamp_version: int
     attempt: int  # The number of the attempt that a new claim would begin.
+    ttl: float | None  # The seconds until the job expires, if it does.
 
     def expect_in(self, transaction: StoreTransaction) -> None:
         """Let the transaction commit only if the job is free, and nobody has taken it since it was read."""
@@ -225,8 +226,9 @@ class Worker:
             stamp = entries.get(stamp_key(listed.key))
             stamp_version = ABSENT if stamp is None else version_of(stamp)
             attempts = 0 if stamp is None else attempts_in(stamp.value)
+            ttl = None if payload.ttl_ms is None else max(payload.ttl_ms, 1) / 1000
             candidates.append(
-                Candidate(listed.key, payload.value, version_of(payload), stamp_version, attempts + 1)
+                Candidate(listed.key, payload.value, version_of(payload), stamp_version, attempts + 1, ttl)
             )
         return candidates
 
@@ -240,7 +242,7 @@ class Worker:
             transaction = self._store.transaction()
             candidate.expect_in(transaction)
             delete_job(transaction, candidate.job)
-            transaction.put(self._keys.buried_key(candidate.job), candidate.payload)
+            transaction.put(self._keys.buried_key(candidate.job), candidate.payload, ttl=candidate.ttl)
             if await transaction.commit(timeout):
                 log_burial(self._keys.name, id_of(candidate.job), candidate.attempt - 1)
 
@@ -253,7 +255,7 @@ class Worker:
             if claim is not None:
                 candidate.expect_in(transaction)
                 transaction.put(claim_key(claim.job), b"", ttl=self._options.ttl)
-                transaction.put(stamp_key(claim.job), claim.stamp)
+                transaction.put(stamp_key(claim.job), claim.stamp, ttl=claim.job_ttl)
                 taken.append(TakenJob(claim, candidate.payload))
         if not taken:
             return []
@@ -281,9 +283,8 @@ class Worker:
             self._postponed.add(candidate.job)
             self._search.pass_turn()  # Another worker may take the job now.
             return None
-        claim = JobClaim(
-            candidate.job, candidate.attempt, new_stamp(candidate.attempt, self._rng), self._keep_alive
-        )
+        stamp = new_stamp(candidate.attempt, self._rng)
+        claim = JobClaim(candidate.job, candidate.attempt, stamp, self._keep_alive, candidate.ttl)
         self._keep_alive.add(claim)
         if is_last_attempt:
             self._last_attempt = claim
