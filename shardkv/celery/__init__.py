@@ -18,6 +18,8 @@ keys that this package writes. A task passes these files in order:
     chords.py           the barrier of a chord
     broadcasts.py       remote control, events and fanout exchanges
     routes.py           exchanges and bindings
+    temporary_queues.py lets the bindings of unused temporary queues expire
+    replies.py          receives the results of the backend `rpc://`
     revocations.py      revocations that outlast the workers
     burials.py          fails the tasks that have no attempts left
     strategies.py       counts the attempts of tasks that have their own `Strategy`

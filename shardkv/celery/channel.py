@@ -36,15 +36,18 @@ from shardkv.celery import messages
 from shardkv.celery.broadcasts import BackgroundPublisher, Subscription, add_broadcast, put_broadcast
 from shardkv.celery.errors import BroadcastFailed, PublicationFailed, TooLarge
 from shardkv.celery.inbox import Inbox
+from shardkv.celery.internals import RpcCaller
 from shardkv.celery.messages import Envelope
 from shardkv.celery.options import BrokerOptions
 from shardkv.celery.outages import outlast_outage_in_task
 from shardkv.celery.publications import Publication, Write, prepare, raise_earlier_failure
 from shardkv.celery.queues import TaskQueues
+from shardkv.celery.replies import ReplyConsumer
 from shardkv.celery.revocations import Revocations
 from shardkv.celery.routes import Route, Routes
 from shardkv.celery.settlements import Outcome
 from shardkv.celery.store import Store
+from shardkv.celery.temporary_queues import TemporaryQueues
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +89,7 @@ class Channel(virtual.Channel):
         self._inbox = inbox
         self._pid = os.getpid()
         self._routes = Routes(store)
+        self._temporary: TemporaryQueues = connection.temporary_queues
         self._revocations = Revocations(store, options.revocation_ttl)
         self._tasks = TaskQueues(store, options, self._revocations, inbox)
         self._background = BackgroundPublisher(store)
@@ -131,7 +135,7 @@ class Channel(virtual.Channel):
         kind = self.typeof(exchange).type
         try:
             if role is ExchangeRole.QUEUES:
-                prepare(partial(self._routes.bind, exchange, (routing_key, pattern, queue)))
+                prepare(partial(self._temporary.bind, exchange, (routing_key, pattern, queue)))
             if role in (ExchangeRole.QUEUES, ExchangeRole.FANOUT) and kind != "direct":
                 prepare(partial(self._routes.set_type, exchange, kind))
         except BaseException:
@@ -141,7 +145,7 @@ class Channel(virtual.Channel):
 
     def queue_unbind(self, queue: str, exchange: str, routing_key: str = "", **kwargs: Any) -> None:
         self.state.binding_delete(queue, exchange, routing_key)
-        self._routes.unbind(exchange, queue, routing_key)
+        self._temporary.unbind(exchange, queue, routing_key)
 
     def get_table(self, exchange: str) -> list[Route]:
         return prepare(partial(self._routes.table, exchange))
@@ -152,14 +156,26 @@ class Channel(virtual.Channel):
 
     # ---- Queues
 
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **kwargs: Any) -> dict[str, Any]:
+        """Pass a queue's `expires` on to `queue_declare`, in milliseconds as in AMQP."""
+        expires = kwargs.get("expires")
+        return {**arguments, "x-expires": 1000 * float(expires)} if expires else arguments
+
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         """Count the messages only on request, because every producer declares its queue."""
         name = queue or f"amq.gen-{uuid()}"
+        arguments = kwargs.get("arguments") or {}
+        expires = float(arguments.get("x-expires") or 0) / 1000
+        is_exclusive = bool(kwargs.get("exclusive"))
+        if expires or is_exclusive or kwargs.get("auto_delete"):
+            self._temporary.declare(name, expires, is_exclusive)
+            prepare(partial(self._temporary.renew, name))
         return DeclaredQueue(name, self._size(name) if passive else 0, 0)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         if if_empty and self._size(queue):
             return
+        self._temporary.forget(queue)
         self._routes.unbind_queue(queue)
         self._purge(queue)
         self.state.queue_bindings_delete(queue)
@@ -207,6 +223,8 @@ class Channel(virtual.Channel):
 
     def _enqueue(self, message: Envelope, exchange: str, routing_key: str) -> None:
         """Add a job to each queue of the message."""
+        if exchange:
+            prepare(partial(self._temporary.renew_routes_to, exchange, routing_key))
         queues = self._lookup(exchange, routing_key) if exchange else [routing_key]
         writes: list[Write] = [partial(self._tasks.put, queue, message) for queue in queues]
         Publication(self._store.clerk, message).send(writes)
@@ -260,11 +278,16 @@ class Channel(virtual.Channel):
         def deliver(envelope: Envelope) -> None:
             callback(self.Message(envelope, channel=self))
 
+        stops = self._stops.setdefault(consumer_tag, [])
+        caller = RpcCaller.behind(callback)
+        if caller is not None and no_ack:
+            stops.append(self._consume_replies(queue, deliver, caller))
+            return
+        stops.append(self._temporary.hold(queue))
         routing_keys: dict[str, list[str]] = {}
         for exchange, routing_key, _ in self.state.queue_bindings(queue):
             routing_keys.setdefault(exchange, []).append(routing_key)
         roles = {exchange: self._role(exchange) for exchange in routing_keys}
-        stops = self._stops.setdefault(consumer_tag, [])
         for exchange, role in roles.items():
             if role is not ExchangeRole.QUEUES:
                 stops.append(self._subscribe(queue, exchange, routing_keys[exchange], deliver))
@@ -272,6 +295,19 @@ class Channel(virtual.Channel):
         carries_tasks = any(role in (ExchangeRole.QUEUES, ExchangeRole.FANOUT) for role in roles.values())
         if carries_tasks or not roles:
             stops.append(self._tasks.consume(queue, deliver, no_ack))
+
+    def _consume_replies(
+        self, queue: str, deliver: Callable[[Envelope], None], caller: RpcCaller
+    ) -> Callable[[], None]:
+        """Deliver the results of `rpc://` while the connection is drained. Return a function that stops."""
+        transport = self.connection
+        consumer = transport.reply_consumer = ReplyConsumer(self._store, self._options, queue, deliver, caller)
+
+        def stop() -> None:
+            transport.reply_consumer = None
+            consumer.stop()
+
+        return stop
 
     def _subscribe(
         self, queue: str, exchange: str, routing_keys: list[str], deliver: Callable[[Envelope], None]
@@ -302,6 +338,7 @@ class Channel(virtual.Channel):
             stop()
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
+        self._temporary.renew(queue)
         envelope = self._tasks.get(queue)
         if envelope is None:
             return None

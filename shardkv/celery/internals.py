@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 import logging
 import re
+import sys
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -27,6 +28,7 @@ from billiard.einfo import ExceptionInfo
 from billiard.pool import ApplyResult
 from celery import _state as task_state
 from celery.app import utils as app_utils
+from celery.backends import asynchronous, rpc
 from celery.backends.base import KeyValueStoreBackend
 from celery.concurrency import asynpool, prefork
 from celery.exceptions import ImproperlyConfigured
@@ -422,10 +424,59 @@ def retry_arguments() -> Mapping[str, Any] | None:
     kombu does not pass them to a channel, so this assumes that they are variables of a function on the stack.
     If they are not, a publication fails sooner, but still adds at most one job.
     """
+    return _variables_of_caller(RETRY_LOOP)
+
+
+def rpc_result_expires() -> float | None:
+    """Return `result_expires` if the backend `rpc://` is publishing a result that should expire.
+
+    The message does not carry it, so this assumes that the backend's method is on the stack.
+    """
+    variables = _variables_of_caller("RPCBackend.store_result")
+    seconds = None if variables is None else variables["self"].expires
+    return float(seconds) if seconds else None
+
+
+def _variables_of_caller(qualified_name: str) -> Mapping[str, Any] | None:
     frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_qualname != RETRY_LOOP:
+    while frame is not None and frame.f_code.co_qualname != qualified_name:
         frame = frame.f_back
     return None if frame is None else frame.f_locals
+
+
+class RpcCaller:
+    """The `ResultConsumer` with which one thread or greenlet waits for results of the backend `rpc://`."""
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        # Under gevent, a *drainer* greenlet goes on receiving after the caller's greenlet has ended. The queue
+        # is named after the latter's address, which this reference keeps a new greenlet from getting.
+        self._greenlet = None
+        if isinstance(consumer.drainer, asynchronous.greenletDrainer):
+            self._greenlet = sys.modules["greenlet"].getcurrent()
+
+    @classmethod
+    def behind(cls, callback: Callable[[Any], None]) -> RpcCaller | None:
+        """Assumes that `basic_consume` gets a method of a kombu consumer, which calls one of Celery's."""
+        kombu_consumer = getattr(callback, "__self__", None)
+        for receiver in getattr(kombu_consumer, "callbacks", None) or ():
+            owner = getattr(receiver, "__self__", None)
+            if isinstance(owner, rpc.ResultConsumer):
+                return cls(owner)
+        return None
+
+    def end_idle_drainer(self) -> None:
+        """End the drainer greenlet unless a result is awaited. Celery itself would let it run for ever.
+
+        Assumes that each wait starts the consumer's current drainer, and that a drainer cannot start twice.
+        """
+        if self._greenlet is None or any(self._consumer._pending_results):
+            return
+        drainer = self._consumer.drainer
+        self._consumer.drainer = type(drainer)(self._consumer)
+        # A caller that has its result, but has not woken yet, must not take this for a failure.
+        drainer._ensure_not_shut_down = lambda: None
+        drainer._stopped.set()
 
 
 def is_lazy(members: Any) -> bool:

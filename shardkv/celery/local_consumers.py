@@ -1,7 +1,7 @@
 """Finds the consumers that a queue has in this process, so that `basic_get` can reach what they have claimed.
 
 A consumer claims messages in the background, even while nobody drains its connection. The result backend
-`rpc://` leaves such a consumer behind after `get()`, and polls the same queue on another connection for
+`rpc://` has such a consumer shortly after `get()`, and polls the same queue on another connection for
 `ready()`. So a poll first makes a local consumer give back a message that still waits in its inbox.
 """
 
@@ -28,6 +28,8 @@ class LocalConsumers:
         # an inbox, and no local consumer takes the message that was given back. It also guards `claimants`.
         self.claiming = threading.Lock()
         self.claimants: WeakSet[Claimant] = WeakSet()
+        # Setting this asks the latest consumer of `rpc://` to stop as soon as it is idle (`replies.py`).
+        self.superseded = threading.Event()
 
 
 _by_queue: WeakValueDictionary[tuple[Store, str], LocalConsumers] = WeakValueDictionary()

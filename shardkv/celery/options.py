@@ -9,6 +9,7 @@ from typing import Any
 from celery.exceptions import ImproperlyConfigured
 
 DAY = 86_400
+MAX_TTL_SECONDS = 10 * 365 * DAY  # The longest TTL that a key can have.
 MAX_ATTEMPTS = 1_000_000  # The highest value that a queue accepts.
 # kombu itself reads these options, which control how it retries a connection. It also copies the retry
 # policy of each publication into them.
@@ -79,6 +80,12 @@ class Tuning:
     max_buffered: int = 10_000
     # A subscriber that is disconnected for longer than this misses commands and events.
     broadcast_ttl_seconds: float = 60
+    # A caller of `rpc://` goes on claiming results for this long after a wait, because another often follows.
+    reply_linger_seconds: float = 1.0
+    # A temporary queue without `expires` keeps its bindings for at least this long after its last use.
+    temporary_queue_seconds: float = 3600
+    # The interval at which a connection checks whether the bindings of its temporary queues need a renewal.
+    binding_check_seconds: float = 0.5
     # An unfinished chord is forgotten after this time, unless `result_chord_expires` sets a longer one.
     chord_ttl_seconds: float = 30 * DAY
     # A finished chord ignores redelivered members for this long. Later, their records merely expire.

@@ -35,7 +35,7 @@ from shardkv.celery.attempts import read_attempts
 from shardkv.celery.inbox import Delivery, Inbox
 from shardkv.celery.local_consumers import LocalConsumers, local_consumers
 from shardkv.celery.messages import Envelope
-from shardkv.celery.options import MAX_ATTEMPTS, TUNING, BrokerOptions
+from shardkv.celery.options import MAX_ATTEMPTS, MAX_TTL_SECONDS, TUNING, BrokerOptions
 from shardkv.celery.outbox import Outbox
 from shardkv.celery.prefetch import Prefetch
 from shardkv.celery.revocations import Revocations
@@ -89,7 +89,14 @@ class TaskQueues:
     ) -> None:
         """Add a job. This is not safe to repeat (`publications.py`)."""
         delay = messages.seconds_until_eta(envelope)
-        self.queue(name).put(messages.encode(envelope), delay=delay, within=within, timeout=timeout)
+        if messages.is_reply(envelope):
+            # Each caller has its own queue for replies, so a worker must not keep an object for each.
+            queue = self._store.queue(name, self._queue_options)
+            expires = _result_ttl()
+        else:
+            queue = self.queue(name)
+            expires = None
+        queue.put(messages.encode(envelope), delay=delay, expires=expires, within=within, timeout=timeout)
 
     def get(self, name: str) -> Envelope | None:
         """Claim one message now, whatever the prefetch limit, or return None if there is none."""
@@ -346,3 +353,9 @@ class TaskQueues:
                     put_again(self._store.clerk, item.held)
                 self._prefetch.release(1)
         return [*send_settlements(self._store, settlements), *send_starts(self._store.clerk, starts)]
+
+
+def _result_ttl() -> float | None:
+    """The TTL of the reply that is being published, or None if it does not expire."""
+    seconds = internals.rpc_result_expires()
+    return seconds if seconds is not None and 0 < seconds <= MAX_TTL_SECONDS else None

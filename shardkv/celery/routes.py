@@ -27,9 +27,16 @@ class Routes:
         self._clerk.delete_prefix(self._store.folder("bindings", exchange))
         self._clerk.delete(self._store.key("exchanges", exchange))
 
-    def bind(self, exchange: str, route: Route) -> None:
+    def bind(self, exchange: str, route: Route, ttl: float | None = None) -> None:
+        self._clerk.put(self._key(exchange, route), json.dumps(route), ttl=ttl)
+
+    def renew(self, exchange: str, route: Route, ttl: float) -> bool:
+        """Give a binding a new TTL, and return whether it exists."""
+        return self._clerk.expire(self._key(exchange, route), ttl)
+
+    def _key(self, exchange: str, route: Route) -> str:
         routing_key, _, queue = route
-        self._clerk.put(self._store.key("bindings", exchange, queue, routing_key or ""), json.dumps(route))
+        return self._store.key("bindings", exchange, queue, routing_key or "")
 
     def unbind(self, exchange: str, queue: str, routing_key: str) -> None:
         self._clerk.delete(self._store.key("bindings", exchange, queue, routing_key or ""))

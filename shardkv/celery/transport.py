@@ -21,7 +21,10 @@ from shardkv.celery.masking import without_token
 from shardkv.celery.options import broker_options
 from shardkv.celery.outages import OUTAGE_ERRORS
 from shardkv.celery.publications import prepare
+from shardkv.celery.replies import ReplyConsumer
+from shardkv.celery.routes import Routes
 from shardkv.celery.store import open_store
+from shardkv.celery.temporary_queues import TemporaryQueues
 
 
 class Transport(virtual.Transport):
@@ -39,6 +42,9 @@ class Transport(virtual.Transport):
         self.options = broker_options(client.transport_options)
         self.store = open_store(client.hostname, "broker_url")
         super().__init__(client, **kwargs)
+        self.temporary_queues = TemporaryQueues(Routes(self.store))
+        # The backend `rpc://` opens a connection for this one consumer, which then replaces the inbox.
+        self.reply_consumer: ReplyConsumer | None = None
         self._inbox = Inbox()
         self._pid = os.getpid()
         self._loop: Any = None  # The worker's event loop, if this connection is registered with it.
@@ -69,6 +75,7 @@ class Transport(virtual.Transport):
         super().close_connection(connection)
         self.unregister_from_event_loop(connection, self._loop)
         self._inbox.close()
+        self.temporary_queues.close()
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         # An iteration of the loop costs about as much as a delivery, so each runs several.
@@ -81,7 +88,8 @@ class Transport(virtual.Transport):
             self._loop = None
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
-        if not self._inbox.deliver_one(timeout):
+        source = self.reply_consumer or self._inbox
+        if not source.deliver_one(timeout):
             raise TimeoutError("no message arrived before the timeout")
 
 

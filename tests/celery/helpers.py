@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 
 from celery._state import _task_stack
+from celery.app.task import Context
 from kombu import Consumer, Queue
 
 from tests.celery.site import WAIT
@@ -26,6 +27,16 @@ class Receiver:
         while not self._messages:
             self.connection.drain_events(timeout=WAIT)
         return self._messages.pop(0)
+
+
+def send(app):
+    return app.tasks["echo"].delay(None)
+
+
+def reply(app, result, value, state="SUCCESS"):
+    """Do what the task's worker would."""
+    request = Context(id=result.id, reply_to=app.thread_oid, correlation_id=result.id)
+    app.backend.store_result(result.id, value, state, request=request)
 
 
 def stats(app, name: str = "celery"):

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from queue import Empty
 
 import pytest
-from celery.app.task import Context
 from celery.result import ResultSet
 
+from shardkv.celery import replies
 from tests.celery.application import make_app
-from tests.celery.helpers import Receiver, stats
+from tests.celery.helpers import Receiver, reply, send, stats
 from tests.celery.site import WAIT
 from tests.waiting import until
 
@@ -17,8 +18,9 @@ pytestmark = pytest.mark.versions
 
 
 @pytest.fixture
-def rpc(app, url, tmp_path):
+def rpc(app, url, tmp_path, monkeypatch):
     """An application in which `get()` has left a consumer of the replies behind."""
+    monkeypatch.setattr(replies, "TUNING", replace(replies.TUNING, reply_linger_seconds=WAIT))
     options = app.conf.broker_transport_options
     with make_app(url, tmp_path / "journal", result_backend="rpc://", broker_transport_options=options) as rpc:
         first = send(rpc)
@@ -27,16 +29,6 @@ def rpc(app, url, tmp_path):
         yield rpc
         rpc.backend.result_consumer.stop()
         rpc.pool.force_close_all()
-
-
-def send(app):
-    return app.tasks["echo"].delay(None)
-
-
-def reply(app, result, value, state="SUCCESS"):
-    """Do what the task's worker would."""
-    request = Context(id=result.id, reply_to=app.thread_oid, correlation_id=result.id)
-    app.backend.store_result(result.id, value, state, request=request)
 
 
 def test_a_result_is_ready_as_soon_as_its_reply_is_stored(rpc):

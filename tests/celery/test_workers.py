@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import signal
+import subprocess
+import sys
 import time
 
 import pytest
@@ -11,7 +13,7 @@ from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 
 from shardkv.celery import TaskBuried, TooLarge
 from shardkv.testing import ThrowawayCluster
-from tests.celery.site import CLAIM_TTL, WAIT, Site
+from tests.celery.site import CLAIM_TTL, ROOT, WAIT, Site
 from tests.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -187,3 +189,44 @@ def test_the_tasks_of_a_killed_worker_return_within_one_and_a_half_ttls(site):
     _, again = site.runs("killed")
     (first,) = site.runs("prefetched")
     assert max(again, first) - killed_at < 1.5 * CLAIM_TTL
+
+
+RPC_CALLERS = """
+import gc, os, sys, weakref
+from pathlib import Path
+if sys.argv[2] == "greenlets":
+    import gevent.monkey
+    gevent.monkey.patch_all()
+from tests.celery.application import make_app
+from tests.celery.helpers import WAIT, reply, send
+from tests.waiting import until
+
+app = make_app(sys.argv[1], Path("unused"), result_backend="rpc://")
+backends = weakref.WeakSet()
+
+def request():
+    result = send(app)
+    reply(app, result, "done")
+    assert result.get(WAIT) == "done"
+    backends.add(app.backend)
+
+def count_backends():
+    gc.collect()
+    return len(backends)
+
+request()
+if sys.argv[2] == "greenlets":
+    for _ in range(3):
+        gevent.spawn(request).get()
+    until(lambda: count_backends() == 1)
+elif child := os.fork():
+    assert os.waitpid(child, 0) == (child, 0)
+request()
+"""
+
+
+@pytest.mark.versions
+@pytest.mark.parametrize("callers", ["greenlets", "processes"])
+def test_greenlets_and_forked_children_get_their_rpc_results(site, callers):
+    command = [sys.executable, "-c", RPC_CALLERS, f"{site.app.conf.broker_url}?prefix=rpc/", callers]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=3 * WAIT)

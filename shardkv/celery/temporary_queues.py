@@ -1,0 +1,142 @@
+"""Leases for the bindings of temporary queues: those with `auto_delete`, `exclusive` or `expires`.
+
+An AMQP broker deletes such a queue when its users are gone. Here its bindings have a TTL instead, which each
+connection renews while it uses the queue. Declaring and polling are single uses. A consumer uses the queue
+until it is cancelled, and a connection uses its exclusive queues until it is closed.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from shardkv import ClerkClosed, ShardKVError
+from shardkv.celery.options import MAX_TTL_SECONDS, TUNING
+from shardkv.celery.routes import Route, Routes
+
+# A binding is renewed after this share of its TTL. The rest is the time for which it outlasts any use.
+RENEWAL_SHARE = 1 / 3
+MIN_TTL_SECONDS = 3.0  # A shorter TTL could pass between two renewals.
+# Queues for replies are declared under ever new names, and are never bound. Only this many are remembered.
+MAX_UNBOUND_QUEUES = 1000
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Lease:
+    """One connection's use of a temporary queue."""
+
+    ttl: float
+    is_exclusive: bool
+    consumers: set[object] = field(default_factory=set)
+    # For each exchange and route, the monotonic time at which its last write began.
+    renewed_at: dict[tuple[str, Route], float] = field(default_factory=dict)
+
+    @property
+    def is_held(self) -> bool:
+        return self.is_exclusive or bool(self.consumers)
+
+
+class TemporaryQueues:
+    """The temporary queues of one connection. The methods also accept the names of other queues."""
+
+    def __init__(self, routes: Routes) -> None:
+        self._routes = routes
+        self._unbound: dict[str, _Lease] = {}  # The oldest comes first.
+        self._bound: dict[str, _Lease] = {}
+        self._closed: threading.Event | None = None  # It stops the renewing thread, if there is one.
+
+    def declare(self, queue: str, expires: float | None, is_exclusive: bool) -> None:
+        """Note that the queue is temporary, and may be unused for `expires` seconds."""
+        if queue in self._bound or queue in self._unbound:
+            return
+        ttl = (expires or TUNING.temporary_queue_seconds) / (1 - RENEWAL_SHARE)
+        self._unbound[queue] = _Lease(min(max(ttl, MIN_TTL_SECONDS), MAX_TTL_SECONDS), is_exclusive)
+        if len(self._unbound) > MAX_UNBOUND_QUEUES:
+            del self._unbound[next(iter(self._unbound))]
+
+    def bind(self, exchange: str, route: Route) -> None:
+        """Store a binding, with a TTL if its queue is temporary."""
+        _, _, queue = route
+        if queue in self._unbound:
+            self._bound[queue] = self._unbound.pop(queue)
+        lease = self._bound.get(queue)
+        if lease is None:
+            self._routes.bind(exchange, route)
+            return
+        now = time.monotonic()
+        self._routes.bind(exchange, route, lease.ttl)
+        lease.renewed_at[exchange, route] = now
+        self._start_renewing_if_held(lease)
+
+    def unbind(self, exchange: str, queue: str, routing_key: str) -> None:
+        renewed_at = self._bound[queue].renewed_at if queue in self._bound else {}
+        for bound_exchange, route in list(renewed_at):
+            bound_key, _, _ = route
+            if (bound_exchange, bound_key) == (exchange, routing_key):
+                renewed_at.pop((exchange, route), None)
+        self._routes.unbind(exchange, queue, routing_key)
+
+    def forget(self, queue: str) -> None:
+        self._bound.pop(queue, None)
+        self._unbound.pop(queue, None)
+
+    def hold(self, queue: str) -> Callable[[], None]:
+        """Keep renewing the queue's bindings for a consumer. Return a function that stops."""
+        lease = self._bound.get(queue) or self._unbound.get(queue)
+        if lease is None:
+            return lambda: None
+        consumer = object()
+        lease.consumers.add(consumer)
+        self._start_renewing_if_held(lease)
+        return partial(lease.consumers.discard, consumer)
+
+    def renew(self, queue: str) -> None:
+        """Renew those of the queue's bindings that are due. Raises the clerk's errors."""
+        lease = self._bound.get(queue)
+        if lease is None:
+            return
+        for (exchange, route), renewed_at in lease.renewed_at.copy().items():
+            now = time.monotonic()
+            if now < renewed_at + RENEWAL_SHARE * lease.ttl:
+                continue
+            if not self._routes.renew(exchange, route, lease.ttl):
+                if time.monotonic() < renewed_at + lease.ttl:  # It has not expired, so it was deleted.
+                    lease.renewed_at.pop((exchange, route), None)
+                    continue
+                self._routes.bind(exchange, route, lease.ttl)
+            lease.renewed_at[exchange, route] = now
+
+    def renew_routes_to(self, exchange: str, routing_key: str) -> None:
+        """Count a publication as a use, because kombu skips a producer's repeated declarations."""
+        for queue, lease in self._bound.copy().items():
+            bindings = [(bound_exchange, key) for bound_exchange, (key, _, _) in lease.renewed_at.copy()]
+            if (exchange, routing_key) in bindings:
+                self.renew(queue)
+
+    def close(self) -> None:
+        if self._closed is not None:
+            self._closed.set()
+            self._closed = None
+
+    def _start_renewing_if_held(self, lease: _Lease) -> None:
+        if self._closed is None and lease.is_held and lease.renewed_at:
+            self._closed = threading.Event()
+            work = partial(self._renew_until, self._closed)
+            threading.Thread(target=work, name="shardkv-celery-bindings", daemon=True).start()
+
+    def _renew_until(self, closed: threading.Event) -> None:
+        while not closed.wait(TUNING.binding_check_seconds):
+            for queue, lease in self._bound.copy().items():
+                try:
+                    if lease.is_held:
+                        self.renew(queue)
+                except ClerkClosed:
+                    return
+                except ShardKVError as error:
+                    log.warning("cannot renew the bindings of queue %r, and will try again: %s", queue, error)

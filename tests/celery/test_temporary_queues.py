@@ -1,0 +1,104 @@
+"""The bindings of a temporary queue expire unless the queue is used."""
+
+import threading
+from dataclasses import replace
+from math import inf
+from types import SimpleNamespace
+
+import pytest
+from kombu import Exchange, Queue
+
+from shardkv import Unavailable
+from shardkv.celery import temporary_queues
+from shardkv.celery.routes import Routes
+from tests.celery.helpers import Receiver
+from tests.waiting import until
+
+pytestmark = pytest.mark.versions
+
+BINDING = "celery/bindings/news/mine/key"
+
+
+def queue(name="mine", **options):
+    return Queue(name, Exchange("news", "topic"), "key", **options)
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(temporary_queues, "time", clock)
+    tuning = replace(temporary_queues.TUNING, binding_check_seconds=0.005)
+    monkeypatch.setattr(temporary_queues, "TUNING", tuning)
+    return clock
+
+
+@pytest.mark.parametrize(
+    ("options", "ttl"),
+    [
+        ({}, inf),
+        ({"durable": False}, inf),
+        ({"auto_delete": True}, 5400),
+        ({"exclusive": True}, 5400),
+        ({"expires": 100}, 150),
+        ({"queue_arguments": {"x-expires": 100_000}}, 150),
+    ],
+)
+def test_only_the_bindings_of_temporary_queues_expire(connection, clerk, options, ttl):
+    queue(**options)(connection).declare()
+    assert clerk.ttl(BINDING) == pytest.approx(ttl, rel=0.05)
+
+
+@pytest.mark.parametrize("use", ["declare", "get", "publish"])
+@pytest.mark.parametrize(("seconds", "is_due"), [(49, False), (51, True)])
+def test_a_use_renews_a_binding_after_a_third_of_its_ttl(connection, clerk, clock, use, seconds, is_due):
+    bound = queue(expires=100)(connection)
+    bound.declare()
+    clerk.expire(BINDING, 100)
+    clock.now = seconds
+    if use == "publish":
+        connection.Producer().publish("message", "key", exchange="news")
+    else:
+        getattr(bound, use)()
+    assert (clerk.ttl(BINDING) > 120) == is_due
+
+
+@pytest.mark.parametrize("is_exclusive", [False, True])
+def test_a_held_binding_returns_after_an_outage_until_its_connection_closes(
+    app, clerk, clock, fail, is_exclusive
+):
+    with app.connection() as connection:
+        if is_exclusive:
+            queue(expires=100, exclusive=True)(connection).declare()
+        else:
+            Receiver(connection, queue(expires=100))
+        fail(Routes, "renew", Unavailable("down"))
+        clerk.delete(BINDING)
+        clock.now = 151
+        until(lambda: clerk.get(BINDING))
+    until(lambda: "shardkv-celery-bindings" not in [thread.name for thread in threading.enumerate()])
+
+
+@pytest.mark.parametrize("ending", ["cancel", "unbind", "delete", "deleted elsewhere"])
+def test_a_binding_that_was_given_up_does_not_return(connection, clerk, clock, ending):
+    bound = queue(expires=100)(connection)
+    receiver = Receiver(connection, bound, queue("witness", expires=10))
+    if ending == "cancel":
+        receiver.consumer.cancel_by_queue("mine")
+    elif ending == "unbind":
+        bound.queue_unbind()
+    elif ending == "delete":
+        bound.delete()
+    clerk.delete(BINDING)
+    witness = BINDING.replace("mine", "witness")
+    for seconds in (60, 100, 200, 300) if ending == "deleted elsewhere" else (200, 300):
+        clerk.delete(witness)
+        clock.now = seconds
+        until(lambda: clerk.get(witness))
+    assert clerk.get(BINDING) is None
+
+
+def test_only_the_newest_unbound_queues_are_remembered(connection, monkeypatch):
+    monkeypatch.setattr(temporary_queues, "MAX_UNBOUND_QUEUES", 2)
+    for name in "abc":
+        Queue(name, auto_delete=True)(connection).declare()
+    assert list(connection.transport.temporary_queues._unbound) == ["b", "c"]
