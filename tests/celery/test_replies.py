@@ -18,6 +18,8 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.versions
 
+TEN_YEARS = 10 * 365 * 86_400
+
 
 def linger(monkeypatch, seconds):
     monkeypatch.setattr(replies, "TUNING", replace(replies.TUNING, reply_linger_seconds=seconds))
@@ -71,7 +73,9 @@ def test_an_idle_caller_gives_results_back_and_gets_them_later(rpc):
         until(lambda: stats(rpc, "replies").running == 0)
 
 
-@pytest.mark.parametrize(("expires", "ttl"), [(100, 100), (None, inf), (0, inf), (10**10, inf)])
+@pytest.mark.parametrize(
+    ("expires", "ttl"), [(100, 100), (None, inf), (0, inf), (TEN_YEARS, TEN_YEARS), (TEN_YEARS + 1, inf)]
+)
 def test_all_keys_of_an_unread_result_expire_but_not_its_task(rpc, clerk, expires, ttl):
     rpc.conf.result_expires = expires
     result = send(rpc)

@@ -60,6 +60,9 @@ def test_a_use_renews_a_binding_after_a_third_of_its_ttl(connection, clerk, cloc
     else:
         getattr(bound, use)()
     assert (clerk.ttl(BINDING) > 120) == is_due
+    clerk.expire(BINDING, 100)
+    bound.declare()
+    assert clerk.ttl(BINDING) < 120, "a second use writes nothing"
 
 
 @pytest.mark.parametrize("is_exclusive", [False, True])
