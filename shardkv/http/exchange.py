@@ -175,6 +175,8 @@ class Exchange:
             # Without the second header, nginx holds events back until its buffer is full.
             headers = {"Content-Type": content_type, "X-Accel-Buffering": "no"}
             self.stream = web.StreamResponse(headers=SECURITY_HEADERS | headers)
+            if self._request.version < HttpVersion11:
+                self.stream.force_close()  # Without chunks, only the connection's end marks that of the body.
             await self.stream.prepare(self._request)
 
     async def fail(self, error: CallFailed) -> Any:

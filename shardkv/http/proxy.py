@@ -89,8 +89,8 @@ class HttpProxy(Proxy):
         self._drain_deadline = inf
         self.routes = {
             KEYS_PATH: KEY_ROUTE,
-            "/v1/scan": Route("scan", serve_scan),
-            "/v1/ls": Route("ls", serve_ls),
+            "/v1/scan": Route("scan", serve_scan, ("GET", "HEAD")),
+            "/v1/ls": Route("ls", serve_ls, ("GET", "HEAD")),
             "/v1/watch": Route("watch", serve_watch, is_stream=True),
             "/v1/openapi.json": Route("openapi", self._serve_openapi, needs_login=False),
             "/health": Route("health", self._serve_health, ("GET", "HEAD"), needs_login=False),

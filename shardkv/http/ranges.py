@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator
+from collections.abc import Callable
 from contextlib import aclosing
 from math import ceil
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.principal import PRINCIPAL
-from shardkv.http.connection import JSON, json_line
+from shardkv.http.connection import JSON, json_line, response
 from shardkv.http.errors import invalid
 from shardkv.http.exchange import Exchange
 from shardkv.http.targets import Query
@@ -22,21 +22,22 @@ JSON_LINES = "application/x-ndjson"
 # may have no event for long, so its response begins after this time.
 HEAD_DELAY_MS = 1000
 
+ElementsOf = Callable[[Any], list[object]]  # It converts the reply with a page to the elements of a JSON array.
+
 
 async def serve_scan(exchange: Exchange) -> Any:
     query = Query(exchange.query, ("prefix", "after", "limit", "keys_only"))
     prefix, after, keys_only = query.key("prefix"), query.key("after"), query.flag("keys_only")
     limit = query.positive("limit")
     above = round_up_bound(after + b"\0", exchange.clerk.known_limits.key_bytes) if after else FIRST_KEY
-    request = pb.ScanRequest(start=max(prefix, above), end=after_prefix(prefix), keys_only=keys_only)
+    request = pb.ScanRequest(start=max(prefix, above), end=after_prefix(prefix), limit=limit, keys_only=keys_only)
+    if not above or (request.end and request.end <= request.start):
+        return response(200, json_line([]))
 
-    async def pages() -> AsyncIterator[list[object]]:
-        if not above or (request.end and request.end <= request.start):
-            return
-        async for reply in _replies(exchange, "Scan", request, limit):
-            yield [json_bytes(item.key) if keys_only else _entry_of(item) for item in reply.items]
+    def elements_of(reply: pb.ScanReply) -> list[object]:
+        return [json_bytes(item.key) if keys_only else _entry_of(item) for item in reply.items]
 
-    return await _stream_array(exchange, pages())
+    return await _stream_listing(exchange, "Scan", request, elements_of)
 
 
 async def serve_ls(exchange: Exchange) -> Any:
@@ -44,36 +45,42 @@ async def serve_ls(exchange: Exchange) -> Any:
     request = pb.ListRequest(prefix=query.key("prefix"), delimiter=query.key("delimiter", default=b"/"))
     if not request.delimiter:
         raise invalid("the delimiter is empty: /v1/scan?keys_only lists all keys")
-    replies = _replies(exchange, "List", request, query.positive("limit"))
-    return await _stream_array(exchange, ([*map(json_bytes, reply.keys)] async for reply in replies))
+    request.limit = query.positive("limit")
+    return await _stream_listing(exchange, "List", request, lambda reply: [*map(json_bytes, reply.keys)])
 
 
-async def _replies(exchange: Exchange, method: str, request: Any, limit: int) -> AsyncIterator[Any]:
-    """The pages of a `Scan` or a `List`, with at most `limit` keys in all, unless that is 0."""
-    request.limit = limit
-    while True:
-        PRINCIPAL.get().recheck()
-        reply = await exchange.call(method, request)
-        yield reply
-        if limit:
-            request.limit -= len(reply.items if isinstance(reply, pb.ScanReply) else reply.keys)
-        if not reply.more or (limit and not request.limit):
-            return
-        request.start = reply.next
-
-
-async def _stream_array(exchange: Exchange, pages: AsyncIterator[list[object]]) -> Any:
-    """Send the elements of all pages as one JSON array. Only one page is in memory at a time."""
-    has_elements = False
-    async for page in pages:
+async def _stream_listing(exchange: Exchange, method: str, request: Any, elements_of: ElementsOf) -> Any:
+    """Send all pages of a `Scan` or a `List` as one JSON array. The request's `limit` applies to them all."""
+    if exchange.method == "HEAD":
+        request.limit = 1  # One key suffices to find the status that a GET would have.
+        await exchange.call(method, request)
+        await exchange.begin_stream(JSON)
+        return exchange.stream
+    has_elements, has_more = False, True
+    while has_more:
+        page, has_more = await _read_page(exchange, method, request, elements_of)
         if page:
+            page = (b", " if has_elements else b"[") + page
             await exchange.begin_stream(JSON)
-            elements = json.dumps(page).removeprefix("[").removesuffix("]")
-            await exchange.stream.write(f"{', ' if has_elements else '['}{elements}".encode())
+            await exchange.stream.write(page)
             has_elements = True
+        del page  # It would otherwise stay in memory while the next one is awaited.
     await exchange.begin_stream(JSON)
     await exchange.stream.write(b"]\n" if has_elements else b"[]\n")
     return exchange.stream
+
+
+async def _read_page(exchange: Exchange, method: str, request: Any, elements_of: ElementsOf) -> tuple[bytes, bool]:
+    """Advance the request by one page. Returns the JSON of its elements, and whether another page follows."""
+    PRINCIPAL.get().recheck()
+    reply = await exchange.call(method, request)
+    elements = elements_of(reply)
+    has_more = reply.more
+    request.start = reply.next
+    if request.limit:
+        request.limit -= len(elements)
+        has_more = has_more and request.limit > 0
+    return json.dumps(elements).removeprefix("[").removesuffix("]").encode(), has_more
 
 
 async def serve_watch(exchange: Exchange) -> Any:
