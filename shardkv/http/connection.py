@@ -56,6 +56,11 @@ def response(
     return web.Response(status=status, body=body, headers=all_headers)
 
 
+def switches_protocol(request: Any) -> bool:
+    """Whether aiohttp may stop parsing HTTP at this request. It ignores other upgrades, such as Java's h2c."""
+    return request.headers.get("Upgrade", "").lower() in ("websocket", "tcp")
+
+
 @dataclass(frozen=True, slots=True)
 class Session:
     """A verified login. The groups still check each operation, so it grants nothing by itself."""
@@ -182,6 +187,13 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         self._host.connections.discard(self)
         self.inbound.on_closed()
         self.set_session(None)
+
+    async def finish_response(self, request: Any, resp: Any, start_time: Any) -> Any:
+        if switches_protocol(request):
+            # The unparsed bytes may be this request's body, which must never be taken for further requests.
+            self._message_tail = b""
+            resp.force_close()
+        return await super().finish_response(request, resp, start_time)
 
     def handle_error(
         self, request: Any, status: int = 500, exc: BaseException | None = None, message: str | None = None

@@ -18,7 +18,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
 from shardkv.http.clerk import HttpClerk
-from shardkv.http.connection import JSON, LIMITS, SECURITY_HEADERS, Connection, json_line, response
+from shardkv.http.connection import JSON, LIMITS, SECURITY_HEADERS, Connection, json_line, response, switches_protocol
 from shardkv.http.errors import (
     HttpError,
     deadline_exceeded,
@@ -97,6 +97,8 @@ class Exchange:
         """Read the body. One that declares too large a size is rejected before the client sends it."""
         request = self._request
         self.check_not_compressed("Content-Encoding")
+        if (self.header("Transfer-Encoding") or "chunked").lower() != "chunked":
+            raise CallFailed(ErrorCode.UNIMPLEMENTED, "the only supported Transfer-Encoding is chunked")
         if (request.content_length or 0) > max_bytes:
             raise _too_large(max_bytes)
         if request.version >= HttpVersion11 and self.headers.get("Expect", "").lower() == "100-continue":
@@ -117,6 +119,9 @@ class Exchange:
             body += chunk
             if len(body) > max_bytes:
                 raise _too_large(max_bytes)
+        # Before version 3.14, aiohttp takes such a body for the start of the other protocol, and skips it.
+        if not body and self._request.body_exists and switches_protocol(self._request):
+            raise invalid("the body cannot be read: send the request without the header Upgrade")
         return bytes(body)
 
     def check_not_compressed(self, header: str) -> None:
