@@ -12,17 +12,23 @@ from typing import Any
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.unary import BATCH_READS, has_identity, operations_of
-from shardkv.client.errors import ShardKVError
+from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
 from shardkv.client.requests import check_key, check_value
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
 from shardkv.gateway.dispatch import OPTIONS, Call, KeyOperation
+from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.gateway.service import KVService
+from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.wire.calls import Dialer
-from shardkv.wire.kv.frames import DELETE, FIRST_KEY, GET, PUT, TTL
+from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, FIRST_KEY, GET, IF_VERSION, PUT, TTL, WITH_TTL
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
+from shardkv.wire.kv.ttl import MAX_TTL_MS
+
+KINDS_WITH_TTL_OR_CONDITION = (WITH_TTL, EXPIRE, IF_VERSION, CAS_OP)
 
 
 class HttpClerk(ProxyClerk):
@@ -65,9 +71,23 @@ class ProxyService(KVService):
         return await self._submit(context, operation, READ_TRAFFIC)
 
     async def write_one(self, context: Any, operation: KeyOperation, request: Any) -> KeyOperation:
-        if operation.kind not in (PUT, DELETE) or has_identity(request):
+        if not self._may_batch(operation, request):
             return await super().write_one(context, operation, request)
         return await self._submit(context, operation, WRITE_TRAFFIC)
+
+    def _may_batch(self, write: KeyOperation, request: Any) -> bool:
+        if has_identity(request):
+            return False
+        if write.kind in (PUT, DELETE):
+            return True
+        # A large write gains nothing from a shared frame. For an invalid one, the dispatcher has gRPC's error.
+        limits = self._clerk.limits
+        return (
+            write.kind in KINDS_WITH_TTL_OR_CONDITION
+            and 0 < len(write.key) <= limits.key_bytes
+            and len(write.value) <= min(MAX_SMALL_BYTES, limits.value_bytes)
+            and getattr(request, "ttl_ms", 0) <= MAX_TTL_MS
+        )
 
     async def _submit(self, context: Any, operation: KeyOperation, traffic_class: int) -> KeyOperation:
         # Hot path: runs per request.
@@ -77,6 +97,8 @@ class ProxyService(KVService):
             check_value(value, clerk.limits)
             reply = clerk.submit(operation.kind, key, value, traffic_class, _seconds_for(context))
             operation.status, operation.result = await reply
+        except (NotANumber, CounterOverflow) as error:
+            raise CallFailed.from_status(IMPOSSIBLE_WRITES[type(error)]) from error
         except ShardKVError:
             with as_call_failed(SNAPSHOT_ERROR_CODES):
                 raise
