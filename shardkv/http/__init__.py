@@ -5,6 +5,7 @@ Begin with `proxy.py`. A request passes the first two files, one of the three wi
     connection.py   reads the request from an HTTP/1.1 connection
     proxy.py        admits it, and passes it to its route as an `Exchange` (`exchange.py`)
     keys.py         the routes for one key; `targets.py` decodes their keys and parameters
+                    and `replace.py` implements `If-Match: *`
     ranges.py       the routes that list and watch a prefix
     connect.py      the routes of the Connect protocol, with the JSON mapping of `proto_json.py`
     clerk.py        runs the gRPC service `KV` for the request's login

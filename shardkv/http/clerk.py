@@ -22,6 +22,7 @@ from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.gateway.service import KVService
 from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
+from shardkv.http.replace import replace_value
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, FIRST_KEY, GET, IF_VERSION, PUT, TTL, WITH_TTL
@@ -103,6 +104,9 @@ class ProxyService(KVService):
             with as_call_failed(SNAPSHOT_ERROR_CODES):
                 raise
         return operation
+
+    async def replace_value(self, request: pb.PutIfRequest, context: Any) -> pb.PutIfReply:
+        return await replace_value(self, self._gateway.rng, request, context)
 
     async def Batch(self, request: pb.BatchRequest, context: Any) -> pb.BatchReply:
         if any(each.WhichOneof("what") not in BATCH_READS for each in request.operations):

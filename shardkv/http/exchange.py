@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from typing import Any
@@ -35,6 +35,8 @@ SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
 SERVICE_PATH = f"/{SERVICE.full_name}/"
 MAX_TIMEOUT_MS = 10**10 - 1  # The Connect protocol allows ten digits.
 MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadline.
+
+Handler = Callable[[Any, "Exchange"], Awaitable[Any]]  # Like a method of the service, it takes a request.
 
 
 class Exchange:
@@ -130,8 +132,9 @@ class Exchange:
 
     # ---- Calls of the service
 
-    async def call(self, method: str, request: Any) -> Any:
-        """Call a unary method of `KV`, and return its reply."""
+    async def call(self, method: str, request: Any, handler: Handler | None = None) -> Any:
+        """Call a unary method of `KV`, or a `handler` that takes its place, and return the reply."""
+        handler = handler or getattr(self.clerk.service, method)
         path = SERVICE_PATH + method
         self._deadline = asyncio.get_running_loop().time() + self.timeout - self._waited_seconds
         self._waited_seconds = 0.0
@@ -140,7 +143,7 @@ class Exchange:
             self.has_sent_write = True
         try:
             with self.open_call.executing(lambda: self.has_sent_write):
-                return await getattr(self.clerk.service, method)(request, self)
+                return await handler(request, self)
         except Exception as error:
             raise failure_of(path, error, request, is_repeated=False) from None
 

@@ -51,7 +51,12 @@ async def _put(exchange: Exchange, key: bytes) -> Any:
     if version is None:
         await exchange.call("Put", pb.PutRequest(key=key, value=value, ttl_ms=ttl_ms))
         return response(204)
-    reply = await exchange.call("PutIf", pb.PutIfRequest(key=key, value=value, ttl_ms=ttl_ms, version=version))
+    request = pb.PutIfRequest(key=key, value=value, ttl_ms=ttl_ms)
+    if version == ANY_VERSION:  # In a `PutIf`, this version would match an absent key too.
+        reply = await exchange.call("PutIf", request, exchange.clerk.service.replace_value)
+    else:
+        request.version = version
+        reply = await exchange.call("PutIf", request)
     if not reply.done:
         raise _condition_failed(version)
     return response(204, headers=_etag_of(reply))
@@ -79,9 +84,11 @@ def _required_version(exchange: Exchange) -> int | None:
         return ABSENT
     if if_match is None:
         return None
+    if if_match == "*":
+        return ANY_VERSION
     digits = _unquote(if_match)
     if not NUMBER.fullmatch(digits):
-        raise invalid('in a write, If-Match must be one ETag from this proxy, such as "42"')
+        raise invalid('in a write, If-Match must be * or one ETag from this proxy, such as "42"')
     if not ABSENT < int(digits) < ANY_VERSION:  # No key has these, and the service gives them other meanings.
         raise _condition_failed(ANY_VERSION)
     return int(digits)

@@ -96,7 +96,7 @@ def test_a_put_sets_a_ttl_with_and_without_a_condition(cluster, http):
     ("method", "target", "headers", "status"),
     [
         *(("PUT", f"/v1/kv/bad?{query}", {}, 400) for query in ("cas=1", "ttl_ms=0", "ttl_ms=1&ttl_ms=2")),
-        *(("PUT", "/v1/kv/bad", {"If_Match": tag}, 400) for tag in ("*", "", '"1", "2"', 'W/"1"')),
+        *(("PUT", "/v1/kv/bad", {"If_Match": tag}, 400) for tag in ('*, "1"', "", '"1", "2"', 'W/"1"')),
         *(("PUT", f"/v1/kv/{key}", {}, 400) for key in ("", "bad%", "k" * 4097)),
         ("PUT", "/v1/kv/bad", {"If_None_Match": '"1"'}, 400),
         ("PUT", "/v1/kv/bad", {"Idempotency_Key": ""}, 400),
