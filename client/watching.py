@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -43,6 +43,8 @@ class EventFeed(Feed):
         super().__init__(request, previous)
         self.events: deque[Change | Reset | Synced] = deque()
         self._wants_synced = self._owes_synced = synced
+        self.on_backlog: Callable[[int], None] | None = None if previous is None else previous.on_backlog
+        self._backlog_bytes = 0  # The size of the events that have arrived since the queue was last empty.
 
     def resume(self) -> bool:
         """Resume polling if too many events were unconsumed, and return whether that was so."""
@@ -56,6 +58,9 @@ class EventFeed(Feed):
             self.buffer.resume()
 
     def _receive(self, buffer: WatchBuffer) -> bool:
+        if self.on_backlog is not None:
+            self._backlog_bytes = buffer.untaken_bytes + (self._backlog_bytes if self.events else 0)
+            self.on_backlog(self._backlog_bytes)
         events: list[Change | Reset | Synced] = [*buffer.take(is_consumed=False)]
         if self._wants_synced and buffer.error is None:
             self._owes_synced |= any(isinstance(event, Reset) for event in events)
@@ -183,6 +188,11 @@ def translate_watch(watch: WatchBase[Any], translator: Translator[Any, Any]) -> 
     watch._translator = translator
 
 
+def meter_watch(watch: WatchBase[Any], on_backlog: Callable[[int], None]) -> None:
+    """After each reply for a new watch, report an upper bound on the bytes of its unconsumed events."""
+    watch._current_feed().on_backlog = on_backlog
+
+
 def _seconds(timeout: float | None) -> float:
     return inf if timeout is None else check_seconds(timeout)
 
@@ -267,6 +277,9 @@ class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co, None]):
                 if error is not None:
                     raise error
                 return cast(E_co, event)
+            if feed.on_backlog is not None and isinstance(self._last, Change):
+                # Only its token is needed. Its values are not part of the backlog, so they must not stay.
+                self._last = Change(self._last.key, None, self._last._told, self._last._number)
             seconds = self._seconds_to_wait(feed, deadline - loop.time())
             await feed.wait(
                 partial(self._is_ready, feed), seconds if feed.loop is loop else min(seconds, CHECK_SECONDS)

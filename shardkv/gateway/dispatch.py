@@ -27,6 +27,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
+from shardkv.gateway.read_meter import report_read_bytes
 from shardkv.gateway.retry_pacing import Obstacle, RetryPacer
 from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
@@ -527,6 +528,7 @@ class _Execution:
             if not target.is_local and len(members) <= MAX_SMALL_CALL_OPERATIONS:
                 self._learn_sizes(members)
             self._limit_reply(members, reply)
+            report_read_bytes(min(self._call.read_bytes, OPTIONS.reply_bytes))
 
     def _learn_sizes(self, reads: list[KeyOperation]) -> None:
         by_kind = self._dispatcher.result_sizes

@@ -21,6 +21,7 @@ from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode, is_repetition
 from shardkv.gateway.principal import PRINCIPAL
+from shardkv.gateway.read_meter import report_read_bytes
 from shardkv.gateway.transactions import run_transaction
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import Reason
@@ -310,6 +311,7 @@ async def _list(request: pb.ListRequest, read: Callable[[ListPager], Awaitable[b
         key_bytes = sum(map(len, keys))
         if not pages.wants_page or key_bytes > MAX_LIST_BYTES:
             break
+        report_read_bytes(key_bytes)
         try:
             keys += pages.on_page(await read(pages))
         except CallFailed:

@@ -13,6 +13,7 @@ from shardkv.client.listing import ListPager
 from shardkv.client.snapshots.handle import SnapshotHandle, ranges_of_bounds
 from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.read_meter import report_read_bytes
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import RANGE, RANGE_BACK
 
@@ -44,6 +45,7 @@ class GatewaySnapshots:
                 found = await snapshot.multi_get(wanted, timeout=max(clerk.remaining(deadline), 0.001))
                 values += [found[key] for key in wanted]
                 size += sum(len(value or b"") for value in values[first:])
+                report_read_bytes(size)
                 if size > OPTIONS.reply_bytes and len(keys) > 1:
                     text = "the values do not fit into one reply: read fewer keys at once"
                     raise CallFailed(ErrorCode.TOO_LARGE, text)

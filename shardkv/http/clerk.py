@@ -16,10 +16,12 @@ from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
 from shardkv.client.requests import check_key, check_value
+from shardkv.client.watching import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
 from shardkv.gateway.dispatch import OPTIONS, Call, KeyOperation
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.principal import PRINCIPAL
+from shardkv.gateway.read_meter import READ_METER
 from shardkv.gateway.service import KVService
 from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
 from shardkv.http.replace import replace_value
@@ -50,6 +52,12 @@ class HttpClerk(ProxyClerk):
     def prefetch_map(self) -> None:
         """Let the service load its shard map now, so that its first call does not need the controllers."""
         self._gateway.forwarder.locate(FIRST_KEY)
+
+    def watch(self, *arguments: Any, **options: Any) -> AsyncWatch[Any]:
+        """Begin a watch whose unconsumed events count toward the current request's memory."""
+        watch: AsyncWatch[Any] = super().watch(*arguments, **options)
+        meter_watch(watch, READ_METER.get())
+        return watch
 
     async def close(self) -> None:
         await self._gateway.close()

@@ -68,10 +68,15 @@ class ConnectMethod:
             ):
                 await exchange.begin_stream(content_type)
                 async for reply in replies:
-                    await _send(exchange, 0, codec.encode(reply))
+                    # The service keeps its last event until the next one, however long that takes.
+                    exchange.connection.set_call_bytes(reply.ByteSize())
+                    message = _envelop(0, codec.encode(reply))
+                    del reply  # Only the message is counted, and only while it is being sent.
+                    await exchange.stream.send(message)
+                    del message
         except TimeoutError:
             raise deadline_exceeded("the time in Connect-Timeout-Ms has passed") from None
-        await _send(exchange, END_OF_STREAM, b"{}")
+        await exchange.stream.send(_envelop(END_OF_STREAM, b"{}"))
         return exchange.stream
 
     async def fail(self, exchange: Exchange, error: CallFailed) -> Any:
@@ -81,7 +86,8 @@ class ConnectMethod:
             return await exchange.fail(error)
         metadata = {name.lower(): [value] for name, value in error_headers(error).items()}
         await exchange.begin_stream(content_type)
-        await _send(exchange, END_OF_STREAM, json_line({"error": error_document(error), "metadata": metadata}))
+        outcome = json_line({"error": error_document(error), "metadata": metadata})
+        await exchange.stream.send(_envelop(END_OF_STREAM, outcome))
         return exchange.stream
 
     async def _read_request(self, exchange: Exchange, codec: Codec) -> Any:
@@ -100,6 +106,8 @@ class ConnectMethod:
         except (DecodeError, ValueError) as error:
             raise invalid(f"the body is not a valid {self._name}Request: {error}") from None
         self._check_lengths(request)
+        elements = sum(len(getattr(request, name)) for name in self._list_fields)
+        exchange.count_decoded(request.ByteSize(), elements)
         return request
 
     def _check_lengths(self, request: Any) -> None:
@@ -113,5 +121,5 @@ def _content_type_of(exchange: Exchange) -> str:
     return exchange.headers.get("Content-Type", "").partition(";")[0].strip().lower()
 
 
-async def _send(exchange: Exchange, flags: int, message: bytes) -> None:
-    await exchange.stream.write(ENVELOPE.pack(flags, len(message)) + message)
+def _envelop(flags: int, message: bytes) -> bytes:
+    return ENVELOPE.pack(flags, len(message)) + message

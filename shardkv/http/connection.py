@@ -13,6 +13,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from shardkv.gateway.principal import Principal
 from shardkv.http.clerk import HttpClerk
 from shardkv.http.errors import error_document, error_headers, invalid
+from shardkv.http.sliced_response import SLICE_BYTES, SlicedResponse
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.rpc.stream import acked_bytes
 from shardkv.wire.util.tasks import cancel
@@ -53,6 +54,8 @@ def response(
     all_headers = SECURITY_HEADERS | (headers or {})
     if body is not None:
         all_headers["Content-Type"] = content_type
+        if len(body) > SLICE_BYTES:
+            return SlicedResponse(status, all_headers, body)
     return web.Response(status=status, body=body, headers=all_headers)
 
 
@@ -98,6 +101,10 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         self._request_task: asyncio.Task[Any] | None = None  # It runs until the response is complete.
         self._is_interrupted = False
         self._received_bytes = 0  # The bytes that have arrived since the last request ended.
+        self._call_bytes = 0  # What the service holds for the open request.
+        self._response_bytes = 0  # The body or the message that is being written.
+        self._backlog_bytes = 0  # The events of a stream that wait behind that message.
+        self._is_client_slow = False
         self._unread_timer: asyncio.TimerHandle | None = None
         # Neither a slow login check nor a quiet watch may count as the client's silence.
         inbound.extend_deadline = lambda: self.is_serving
@@ -136,7 +143,21 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
 
     def end_request(self) -> None:
         self._request_task = None
-        self._received_bytes = 0
+        self._received_bytes = self._call_bytes = self._backlog_bytes = 0
+        self._report_memory()
+
+    # ---- Memory
+
+    def set_call_bytes(self, size: int) -> None:
+        self._call_bytes = size
+        self._report_memory()
+
+    def set_response_bytes(self, size: int) -> None:
+        self._response_bytes = size
+        self._report_memory()
+
+    def set_backlog_bytes(self, size: int) -> None:
+        self._backlog_bytes = size
         self._report_memory()
 
     def _unsent_bytes(self) -> int:
@@ -144,8 +165,12 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
 
     def _report_memory(self) -> None:
         """Tell the listener, which closes the largest connections if all together use too much memory."""
-        if self.transport is not None:
-            self.inbound.set_buffered_bytes(self._received_bytes + self._unsent_bytes())
+        if self.transport is None:
+            return
+        size = self._received_bytes + self._call_bytes + self._unsent_bytes()
+        if self._is_client_slow:  # Otherwise these are written without a wait, so they cannot accumulate.
+            size += self._response_bytes + self._backlog_bytes
+        self.inbound.set_buffered_bytes(size)
 
     def _watch_reader(self, acked_before: int) -> None:
         """Close the connection unless its client has read since the last call, and repeat that check later.
@@ -173,11 +198,13 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
 
     def pause_writing(self) -> None:
         super().pause_writing()
+        self._is_client_slow = True
         self._watch_reader(acked_before=-1)
         self._report_memory()
 
     def resume_writing(self) -> None:
         super().resume_writing()
+        self._is_client_slow = False
         cancel(self._unread_timer)
         self._report_memory()
 

@@ -17,8 +17,17 @@ from shardkv.client.errors import ShardKVError
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
+from shardkv.gateway.read_meter import READ_METER
 from shardkv.http.clerk import HttpClerk
-from shardkv.http.connection import JSON, LIMITS, SECURITY_HEADERS, Connection, json_line, response, switches_protocol
+from shardkv.http.connection import (
+    JSON,
+    LIMITS,
+    SECURITY_HEADERS,
+    Connection,
+    json_line,
+    response,
+    switches_protocol,
+)
 from shardkv.http.errors import (
     HttpError,
     deadline_exceeded,
@@ -27,6 +36,7 @@ from shardkv.http.errors import (
     http_status_of,
     invalid,
 )
+from shardkv.http.sliced_response import SlicedResponse
 from shardkv.http.targets import parse_number, split_target
 from shardkv.wire.calls import Permission
 from shardkv.wire.kv.frames import NO_SESSION
@@ -35,6 +45,8 @@ SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
 SERVICE_PATH = f"/{SERVICE.full_name}/"
 MAX_TIMEOUT_MS = 10**10 - 1  # The Connect protocol allows ten digits.
 MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadline.
+BODY_COPIES = 3  # Beside the body itself, a call holds it as a message, as operations and as a frame.
+ELEMENT_BYTES = 400  # The objects for one operation of a batch or a transaction take about this much memory.
 
 Handler = Callable[[Any, "Exchange"], Awaitable[Any]]  # Like a method of the service, it takes a request.
 
@@ -56,6 +68,8 @@ class Exchange:
         self.requested_timeout: float | None = None  # In seconds.
         self._deadline = 0.0  # That of the current call, by the event loop's clock.
         self.has_sent_write = False
+        self._decoded_bytes = 0  # The memory of what is made from the body.
+        self._result_bytes = 0  # The most that the current call has held of its results.
 
     # ---- The request
 
@@ -130,6 +144,22 @@ class Exchange:
         if (self.header(header) or "identity").lower() != "identity":
             raise CallFailed(ErrorCode.UNIMPLEMENTED, f"the only supported {header} is identity")
 
+    # ---- Memory
+
+    def count_decoded(self, body_bytes: int, elements: int = 0) -> None:
+        """Count the copies that the service makes of a body, whose lists have so many `elements`."""
+        self._decoded_bytes = BODY_COPIES * body_bytes + ELEMENT_BYTES * elements
+        self.connection.set_call_bytes(self._decoded_bytes)
+
+    def _count_results(self, size: int) -> None:
+        self._result_bytes = max(self._result_bytes, size)
+        self.connection.set_call_bytes(self._decoded_bytes + self._result_bytes)
+
+    def _release_results(self) -> None:
+        if self._result_bytes:
+            self._result_bytes = 0
+            self.connection.set_call_bytes(self._decoded_bytes)
+
     # ---- Calls of the service
 
     async def call(self, method: str, request: Any, handler: Handler | None = None) -> Any:
@@ -141,14 +171,19 @@ class Exchange:
         if permission_for(path, request) is Permission.WRITE:
             self._set_identity(method, request)
             self.has_sent_write = True
+        metering = READ_METER.set(self._count_results)
         try:
             with self.open_call.executing(lambda: self.has_sent_write):
                 return await handler(request, self)
         except Exception as error:
             raise failure_of(path, error, request, is_repeated=False) from None
+        finally:
+            READ_METER.reset(metering)
+            self._release_results()
 
     def call_stream(self, method: str, request: Any) -> AsyncGenerator[Any]:
         """Call a method of `KV` that streams its replies."""
+        READ_METER.set(self.connection.set_backlog_bytes)
         return getattr(self.clerk.service, method)(request, self)
 
     def _set_identity(self, method: str, request: Any) -> None:
@@ -182,24 +217,32 @@ class Exchange:
         if self.stream is None:
             # Without the second header, nginx holds events back until its buffer is full.
             headers = {"Content-Type": content_type, "X-Accel-Buffering": "no"}
-            self.stream = web.StreamResponse(headers=SECURITY_HEADERS | headers)
+            self.stream = SlicedResponse(200, SECURITY_HEADERS | headers)
             if self._request.version < HttpVersion11:
                 self.stream.force_close()  # Without chunks, only the connection's end marks that of the body.
             await self.stream.prepare(self._request)
 
     async def fail(self, error: CallFailed) -> Any:
         """The response for an error. In a stream that has begun, the error is the last line."""
+        _drop_tracebacks(error)
         document = error_document(error, self.has_sent_write)
         if self.stream is not None:
             # The response stays incomplete, so that no client takes a part of a listing for the whole.
             is_within_line = self.stream.content_type == JSON  # A listing is one line.
-            await self.stream.write((b"\n" if is_within_line else b"") + json_line({"error": document}))
+            await self.stream.send((b"\n" if is_within_line else b"") + json_line({"error": document}))
             self.connection.force_close()
             return self.stream
         status = http_status_of(error)
         if error.code is ErrorCode.TOO_LARGE and not self.path.startswith(SERVICE_PATH):
             status = 413
         return response(status, json_line(document), headers=error_headers(error))
+
+
+def _drop_tracebacks(error: BaseException | None) -> None:
+    """Free a failed request's data now. It is in reference cycles, and the garbage collector ignores sizes."""
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
 
 
 def _too_large(max_bytes: int) -> CallFailed:

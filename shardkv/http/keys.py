@@ -6,11 +6,13 @@ import re
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.gateway.dispatch import KeyOperation
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.http.connection import response
 from shardkv.http.errors import HttpError, invalid
 from shardkv.http.exchange import Exchange
 from shardkv.http.targets import NUMBER, Query, percent_decode
+from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.kv.versions import ABSENT, ANY_VERSION
 
@@ -48,6 +50,10 @@ async def _put(exchange: Exchange, key: bytes) -> Any:
         raise invalid("a PUT replaces the whole value, so it cannot have a Content-Range")
     version = _required_version(exchange)
     value = await exchange.read_body(await exchange.max_value_bytes())
+    if version is None and not ttl_ms and "Idempotency-Key" not in exchange.headers:
+        await _put_without_copies(exchange, key, value)
+        return response(204)
+    exchange.count_decoded(len(value))
     if version is None:
         await exchange.call("Put", pb.PutRequest(key=key, value=value, ttl_ms=ttl_ms))
         return response(204)
@@ -60,6 +66,15 @@ async def _put(exchange: Exchange, key: bytes) -> Any:
     if not reply.done:
         raise _condition_failed(version)
     return response(204, headers=_etag_of(reply))
+
+
+async def _put_without_copies(exchange: Exchange, key: bytes, value: bytes) -> None:
+    """Pass the value beside the request, because protobuf copies it both into a message and out of it."""
+
+    async def put(request: pb.PutRequest, context: Exchange) -> None:
+        await exchange.clerk.service.write_one(context, KeyOperation(PUT, key, value), request)
+
+    await exchange.call("Put", pb.PutRequest(key=key), put)
 
 
 async def _delete(exchange: Exchange, key: bytes) -> Any:

@@ -30,7 +30,9 @@ async def serve_scan(exchange: Exchange) -> Any:
     prefix, after, keys_only = query.key("prefix"), query.key("after"), query.flag("keys_only")
     limit = query.positive("limit")
     above = round_up_bound(after + b"\0", exchange.clerk.known_limits.key_bytes) if after else FIRST_KEY
-    request = pb.ScanRequest(start=max(prefix, above), end=after_prefix(prefix), limit=limit, keys_only=keys_only)
+    request = pb.ScanRequest(
+        start=max(prefix, above), end=after_prefix(prefix), limit=limit, keys_only=keys_only
+    )
     if not above or (request.end and request.end <= request.start):
         return response(200, json_line([]))
 
@@ -62,15 +64,17 @@ async def _stream_listing(exchange: Exchange, method: str, request: Any, element
         if page:
             page = (b", " if has_elements else b"[") + page
             await exchange.begin_stream(JSON)
-            await exchange.stream.write(page)
+            await exchange.stream.send(page)
             has_elements = True
         del page  # It would otherwise stay in memory while the next one is awaited.
     await exchange.begin_stream(JSON)
-    await exchange.stream.write(b"]\n" if has_elements else b"[]\n")
+    await exchange.stream.send(b"]\n" if has_elements else b"[]\n")
     return exchange.stream
 
 
-async def _read_page(exchange: Exchange, method: str, request: Any, elements_of: ElementsOf) -> tuple[bytes, bool]:
+async def _read_page(
+    exchange: Exchange, method: str, request: Any, elements_of: ElementsOf
+) -> tuple[bytes, bool]:
     """Advance the request by one page. Returns the JSON of its elements, and whether another page follows."""
     PRINCIPAL.get().recheck()
     reply = await exchange.call(method, request)
@@ -104,7 +108,10 @@ async def serve_watch(exchange: Exchange) -> Any:
             idle_ticks += not is_event
             if is_event or idle_ticks == ticks_per_heartbeat:
                 idle_ticks = 0
-                await exchange.stream.write(json_line(_event_of(reply)))
+                line = json_line(_event_of(reply))
+                del reply  # Only the line is counted, and only while it is being sent.
+                await exchange.stream.send(line)
+                del line
             events += is_event
             if limit and events == limit:
                 break

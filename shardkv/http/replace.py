@@ -23,7 +23,9 @@ from shardkv.wire.util import backoff
 IMPOSSIBLE_VERSION = ANY_VERSION - 1  # Versions follow the clock in microseconds, so no key reaches this one.
 
 
-async def replace_value(service: KVService, rng: Random, request: pb.PutIfRequest, context: Any) -> pb.PutIfReply:
+async def replace_value(
+    service: KVService, rng: Random, request: pb.PutIfRequest, context: Any
+) -> pb.PutIfReply:
     """Like `PutIf`, for any version of an existing key. It modifies the request. Raises CallFailed."""
     read = pb.GetRequest(key=request.key, want_version=True)
     for attempt in range(MAX_ATTEMPTS):

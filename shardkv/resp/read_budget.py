@@ -37,6 +37,10 @@ class ReadBudget:
 
     def __exit__(self, *exception: object) -> None:
         self.current.reset(self._token)
+        self.close()
+
+    def close(self) -> None:
+        """Stop counting its bytes. A budget that is used without a `with` block needs this call."""
         ReadBudget.total_bytes -= self._size
 
     def add(self, size: int) -> None:

@@ -11,13 +11,14 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import zip_longest
 
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.errors import PermissionDenied
 from shardkv.resp.commands.numbers import is_below, parse_integer
+from shardkv.resp.read_budget import ReadBudget
 from shardkv.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply
 from shardkv.wire.kv.frames import after_prefix
 
@@ -28,6 +29,7 @@ CURSOR_BITS = 53  # JavaScript clients keep a cursor in a double.
 INTERNAL_PREFIX = b"\0shardkv "  # The keys of a database that begin with this belong to the proxy.
 CURSOR_PREFIX = INTERNAL_PREFIX + b"cursor "
 MAX_KEYS_REPLY_BYTES = 32 << 20  # The limit on the keys in one reply.
+KEY_OVERHEAD_BYTES = 32  # The approximate memory that a key of a reply takes beside its bytes.
 # The limit on the memory of `LocalCursors`.
 MAX_LOCAL_CURSOR_BYTES = 16 << 20
 CURSOR_OVERHEAD_BYTES = 150  # The approximate memory that a cursor takes beside its key.
@@ -109,13 +111,19 @@ async def matching(clerk: AsyncShardClerk, prefix: bytes, pattern: bytes) -> Asy
     """Yield a database's keys that match a glob pattern. Raises CommandError if they exceed one reply."""
     literal, matches = glob(pattern)
     size = 0
-    for start, end in _ranges(prefix, literal):
-        async for key in clerk.scan(start, end, keys_only=True):
-            name = key[len(prefix) :]
-            if matches(name):
-                size += len(name) + 32
+    # Only the matches stay in memory, so this must not become the current budget, which counts whole reads.
+    with closing(ReadBudget()) as budget:
+        for start, end in _ranges(prefix, literal):
+            async for key in clerk.scan(start, end, keys_only=True):
+                name = key[len(prefix) :]
+                if not matches(name):
+                    continue
+                name_bytes = len(name) + KEY_OVERHEAD_BYTES
+                size += name_bytes
                 if size > MAX_KEYS_REPLY_BYTES:
                     raise CommandError("ERR too many keys for one reply: use SCAN")
+                budget.add(name_bytes)
+                budget.check()
                 yield name
 
 
