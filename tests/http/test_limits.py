@@ -214,7 +214,47 @@ def test_unread_responses_count_as_buffers(stepped, callers):
     assert until(lambda: stepped.proxy._acceptor.turned_away) == {"its buffers use too much memory": 1}
 
 
+@pytest.mark.parametrize(
+    ("target", "min_mib"), [("kv/held/0", 1), ("scan?prefix=held/", 1), ("watch?prefix=held/&limit=4", 3)]
+)
+def test_what_waits_for_a_slow_reader_counts_until_it_is_read(http, stepped, callers, target, min_mib):
+    for number in range(3):
+        assert http("PUT", f"/v1/kv/held/{number}", b"x" * MIB).status == 204
+    memory = stepped.proxy._acceptor._memory
+    (reader,) = connect_readers(stepped, callers, 1)
+    reader.send(f"GET /v1/{target}")
+    until(lambda: min_mib * MIB <= memory.total < (min_mib + 1.5) * MIB)
+    assert b"x" * MIB in reader.reply().body
+    assert reader.status_of() == 404
+    until(lambda: memory.total == 0)
+
+
+def test_a_write_that_waits_counts_with_its_copies(cluster, stepped, callers):
+    memory = stepped.proxy._acceptor._memory
+    plain, connect = (callers(stepped).log_in() for _ in range(2))
+    batch = json.dumps({"operations": [{"delete": {"key": b64(b"none")}}] * 1000}).encode()
+    with paused(cluster):
+        plain.begin("PUT /v1/kv/copied?ttl_ms=1000", MIB).socket.sendall(bytes(MIB))
+        until(lambda: memory.total // KIB == 4 * KIB)
+        connect.begin(f"POST {CONNECT}Batch", len(batch), "Content-Type: application/json\r\n")
+        connect.socket.sendall(batch)
+        until(lambda: 400_000 < memory.total - 4 * MIB < 500_000)
+    assert (plain.reply().status, connect.reply().status) == (204, 200)
+    until(lambda: memory.total == 0)
+
+
 # ---- Times
+
+
+def test_a_malformed_chunk_fails_after_30_seconds(http, stepped, callers):
+    caller = callers(stepped).log_in()
+    with stepped.stopped_clock():
+        caller.send("PUT /v1/kv/malformed", "Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n")
+        assert caller.socket.recv(len(CONTINUE)) == CONTINUE
+        caller.socket.sendall(b"1\r\nv\r\nnonsense\r\n")
+        stepped.advance(30.1)
+        assert caller.reply().failure == (504, "not-reachable")
+    assert http("GET", "/v1/kv/malformed").status == 404
 
 
 def test_a_body_has_30_seconds_even_if_it_keeps_arriving(http, stepped, callers):

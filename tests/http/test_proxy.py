@@ -85,6 +85,19 @@ def test_conditions_compare_versions(http):
     assert http("PUT", "/v1/kv/cond", If_Match='"0"').failure == (412, "refused")
 
 
+def test_a_write_can_require_that_its_key_exists(http):
+    for method in "PUT", "DELETE":
+        assert http(method, "/v1/kv/star", If_Match="*").failure == (412, "refused")
+    assert http("PUT", "/v1/kv/star", "1").status == 204
+    replies = [
+        http("PUT", "/v1/kv/star?ttl_ms=600000", "2", If_Match="*", Idempotency_Key="a") for _ in range(2)
+    ]
+    stored = http("GET", "/v1/kv/star")
+    assert stored.body == b"2" and {each.headers["ETag"] for each in replies} == {stored.headers["ETag"]}
+    assert int(http.post("Ttl", {"key": b64("star")}).json["ttlMs"]) > 0
+    assert [http("DELETE", "/v1/kv/star", If_Match="*").status for _ in range(2)] == [204, 412]
+
+
 def test_a_put_sets_a_ttl_with_and_without_a_condition(cluster, http):
     assert http("PUT", "/v1/kv/ttl/1?ttl_ms=600000", "v").status == 204
     assert http("PUT", "/v1/kv/ttl/2?ttl_ms=600000", "v", If_None_Match="*").status == 204

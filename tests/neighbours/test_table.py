@@ -9,7 +9,7 @@ from collections import defaultdict
 
 import pytest
 
-from tests.neighbours.troubles import BLOCKED, SLOWED, THROTTLED, WATCHERS, Run
+from tests.neighbours.troubles import BLOCKED, SLOWED, THROTTLED, WATCHERS, Run, ttl_puts
 from tests.neighbours.ways import WAYS, Clerk
 from tests.neighbours.world import DOOMED, FAR, NEAR, TIMEOUT, TROUBLED, make_world, now
 from tests.sim import loop
@@ -17,7 +17,7 @@ from tests.sim import loop
 pytestmark = pytest.mark.costly
 
 ROUND_TRIP_SECONDS = 0.5
-ROUND_TRIPS = {"get": 1, "put": 1, "lock": 2, "txn": 1, "queue": 4, "watch": 1}
+ROUND_TRIPS = {"get": 1, "put": 1, "put_with_ttl": 1, "lock": 2, "txn": 1, "queue": 4, "watch": 1}
 ROUNDS = 15  # A bystander makes this many calls of each kind.
 CELLS = [
     pytest.param(trouble, way, id=f"{trouble.__name__}-{name}")
@@ -25,6 +25,7 @@ CELLS = [
     for name, way in WAYS.items()
     if trouble not in WATCHERS or hasattr(way, "watch")
 ]
+CELLS.append(pytest.param(ttl_puts, WAYS["http"], id="ttl_puts-http"))
 
 
 class Bystander:
@@ -82,7 +83,7 @@ def test_a_trouble_does_not_reach_the_bystanders(trouble, way_class):
         world.check_failures()
         print(trouble.__name__, way_class.__name__, same.max_seconds, dict(run.outcomes))
         assert (same.late_calls(), apart.late_calls()) == ({}, {})
-        assert not (trouble in SLOWED and run.outcomes["failed"])
+        assert not (trouble in (*SLOWED, ttl_puts) and run.outcomes["failed"])
         assert not (trouble in BLOCKED and run.outcomes["ok"])
 
     with loop.logging_disabled():

@@ -72,6 +72,18 @@ async def ttl_load(run):
     return 1
 
 
+async def ttl_puts(run):
+    """Two thousand callers warm a cache with single puts, which the HTTP proxy batches."""
+
+    async def warm():
+        for key in run.keys(15, TROUBLED):
+            await run.way.put_with_ttl(key)
+
+    for _ in range(2000):
+        run.spawn(run.attempt(warm))
+    return 1
+
+
 async def move_load(run):
     """Four callers load 2 MB each every 2 s into a moving shard."""
     await run.begin_move()

@@ -169,5 +169,8 @@ class Http(Grpc):
 
         return await asyncio.create_task(serve())
 
+    async def put_with_ttl(self, key):
+        await self.call("Put", pb.PutRequest(key=key, value=b"v", ttl_ms=3_600_000))
+
 
 WAYS = {"clerk": Clerk, "redis": Redis, "http": Http, "grpc": Grpc}

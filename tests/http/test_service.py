@@ -1,0 +1,167 @@
+"""The proxies' writes and reads in a simulated cluster, without HTTP parsing."""
+
+import asyncio
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.read_meter import READ_METER
+from shardkv.resp import read_budget
+from shardkv.wire.kv.ttl import MAX_TTL_MS
+from tests.neighbours.ways import Grpc, Http, Redis, RedisFailure
+from tests.neighbours.world import make_world
+from tests.sim import loop
+
+KEY = b"0/0key"
+
+
+def simulated(scenario):
+    async def run():
+        world = await make_world()
+        await scenario(world, Http(world), world.clerk(10))
+        world.check_failures()
+
+    def test():
+        with loop.logging_disabled():
+            loop.run(run())
+
+    return test
+
+
+def replace(http, value, session=b""):
+    request = pb.PutIfRequest(key=KEY, value=value, identity={"session": session * 16, "seq": 1})
+    return http.call("replace_value", request)
+
+
+def interfere(http, write, times):
+    """Make a write between the read and the put of so many attempts."""
+    get, writes = http.service.Get, [write] * times
+
+    async def get_and_write(*arguments):
+        reply = await get(*arguments)
+        if writes:
+            await writes.pop()()
+        return reply
+
+    http.service.Get = get_and_write
+
+
+@simulated
+async def test_a_repeated_replacement_gets_the_first_result(world, http, clerk):
+    assert not (await replace(http, b"early", b"a")).done
+    await clerk.put(KEY, b"v")
+    assert not (await replace(Http(world), b"early", b"a")).done
+    interfere(http, lambda: clerk.put(KEY, b"other"), 2)
+    first = await replace(http, b"new", b"b")
+    assert first.done and await clerk.get(KEY) == b"new"
+    await clerk.put(KEY, b"later")
+    assert await replace(Http(world), b"new", b"b") == first and await clerk.get(KEY) == b"later"
+    await clerk.delete(KEY)
+    assert await replace(Http(world), b"new", b"b") == first and await clerk.get(KEY) is None
+
+
+@simulated
+async def test_a_replacement_makes_64_attempts_and_never_creates_its_key(world, http, clerk):
+    await clerk.put(KEY, b"v")
+    assert all(reply.done for reply in await asyncio.gather(*(replace(http, b"v") for _ in range(30))))
+    interfere(http, lambda: clerk.put(KEY, b"other"), 64 + 63)
+    with pytest.raises(CallFailed) as failure:
+        await replace(http, b"new")
+    assert failure.value.code is ErrorCode.CONFLICT
+    assert (await replace(http, b"new")).done
+    interfere(http, lambda: clerk.delete(KEY), 1)
+    assert not (await replace(http, b"new")).done and await clerk.get(KEY) is None
+
+
+@simulated
+async def test_writes_with_a_ttl_or_a_condition_share_frames(world, http, clerk):
+    await http.put(KEY, b"v")
+    methods = []
+    world.network.work_seconds["g1-1:1"] = lambda method, _: methods.append(method) or 0.0
+    ttl, absent = {"ttl_ms": MAX_TTL_MS}, {"version": 0}
+    for name, fields in dict(Put=ttl, Incr=ttl, Expire=ttl, Cas={}, PutIf=absent, DeleteIf=absent).items():
+        methods.clear()
+        requests = [getattr(pb, f"{name}Request")(key=KEY + f"{name}{n}".encode(), **fields) for n in range(40)]
+        await asyncio.gather(*(http.call(name, request) for request in requests))
+        assert 0 < methods.count("kv.write") < 10, name
+
+
+@simulated
+async def test_a_write_has_the_same_error_with_and_without_batching(world, http, clerk):
+    await clerk.put(KEY, b"text")
+    await clerk.put(b"one", b"1")
+    await http.call("Put", pb.PutRequest(key=b"largest", value=bytes(1 << 20), ttl_ms=1000))
+    for name, request in [
+        ("Incr", pb.IncrRequest(key=KEY, ttl_ms=1000)),
+        ("Incr", pb.IncrRequest(key=b"one", by=2**63 - 1, ttl_ms=1000)),
+        ("Put", pb.PutRequest(key=KEY, ttl_ms=MAX_TTL_MS + 1)),
+        ("Put", pb.PutRequest(key=KEY, value=bytes((1 << 20) + 1), ttl_ms=1000)),
+        *(("Cas", pb.CasRequest(key=key)) for key in (b"", bytes(4097))),
+    ]:
+        errors = set()
+        for session in b"", world.rng.randbytes(16):
+            request.identity.session, request.identity.seq = session, 1
+            with pytest.raises(CallFailed) as failure:
+                await http.call(name, request)
+            errors.add((failure.value.code, str(failure.value)))
+        assert len(errors) == 1
+
+
+@simulated
+async def test_a_transaction_with_a_false_flag_changes_nothing(world, http, clerk):
+    await clerk.put(KEY, b"v", ttl=600)
+    flags = [field.name for field in pb.TxnRequest.Write.DESCRIPTOR.fields if field.type == field.TYPE_BOOL]
+    for way in http, Grpc(world):
+        for flag in flags:
+            request = pb.TxnRequest(write=[{"key": KEY, "append": b"x"}, {"key": KEY, flag: False}])
+            with pytest.raises(Exception, match=f"`{flag}` is false"):
+                await way.call("Txn", request)
+    assert await clerk.get(KEY) == b"v" and await clerk.ttl(KEY) <= 600
+
+
+@simulated
+async def test_reads_of_several_keys_report_their_results(world, http, clerk):
+    await clerk.put(KEY, bytes(5000))
+    token = (await http.call("OpenSnapshot", pb.OpenSnapshotRequest())).snapshot
+    for name, request in [
+        ("Batch", pb.BatchRequest(operations=[{"get": {"key": KEY}}])),
+        ("Txn", pb.TxnRequest(read=[KEY])),
+        ("SnapshotGet", pb.SnapshotGetRequest(snapshot=token, keys=[KEY])),
+    ]:
+        sizes = []
+        READ_METER.set(sizes.append)
+        await http.call(name, request)
+        assert 5000 <= max(sizes) < 5100, name
+
+
+@simulated
+async def test_a_watch_reports_only_its_unconsumed_events(world, http, clerk):
+    sizes = []
+    READ_METER.set(sizes.append)
+    events = http.watch(KEY)
+    await anext(events)
+    for count in 3, 1:
+        for number in range(count):
+            await clerk.put(KEY + b"%d" % number, bytes(10_000))
+            await asyncio.sleep(0.5)
+        assert sizes[-1] // 10_000 == count
+        for _ in range(count):
+            await anext(events)
+    await events.aclose()
+
+
+@simulated
+async def test_the_matches_of_redis_keys_share_the_budget_of_large_reads(world, http, clerk):
+    redis, before = Redis(world), read_budget.ReadBudget.total_bytes
+    await redis.load([(b"0/k%d-" % number).ljust(4000, b"x") for number in range(70)], b"v")
+    others = read_budget.ReadBudget()
+    others.add(read_budget.MAX_TOTAL_BYTES)
+    try:
+        assert len((await redis.run(("KEYS", "*k1-*")))[0]) == 1
+        with pytest.raises(RedisFailure, match="too many large reads"):
+            await redis.run(("KEYS", "*"))
+    finally:
+        others.close()
+    assert len((await redis.run(("KEYS", "*")))[0]) == 70
+    assert read_budget.ReadBudget.total_bytes == before
