@@ -22,6 +22,7 @@ from datetime import UTC, datetime, timedelta
 from math import isfinite
 from typing import Any, Generic, TypeVar
 
+from shardkv.client.coordination.watches import OPTIONS as WATCH_OPTIONS
 from shardkv.client.errors import (
     ChangesLost,
     DeadlineExceeded,
@@ -38,6 +39,7 @@ from shardkv.shardctrler.shard_map import Config, Gid, Retention
 from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
 from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
+from shardkv.wire.util.read_meter import report_read_bytes
 from shardkv.wire.util.text import format_time
 
 logger = logging.getLogger(__name__)
@@ -109,6 +111,12 @@ class _GroupLog:
     changes: deque[LoggedChange] = field(default_factory=deque)
     has_begun: bool = False  # Whether a page has been read.
 
+    @property
+    def held_bytes(self) -> int:
+        """The approximate memory of its changes."""
+        data_bytes = sum(len(each.key) + len(each.value or b"") + len(each.previous) for each in self.changes)
+        return data_bytes + len(self.changes) * WATCH_OPTIONS.event_overhead_bytes
+
 
 class HistoryPager:
     """The state of one listing. Its coroutines run on the clerk's event loop."""
@@ -134,6 +142,7 @@ class HistoryPager:
         if self._logs is None:
             self._logs = await self._find_logs(controller, calls, deadline)
         await _gather(calls, [self._read(calls, log, deadline) for log in self._logs if not log.changes])
+        report_read_bytes(sum(log.held_bytes for log in self._logs))
         found: list[PastChange] = []
         while True:
             self._logs = [log for log in self._logs if log.changes or log.request is not None]

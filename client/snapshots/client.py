@@ -39,6 +39,7 @@ from shardkv.wire.kv.snapshots import (
     SnapshotRequest,
 )
 from shardkv.wire.kv.watches import Span
+from shardkv.wire.util.read_meter import report_read_bytes
 from shardkv.wire.util.tasks import cancel_and_wait, run_each
 
 FRAME_KEYS = 1000  # One frame has at most this many gets, which a replica serves in about the time of a page.
@@ -171,14 +172,18 @@ class SnapshotClient:
             group_keys.append(key)
         deadline = await self._begin(timeout)
         values: dict[bytes, bytes | None] = {}
+        read_bytes = 0
 
         async def read_part(part: SnapshotPart, wanted: list[bytes]) -> None:
+            nonlocal read_bytes
             done = 0
             while done < len(wanted):
                 window = wanted[done : done + FRAME_KEYS]
                 results = await self._read(handle, part, [(GET, key, b"") for key in window], deadline)
                 for key, (status, value) in zip(window, results, strict=False):
                     values[key] = value if status == Status.OK else None
+                    read_bytes += len(value)
+                report_read_bytes(read_bytes)
                 done += len(results)
 
         # All reads end before the first error is raised.

@@ -23,11 +23,10 @@ from typing import NamedTuple
 
 from shardkv.client.operations import MAX_SMALL_CALL_OPERATIONS
 from shardkv.client.transport.result_sizes import ResultSizes
-from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
+from shardkv.gateway.errors import CallFailed, ErrorCode, Scope, drop_tracebacks
 from shardkv.gateway.forwarding import FOLLOWER_READ, READ, Forwarder
 from shardkv.gateway.local_dialer import rejects_assertion
 from shardkv.gateway.principal import Principal
-from shardkv.gateway.read_meter import report_read_bytes
 from shardkv.gateway.retry_pacing import Obstacle, RetryPacer
 from shardkv.raft.errors import RaftError
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
@@ -39,6 +38,7 @@ from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.upgrades import NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
+from shardkv.wire.util.read_meter import report_read_bytes
 
 WRITE = "kv.write"
 STALE_READ = "kv.stale"
@@ -385,6 +385,7 @@ class _Execution:
         except (Unreachable, ValueError) as error:  # A ValueError stands for a malformed reply.
             was_sent = not isinstance(error, Unreachable) or error.was_sent
             self._on_unavailable(target, frame, str(error), was_sent)
+            drop_tracebacks(error)  # They would keep the operations, and the results of later attempts.
         except CallFailed as error:
             for operation in frame.operations:
                 operation.fail(error)

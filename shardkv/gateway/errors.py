@@ -187,6 +187,13 @@ class CallFailed(Exception):
         return self.as_unknown() if is_repetition or (has_identity and self.code in TEMPORARY) else self
 
 
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Free what an error's frames hold. They form reference cycles, and the garbage collector ignores sizes."""
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__
+
+
 def is_repetition(context: Any) -> bool:
     """Whether gRPC has sent this call before, under a retry or hedging policy (gRPC proposal A6)."""
     metadata = context.invocation_metadata() or ()

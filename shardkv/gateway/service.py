@@ -21,7 +21,6 @@ from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode, is_repetition
 from shardkv.gateway.principal import PRINCIPAL
-from shardkv.gateway.read_meter import report_read_bytes
 from shardkv.gateway.transactions import run_transaction
 from shardkv.server.group import GroupServer
 from shardkv.wire.calls import Reason
@@ -39,6 +38,7 @@ from shardkv.wire.kv.frames import (
     Status,
 )
 from shardkv.wire.kv.ttl import NUMBERED, TAKES_OVER, pack_hold, pack_release, pack_renew
+from shardkv.wire.util.read_meter import report_read_bytes
 
 MIN_HEARTBEAT_MS = 100  # A watch sends heartbeats at most this often.
 # One `List` call ends after this many reads, or once its keys have this many bytes.

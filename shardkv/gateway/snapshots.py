@@ -13,9 +13,9 @@ from shardkv.client.listing import ListPager
 from shardkv.client.snapshots.handle import SnapshotHandle, ranges_of_bounds
 from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode
-from shardkv.gateway.read_meter import report_read_bytes
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import RANGE, RANGE_BACK
+from shardkv.wire.util.read_meter import report_read_bytes
 
 KEYS_PER_READ = 64  # Keys are read this many at a time, which bounds the memory for values that are large.
 

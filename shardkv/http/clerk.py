@@ -21,7 +21,6 @@ from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway
 from shardkv.gateway.dispatch import OPTIONS, Call, KeyOperation
 from shardkv.gateway.errors import CallFailed
 from shardkv.gateway.principal import PRINCIPAL
-from shardkv.gateway.read_meter import READ_METER
 from shardkv.gateway.service import KVService
 from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
 from shardkv.http.replace import replace_value
@@ -30,6 +29,7 @@ from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, FIRST_KEY, GET, IF_VERSION, PUT, TTL, WITH_TTL
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.ttl import MAX_TTL_MS
+from shardkv.wire.util.read_meter import READ_METER
 
 KINDS_WITH_TTL_OR_CONDITION = (WITH_TTL, EXPIRE, IF_VERSION, CAS_OP)
 

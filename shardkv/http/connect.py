@@ -101,13 +101,14 @@ class ConnectMethod:
             envelope, data = data[: ENVELOPE.size], data[ENVELOPE.size :]
             if envelope != ENVELOPE.pack(0, len(data)):
                 raise invalid("the body must be one message, after a zero byte and its length in four bytes")
+        await exchange.reserve_copies(len(data))
         try:
             request = codec.decode(self._request_type, data)
         except (DecodeError, ValueError) as error:
             raise invalid(f"the body is not a valid {self._name}Request: {error}") from None
         self._check_lengths(request)
         elements = sum(len(getattr(request, name)) for name in self._list_fields)
-        exchange.count_decoded(request.ByteSize(), elements)
+        exchange.count_elements(elements)
         return request
 
     def _check_lengths(self, request: Any) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from shardkv.gateway.errors import drop_tracebacks
 from shardkv.gateway.principal import Principal
 from shardkv.http.clerk import HttpClerk
 from shardkv.http.errors import error_document, error_headers, invalid
@@ -102,7 +103,7 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         self._is_interrupted = False
         self._received_bytes = 0  # The bytes that have arrived since the last request ended.
         self._call_bytes = 0  # What the service holds for the open request.
-        self._response_bytes = 0  # The body or the message that is being written.
+        self._response: SlicedResponse | None = None  # The response that is writing its body or a message.
         self._backlog_bytes = 0  # The events of a stream that wait behind that message.
         self._is_client_slow = False
         self._unread_timer: asyncio.TimerHandle | None = None
@@ -152,8 +153,8 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         self._call_bytes = size
         self._report_memory()
 
-    def set_response_bytes(self, size: int) -> None:
-        self._response_bytes = size
+    def set_writing_response(self, writing: SlicedResponse | None) -> None:
+        self._response = writing
         self._report_memory()
 
     def set_backlog_bytes(self, size: int) -> None:
@@ -169,7 +170,7 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
             return
         size = self._received_bytes + self._call_bytes + self._unsent_bytes()
         if self._is_client_slow:  # Otherwise these are written without a wait, so they cannot accumulate.
-            size += self._response_bytes + self._backlog_bytes
+            size += self._backlog_bytes + (0 if self._response is None else self._response.held_bytes)
         self.inbound.set_buffered_bytes(size)
 
     def _watch_reader(self, acked_before: int) -> None:
@@ -211,9 +212,18 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)  # This cancels the request that is being served.
         cancel(self._unread_timer)
+        if self._response is not None:
+            self._response.discard()
         self._host.connections.discard(self)
         self.inbound.on_closed()
         self.set_session(None)
+
+    async def start(self) -> None:
+        try:
+            await super().start()
+        except asyncio.CancelledError as error:  # The connection was lost, perhaps to free its memory.
+            drop_tracebacks(error)
+            raise
 
     async def finish_response(self, request: Any, resp: Any, start_time: Any) -> Any:
         if switches_protocol(request):

@@ -14,10 +14,9 @@ from aiohttp.http_exceptions import HttpProcessingError
 from shardkv import kv_pb2
 from shardkv.access.unary import has_identity, permission_for
 from shardkv.client.errors import ShardKVError
-from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.errors import CallFailed, ErrorCode, drop_tracebacks
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
-from shardkv.gateway.read_meter import READ_METER
 from shardkv.http.clerk import HttpClerk
 from shardkv.http.connection import (
     JSON,
@@ -40,6 +39,8 @@ from shardkv.http.sliced_response import SlicedResponse
 from shardkv.http.targets import parse_number, split_target
 from shardkv.wire.calls import Permission
 from shardkv.wire.kv.frames import NO_SESSION
+from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
+from shardkv.wire.util.read_meter import READ_METER
 
 SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
 SERVICE_PATH = f"/{SERVICE.full_name}/"
@@ -146,9 +147,20 @@ class Exchange:
 
     # ---- Memory
 
-    def count_decoded(self, body_bytes: int, elements: int = 0) -> None:
-        """Count the copies that the service makes of a body, whose lists have so many `elements`."""
-        self._decoded_bytes = BODY_COPIES * body_bytes + ELEMENT_BYTES * elements
+    async def reserve_copies(self, body_bytes: int) -> None:
+        """Count the copies of a body before they are made. Raises ConnectionError if there is no room."""
+        self._decoded_bytes += BODY_COPIES * body_bytes
+        self.connection.set_call_bytes(self._decoded_bytes)
+        if body_bytes > MAX_SMALL_BYTES:
+            # Hundreds of bodies may be complete at once. All must be counted before any is copied, because a
+            # connection that is closed to make room frees its memory only in a later iteration of the loop.
+            await asyncio.sleep(0)
+        if self.connection.inbound.close_reason:
+            raise ConnectionAbortedError(self.connection.inbound.close_reason)
+
+    def count_elements(self, elements: int) -> None:
+        """Count the objects that the service makes for the elements of a request's lists."""
+        self._decoded_bytes += ELEMENT_BYTES * elements
         self.connection.set_call_bytes(self._decoded_bytes)
 
     def _count_results(self, size: int) -> None:
@@ -224,7 +236,7 @@ class Exchange:
 
     async def fail(self, error: CallFailed) -> Any:
         """The response for an error. In a stream that has begun, the error is the last line."""
-        _drop_tracebacks(error)
+        drop_tracebacks(error)
         document = error_document(error, self.has_sent_write)
         if self.stream is not None:
             # The response stays incomplete, so that no client takes a part of a listing for the whole.
@@ -236,13 +248,6 @@ class Exchange:
         if error.code is ErrorCode.TOO_LARGE and not self.path.startswith(SERVICE_PATH):
             status = 413
         return response(status, json_line(document), headers=error_headers(error))
-
-
-def _drop_tracebacks(error: BaseException | None) -> None:
-    """Free a failed request's data now. It is in reference cycles, and the garbage collector ignores sizes."""
-    while error is not None:
-        error.__traceback__ = None
-        error = error.__context__
 
 
 def _too_large(max_bytes: int) -> CallFailed:

@@ -53,7 +53,7 @@ async def _put(exchange: Exchange, key: bytes) -> Any:
     if version is None and not ttl_ms and "Idempotency-Key" not in exchange.headers:
         await _put_without_copies(exchange, key, value)
         return response(204)
-    exchange.count_decoded(len(value))
+    await exchange.reserve_copies(len(value))
     if version is None:
         await exchange.call("Put", pb.PutRequest(key=key, value=value, ttl_ms=ttl_ms))
         return response(204)

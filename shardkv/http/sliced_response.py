@@ -20,19 +20,25 @@ class SlicedResponse(web.StreamResponse):  # type: ignore[misc]
     def __init__(self, status: int, headers: dict[str, str], body: bytes = b"") -> None:
         super().__init__(status=status, headers=headers)
         self._unwritten = memoryview(body)
+        self.held_bytes = len(body)  # The size of the body, or of the latest message.
         if body:
             self.content_length = len(body)
+
+    def discard(self) -> None:
+        """Drop what has not been written."""
+        self._unwritten = NOTHING
 
     async def prepare(self, request: Any) -> Any:
         self._connection = request.protocol
         if request.method == "HEAD":
-            self._unwritten = NOTHING
+            self.discard()
         return await super().prepare(request)
 
     async def send(self, message: bytes) -> None:
         """Write a message. If this is cancelled, the next call completes the message before its own."""
         await self._flush()
         self._unwritten = memoryview(message)
+        self.held_bytes = len(message)
         await self._flush()
 
     async def write_eof(self, data: bytes = b"") -> None:
@@ -42,10 +48,10 @@ class SlicedResponse(web.StreamResponse):  # type: ignore[misc]
     async def _flush(self) -> None:
         if not self._unwritten:
             return
-        self._connection.set_response_bytes(len(self._unwritten))
+        self._connection.set_writing_response(self)
         while self._unwritten:
             # In the transport's buffer, a view would keep the whole message alive.
             piece = bytes(self._unwritten[:SLICE_BYTES])
             self._unwritten = self._unwritten[SLICE_BYTES:] or NOTHING
             await self.write(piece)
-        self._connection.set_response_bytes(0)
+        self._connection.set_writing_response(None)

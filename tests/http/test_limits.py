@@ -1,9 +1,11 @@
 """The sections "Limits" and "Run the proxy" of docs/http.md, and a proxy whose cluster is down."""
 
+import gc
 import json
 import resource
 import socket
 import time
+import tracemalloc
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -229,6 +231,27 @@ def test_what_waits_for_a_slow_reader_counts_until_it_is_read(http, stepped, cal
     until(lambda: memory.total == 0)
 
 
+@pytest.fixture
+def allocated_bytes():
+    """Measures what this process has allocated since the test began, while only reference counts free it."""
+    gc.disable()
+    tracemalloc.start()
+    yield lambda: tracemalloc.get_traced_memory()[0]
+    tracemalloc.stop()
+    gc.enable()
+
+
+@pytest.mark.parametrize("target", ["kv/freed", "scan?prefix=freed", "watch?prefix=freed"])
+def test_a_closed_connection_frees_its_response_at_once(http, stepped, callers, allocated_bytes, target):
+    assert http("PUT", "/v1/kv/freed", b"x" * MIB).status == 204
+    for reader in connect_readers(stepped, callers, 10):
+        reader.send(f"GET /v1/{target}")
+        until(lambda: stepped.proxy._acceptor._memory.total > MIB)
+        reader.socket.close()
+        until(lambda: stepped.proxy._acceptor._memory.total == 0)
+    until(lambda: allocated_bytes() < 6 * MIB)
+
+
 def test_a_write_that_waits_counts_with_its_copies(cluster, stepped, callers):
     memory = stepped.proxy._acceptor._memory
     plain, connect = (callers(stepped).log_in() for _ in range(2))
@@ -238,7 +261,7 @@ def test_a_write_that_waits_counts_with_its_copies(cluster, stepped, callers):
         until(lambda: memory.total // KIB == 4 * KIB)
         connect.begin(f"POST {CONNECT}Batch", len(batch), "Content-Type: application/json\r\n")
         connect.socket.sendall(batch)
-        until(lambda: 400_000 < memory.total - 4 * MIB < 500_000)
+        until(lambda: (memory.total - 4 * MIB - 4 * len(batch)) // 1000 == 400)
     assert (plain.reply().status, connect.reply().status) == (204, 200)
     until(lambda: memory.total == 0)
 

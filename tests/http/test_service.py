@@ -6,9 +6,9 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed, ErrorCode
-from shardkv.gateway.read_meter import READ_METER
 from shardkv.resp import read_budget
 from shardkv.wire.kv.ttl import MAX_TTL_MS
+from shardkv.wire.util.read_meter import READ_METER
 from tests.neighbours.ways import Grpc, Http, Redis, RedisFailure
 from tests.neighbours.world import make_world
 from tests.sim import loop
@@ -80,7 +80,8 @@ async def test_writes_with_a_ttl_or_a_condition_share_frames(world, http, clerk)
     methods = []
     world.network.work_seconds["g1-1:1"] = lambda method, _: methods.append(method) or 0.0
     ttl, absent = {"ttl_ms": MAX_TTL_MS}, {"version": 0}
-    for name, fields in dict(Put=ttl, Incr=ttl, Expire=ttl, Cas={}, PutIf=absent, DeleteIf=absent).items():
+    writes = {"Put": ttl, "Incr": ttl, "Expire": ttl, "Cas": {}, "PutIf": absent, "DeleteIf": absent}
+    for name, fields in writes.items():
         methods.clear()
         requests = [getattr(pb, f"{name}Request")(key=KEY + f"{name}{n}".encode(), **fields) for n in range(40)]
         await asyncio.gather(*(http.call(name, request) for request in requests))

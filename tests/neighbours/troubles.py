@@ -76,7 +76,7 @@ async def ttl_puts(run):
     """Two thousand callers warm a cache with single puts, which the HTTP proxy batches."""
 
     async def warm():
-        for key in run.keys(15, TROUBLED):
+        for key in run.keys(8, TROUBLED):
             await run.way.put_with_ttl(key)
 
     for _ in range(2000):

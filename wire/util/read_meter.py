@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 
-# The HTTP proxy sets this for each request. gRPC limits the number of calls instead (`open_calls.py`).
+# The HTTP proxy sets this for each request. gRPC limits the number of calls instead.
 READ_METER: ContextVar[Callable[[int], None]] = ContextVar("read_meter", default=lambda size: None)
 
 
