@@ -27,12 +27,13 @@ async def replace_value(
     service: KVService, rng: Random, request: pb.PutIfRequest, context: Any
 ) -> pb.PutIfReply:
     """Like `PutIf`, for any version of an existing key. It modifies the request. Raises CallFailed."""
+    calls: Any = service  # Its methods for one key are generated, and have no types.
     read = pb.GetRequest(key=request.key, want_version=True)
     for attempt in range(MAX_ATTEMPTS):
-        version = (await service.Get(read, context)).version
+        version = (await calls.Get(read, context)).version
         # The put is sent even for an absent key, because an earlier request may have succeeded with its number.
         request.version = IMPOSSIBLE_VERSION if version == ABSENT else version
-        reply: pb.PutIfReply = await service.PutIf(request, context)
+        reply: pb.PutIfReply = await calls.PutIf(request, context)
         request.identity.seq += 1
         if reply.done or await _is_absent(service, request, context):
             return reply
