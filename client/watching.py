@@ -7,6 +7,7 @@ is interrupted loses nothing. Both classes implement the generator protocol, on 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator
@@ -279,7 +280,7 @@ class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co, None]):
                 return cast(E_co, event)
             if feed.on_backlog is not None and isinstance(self._last, Change):
                 # Only its token is needed. Its values are not part of the backlog, so they must not stay.
-                self._last = Change(self._last.key, None, self._last._told, self._last._number)
+                self._last = dataclasses.replace(self._last, value=None, previous=None)
             seconds = self._seconds_to_wait(feed, deadline - loop.time())
             await feed.wait(
                 partial(self._is_ready, feed), seconds if feed.loop is loop else min(seconds, CHECK_SECONDS)
