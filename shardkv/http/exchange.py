@@ -46,7 +46,10 @@ SERVICE = kv_pb2.DESCRIPTOR.services_by_name["KV"]
 SERVICE_PATH = f"/{SERVICE.full_name}/"
 MAX_TIMEOUT_MS = 10**10 - 1  # The Connect protocol allows ten digits.
 MIN_SECONDS = 0.001  # The service would take a remaining time of 0 for no deadline.
-BODY_COPIES = 3  # Beside the body itself, a call holds it as a message, as operations and as a frame.
+# Beside the body itself, a call holds it as a message, as operations and as a frame. One more copy stands for
+# the temporary ones, which leave gaps in the heap.
+BODY_COPIES = 4
+ITERATIONS_TO_CLOSE = 6  # The loop needs about so many to close a TLS connection, and to unwind its two tasks.
 ELEMENT_BYTES = 400  # The objects for one operation of a batch or a transaction take about this much memory.
 
 Handler = Callable[[Any, "Exchange"], Awaitable[Any]]  # Like a method of the service, it takes a request.
@@ -154,7 +157,8 @@ class Exchange:
         if body_bytes > MAX_SMALL_BYTES:
             # Hundreds of bodies may be complete at once. All must be counted before any is copied, because a
             # connection that is closed to make room frees its memory only in a later iteration of the loop.
-            await asyncio.sleep(0)
+            for _ in range(ITERATIONS_TO_CLOSE):
+                await asyncio.sleep(0)
         if self.connection.inbound.close_reason:
             raise ConnectionAbortedError(self.connection.inbound.close_reason)
 

@@ -258,10 +258,10 @@ def test_a_write_that_waits_counts_with_its_copies(cluster, stepped, callers):
     batch = json.dumps({"operations": [{"delete": {"key": b64(b"none")}}] * 1000}).encode()
     with paused(cluster):
         plain.begin("PUT /v1/kv/copied?ttl_ms=1000", MIB).socket.sendall(bytes(MIB))
-        until(lambda: memory.total // KIB == 4 * KIB)
+        until(lambda: memory.total // KIB == 5 * KIB)
         connect.begin(f"POST {CONNECT}Batch", len(batch), "Content-Type: application/json\r\n")
         connect.socket.sendall(batch)
-        until(lambda: (memory.total - 4 * MIB - 4 * len(batch)) // 1000 == 400)
+        until(lambda: (memory.total - 5 * MIB - 5 * len(batch)) // 1000 == 400)
     assert (plain.reply().status, connect.reply().status) == (204, 200)
     until(lambda: memory.total == 0)
 
