@@ -242,6 +242,15 @@ class ClerkCore:
         """See `Router.share_map`. Call this before the first operation."""
         self._router.share_map(shared)
 
+    def preload_map(self) -> None:
+        """Start to load the shard map before an operation needs it."""
+        self._load()
+
+    @property
+    def is_map_denied(self) -> bool:
+        """Whether the controllers have denied the last refresh of the shard map."""
+        return isinstance(self._router.error, AccessDenied)
+
     def disable_write_order(self) -> None:
         """Let no write wait for this clerk's earlier writes to its keys. Call this before the first write.
 
@@ -769,6 +778,8 @@ class ClerkCore:
 
         Raises AccessDenied or ControllerUnavailable.
         """
+        if self._router.can_load_at_once:
+            await self._wait_for_map(timeout)
         config = self._router.config
         if config is not None and config.groups:
             return config
@@ -780,7 +791,8 @@ class ClerkCore:
             return
         deadline = self.loop.time() + timeout
         try:
-            await self.ping_controllers(timeout)  # Loading reports its errors only to operations.
+            if not self._router.can_load_at_once:
+                await self.ping_controllers(timeout)  # Loading reports its errors only to operations.
         except AccessDenied as error:
             raise with_reason(PermissionDenied(str(error)), error.reason) from None
         except (BadQuery, ControllerUnavailable) as error:

@@ -128,6 +128,11 @@ class LimitLearner:
         """Return the servers' limits, or None while they are being requested."""
         return None if self.is_refreshing() else self._known
 
+    def assume(self, limits: Limits) -> None:
+        """Use the limits that another clerk has learned, unless our own are fresh."""
+        if self._loop.time() - self._learned_at >= FRESH_SECONDS:
+            self._adopt(limits)
+
     def _adopt(self, limits: Limits) -> None:
         self._known = limits
         for view in self._views:

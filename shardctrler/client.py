@@ -133,6 +133,18 @@ def no_result_text(has_replied: bool) -> str:
     return "no controller replied with a result" if has_replied else "no controller replied"
 
 
+def addresses_request(wait: float = 0.0, known_voters: Sequence[str] = ()) -> pb.ChangesRequest:
+    """A background request for the controllers' addresses. Its limit tells it from a command's request."""
+    return pb.ChangesRequest(since=NO_CHANGES, limit=1, wait_ms=int(wait * 1000), known_voters=known_voters)
+
+
+def is_addresses_request(request: pb.ChangesRequest) -> bool:
+    """Whether `addresses_request` has made this request, which then asks for nothing else."""
+    expected = addresses_request(known_voters=request.known_voters)
+    expected.wait_ms = request.wait_ms
+    return request == expected
+
+
 def _as_wait_ms(timeout: float) -> int:
     """The field has 32 bits, and a timeout may be infinite."""
     return int(min(timeout * 1000, (1 << 32) - 1))
@@ -301,6 +313,12 @@ class ControllerClient:
     def clock_ms(self) -> int:
         """The controllers' time, estimated from their last reply. It is 0 before the first reply."""
         return self._clock.now_ms()
+
+    def learn_from(self, other: ControllerClient) -> None:
+        """Take the cluster's id and clock from another client of this process, in place of a first reply."""
+        self.cluster = other.cluster
+        self._clock.observe(other.clock_ms)
+        self._leader.on_reply(other._leader.address)
 
     async def admin(self, request: pb.AdminRequest, timeout: float, *, awaits_replicas: bool = True) -> int:
         """Carry out an admin request exactly once. Returns the number of the resulting configuration.
@@ -484,8 +502,7 @@ class ControllerClient:
         """
         wait = 0.0
         while True:
-            known = self.address_list.voters
-            request = pb.ChangesRequest(since=NO_CHANGES, wait_ms=int(wait * 1000), known_voters=known)
+            request = addresses_request(wait, self.address_list.voters)
             try:
                 await self._changes(request, wait, CALL_SECONDS)
                 if needs_lookups(self._dialer, self.addresses):

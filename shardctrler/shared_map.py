@@ -18,6 +18,8 @@ class SharedMap:
 
     def __init__(self) -> None:
         self.config: Config | None = None  # Once it is set, it changes only in place.
+        # The client of the router that has loaded or refreshed the map last. It has the cluster's id and clock.
+        self.source: ControllerClient | None = None
         self._fetching = asyncio.Lock()
 
     async def update(self, controller: ControllerClient, timeout: float) -> Config:

@@ -99,10 +99,23 @@ class Router:
         assert self.config is None, "the router has already loaded its own map"
         self._map = shared
 
+    @property
+    def can_load_at_once(self) -> bool:
+        """Whether another router has loaded the shared map, so that `load` needs no controller."""
+        return self._map.source is not None
+
     async def load(self, timeout: float) -> None:
         """Load the first shard map. Raises ControllerUnavailable."""
-        await self._controller.changes(0, 0.0, timeout, limit=1)  # This fetches the cluster's id and clock.
-        self.config = await self._map.update(self._controller, timeout)
+        if self._map.source is None:
+            await self._controller.changes(0, 0.0, timeout, limit=1)  # This fetches the cluster's id and clock.
+            self.config = await self._map.update(self._controller, timeout)
+            self._map.source = self._controller
+        else:
+            # Like any cached map, this one may be stale until the refresh ends.
+            assert self._map.config is not None
+            self._controller.learn_from(self._map.source)
+            self.config = self._map.config
+            self.refresh()
         self._seen_num = self.config.num
         self._remember_addresses(self.config)
         self._timer = asyncio.get_running_loop().call_later(STALE_SECONDS, self._refresh_periodically)
@@ -395,6 +408,7 @@ class Router:
                 self._seen_num = self.config.num
                 self._remember_addresses(self.config)
                 self._drop_outdated_redirects(self.config)
+            self._map.source = self._controller
             self.error = None
         except Exception as error:  # Operations keep waiting, and report this error if they time out.
             self.error = error

@@ -9,7 +9,7 @@ docs/audit-reference.md is generated from the next two tables. A line has these 
                     it is only what the caller claims.
     address         The host and port from which the connection comes.
     listener        Where the event happened: `main` for the main port, `stream` or `grpc` for one of that
-                    port's two protocols, `page` for the web page, or `metrics`.
+                    port's two protocols, `page` for the web page, `metrics`, or a proxy's `http` or `redis`.
     what            What was attempted. Its form depends on the kind.
     allowed         Whether the attempt was permitted, as `true` or `false`.
     why             The reason for a rejection, or for a step of the nodes' planner. It is present if there is
@@ -37,7 +37,7 @@ These are the kinds:
     login refused   A login failed. `what` is as for `login`. A clerk or command with a wrong token closes the
                     connection itself, so its `why` is `it left without logging in`.
     denied          A caller lacked the permission for a call. `what` is the method, with the arguments of an
-                    admin request.
+                    admin request. At a proxy, it is the HTTP method and the route, or `command` for Redis.
     busy            A quota rejected a call. `what` is the method.
     admin           A request to change the cluster was permitted, although it may then have failed. `what` has
                     its arguments. The controllers also record each event of the nodes, such as a step of the
@@ -89,8 +89,9 @@ from google.protobuf.text_format import MessageToString
 from shardkv.access.payloads import parse
 from shardkv.access.repetitions import Line, Repetitions
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.client import is_addresses_request
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
-from shardkv.wire.security.auth import Origin
+from shardkv.wire.security.auth import Caller, Origin
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_with_aliases
 
@@ -407,6 +408,18 @@ def is_time_probe(method: str, payload: bytes) -> bool:
         return ctl.AdminRequest.FromString(payload).issued_ms == 0
     except DecodeError:
         return False
+
+
+def is_access_probe(caller: Caller, method: str, payload: bytes) -> bool:
+    """Whether a caller without a login asks only for the controllers' addresses.
+
+    A proxy finds out in this way whether it reaches the cluster, and whether access control is on. So a denial
+    is the expected reply, and is not recorded.
+    """
+    if method != "ctl.changes" or caller.name:
+        return False
+    request = parse(ctl.ChangesRequest, payload)
+    return request is not None and is_addresses_request(request)
 
 
 def describe(method: str, payload: bytes) -> str:

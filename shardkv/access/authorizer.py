@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.access.audit import ADMIN_CALLS, describe, describe_admin, is_time_probe
+from shardkv.access.audit import ADMIN_CALLS, describe, describe_admin, is_access_probe, is_time_probe
 from shardkv.access.callers import authenticate_token, user_of
 from shardkv.access.forwarding import admit_forwarded, forwarding_denial
 from shardkv.access.login_advice import login_advice
@@ -199,7 +199,9 @@ class AccessControl:
             return None
         if reason is USERS_NOT_LOADED:
             return reject(Code.RETRY, reason)
-        return reject(Code.DENIED, self._deny(caller, describe(method, payload), reason))
+        if not is_access_probe(caller, method, payload):
+            self._deny(caller, describe(method, payload), reason)
+        return reject(Code.DENIED, reason)
 
     def _denial(
         self, caller: Caller, method: str, permission: Permission, payload: bytes, listener: str

@@ -45,7 +45,6 @@ from shardkv.gateway.local_dialer import CertificateLogin
 from shardkv.gateway.logins import ANONYMOUS, MIN_LOGINS, LoginPool, SingleClient
 from shardkv.gateway.principal import NEEDS_TOKEN, PRINCIPAL, Principal
 from shardkv.gateway.snapshots import GatewaySnapshots
-from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import NO_SESSION, Limits
 from shardkv.wire.kv.transactions import Body
@@ -151,7 +150,6 @@ class Gateway:
         self.rng = rng or Random()
         self.forwarder = Forwarder(controllers, dialer_of, self.rng, max_logins)
         self.snapshots = GatewaySnapshots(self._snapshot_clerk)
-        self._map = SharedMap()  # Every user may see all that routing needs.
         self._pool = LoginPool(self._create_clerk, max_logins) if clerk is None else SingleClient(clerk)
         self._max_watching_logins = max_logins // 2  # The other clerks remain for transactions and snapshots.
         self._watches = Counter[Login]()  # The number of running watches per login.
@@ -255,7 +253,7 @@ class Gateway:
         clerk = AsyncShardClerk(self._controllers, limits=self.limits, dialer=dialer, rng=rng)
         core = ClerkInternals(clerk).clerk_core
         core.disable_write_order()
-        core.share_map(self._map)
+        core.share_map(self.forwarder.shard_map)  # Every user may see all that routing needs.
         return clerk
 
     @contextmanager

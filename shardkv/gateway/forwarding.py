@@ -20,6 +20,7 @@ from shardkv.gateway.logins import MIN_LOGINS, LoginPool
 from shardkv.gateway.principal import Principal
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import NO_GROUP
+from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable
 from shardkv.wire.kv.frames import REPLY, SectionStatus, unpack_sections
 from shardkv.wire.rpc.lookups import confirm_group
@@ -58,6 +59,7 @@ class Forwarder:
         self._controllers = controllers
         self._dialer_of = dialer_of
         self._rng = rng
+        self.shard_map = SharedMap()  # It may be replaced before the first call.
         self._logins = LoginPool(dialer_of, max_logins)
         self._loading: asyncio.Task[None] | None = None
         self._statuses: dict[int, tuple[float, asyncio.Task[Statuses]]] = {}  # With the time of the request.
@@ -72,7 +74,9 @@ class Forwarder:
 
     @cached_property
     def _router(self) -> Router:
-        return Router(ControllerClient(self._controllers, self._own_dialer, self._rng))
+        router = Router(ControllerClient(self._controllers, self._own_dialer, self._rng))
+        router.share_map(self.shard_map)
+        return router
 
     # ---- The shard map
 
