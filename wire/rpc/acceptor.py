@@ -31,7 +31,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from shardkv.wire.rpc.fairness import FairPool
-from shardkv.wire.rpc.tls_handshakes import HandshakeScheduler
+from shardkv.wire.rpc.tls_handshakes import OPTIONS as HANDSHAKE_OPTIONS
+from shardkv.wire.rpc.tls_handshakes import HandshakeOptions, HandshakeScheduler
 from shardkv.wire.security.auth import Audit, AuthState, NoAudit, certificate_id, common_name, serial_number
 from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.rejected_certificates import PresentedCertificate
@@ -496,6 +497,7 @@ class Acceptor:
         head_bytes: int = HEAD_BYTES,
         users: UserRules | None = None,
         divert: Diverter | None = None,
+        handshakes: HandshakeOptions = HANDSHAKE_OPTIONS,
     ) -> None:
         """`signatures` are the protocols that a connection without TLS may begin with.
 
@@ -518,8 +520,9 @@ class Acceptor:
         self._check_order: dict[Inbound, None] = {}
         self._listening = ListeningSockets(name, self._on_accept, self._drop_oldest, head_bytes)
         self._context: Callable[[], ssl.SSLContext] | None = None
+        self._handshake_options = handshakes
         self._handshakes: HandshakeScheduler[Inbound] = HandshakeScheduler(
-            self._begin_handshake, self._drop_handshake
+            self._begin_handshake, self._drop_handshake, options=handshakes
         )
         self._memory = MemoryBudget(lambda inbound: self.evict(inbound, "its buffers use too much memory"))
         self._check_timer: asyncio.TimerHandle | None = None
@@ -563,7 +566,10 @@ class Acceptor:
         self._context = context
         if context is None:
             self._handshakes = HandshakeScheduler(
-                self._begin_handshake, self._drop_handshake, OPTIONS.suspect_login_limit
+                self._begin_handshake,
+                self._drop_handshake,
+                OPTIONS.suspect_login_limit,
+                self._handshake_options,
             )
         await self._listening.open(host, port)
 
@@ -713,7 +719,7 @@ class Acceptor:
         self.on_closed(inbound)
 
     def _begin_handshake(self, inbound: Inbound) -> None:
-        inbound.owes_proof = self._context is not None
+        inbound.owes_proof = self._context is not None and self._handshake_options.expects_login
         self._begin(inbound, None if self._context is None else self._context())
 
     def _begin(self, inbound: Inbound, context: ssl.SSLContext | None) -> None:

@@ -47,9 +47,26 @@ class HandshakeOptions:
     max_per_tick: int = 4
     # While handshakes are queued, the scheduler runs at this interval.
     tick_seconds: float = 0.01
+    # Whether a handshake waits for the next tick even if the queue is empty. Without a rate limit, only this
+    # keeps the connections that arrive together from beginning in the same loop iteration.
+    always_queues: bool = False
+    # Whether a source becomes a suspect if its client completes no login after a TLS handshake.
+    expects_login: bool = True
 
 
 OPTIONS = HandshakeOptions()
+# A proxy has no Raft loop to protect, and its clients may all have a load balancer's address, whose health
+# checks never log in. So only the CPU limits its rate, and open connections are served between two ticks.
+PROXY_OPTIONS = HandshakeOptions(
+    handshakes_per_second=1_000_000,
+    suspects_per_second=50,
+    suspects_burst=100,
+    max_concurrent=1024,
+    max_per_tick=8,
+    tick_seconds=0.001,
+    always_queues=True,
+    expects_login=False,
+)
 
 
 class _Queue(Generic[T]):
@@ -79,16 +96,19 @@ class HandshakeScheduler(Generic[T]):
         self,
         begin: Callable[[T], None],
         drop: Callable[[T], None],
-        suspect_limit: tuple[float, float] = (OPTIONS.suspects_per_second, OPTIONS.suspects_burst),
+        suspect_limit: tuple[float, float] | None = None,
+        options: HandshakeOptions = OPTIONS,
     ) -> None:
+        self._options = options
+        suspect_limit = suspect_limit or (options.suspects_per_second, options.suspects_burst)
         self._begin, self._drop = begin, drop
         self._loop = asyncio.get_running_loop()
         now = self._loop.time()
-        self._trusted: _Queue[T] = _Queue(OPTIONS.handshakes_per_second, OPTIONS.burst, now)
-        self._new: _Queue[T] = _Queue(OPTIONS.handshakes_per_second, OPTIONS.burst, now)
+        self._trusted: _Queue[T] = _Queue(options.handshakes_per_second, options.burst, now)
+        self._new: _Queue[T] = _Queue(options.handshakes_per_second, options.burst, now)
         self._suspected: _Queue[T] = _Queue(*suspect_limit, now)
         self._queues = (self._trusted, self._new, self._suspected)
-        self._in_progress: FairPool[T] = FairPool(OPTIONS.max_concurrent)
+        self._in_progress: FairPool[T] = FairPool(options.max_concurrent)
         self._timer: asyncio.TimerHandle | None = None
         self.begun = 0
 
@@ -102,7 +122,11 @@ class HandshakeScheduler(Generic[T]):
 
     def add(self, item: T, source: str) -> None:
         self._queue_of(source).by_source.setdefault(source, {})[item] = None
-        if self._timer is None:
+        if self._timer is not None:
+            return
+        if self._options.always_queues:
+            self._timer = self._loop.call_later(0, self._tick)
+        else:
             self._tick()
 
     def remove(self, item: T, source: str) -> None:
@@ -138,7 +162,7 @@ class HandshakeScheduler(Generic[T]):
     def _remember(self, source: str, queue: _Queue[T]) -> None:
         if source not in queue.sources:
             self._move(source, queue)
-            if len(queue.sources) > OPTIONS.max_remembered:
+            if len(queue.sources) > self._options.max_remembered:
                 self._move(next(iter(queue.sources)), self._new)
         else:
             queue.sources.move_to_end(source)
@@ -156,7 +180,7 @@ class HandshakeScheduler(Generic[T]):
         """Begin as many handshakes as the limits allow, and schedule the next tick if some still wait."""
         self._timer = None
         now = self._loop.time()
-        for _ in range(OPTIONS.max_per_tick):
+        for _ in range(self._options.max_per_tick):
             found = next(filter(None, (queue.next(now) for queue in self._queues)), None)
             if found is None:
                 break
@@ -167,7 +191,7 @@ class HandshakeScheduler(Generic[T]):
                 self._drop(slowest)
             self._begin(found[0])
         if any(queue.by_source for queue in self._queues):
-            self._timer = self._loop.call_later(OPTIONS.tick_seconds, self._tick)
+            self._timer = self._loop.call_later(self._options.tick_seconds, self._tick)
 
     def close(self) -> None:
         if self._timer is not None:
