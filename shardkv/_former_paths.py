@@ -134,6 +134,7 @@ MOVED = {
     "process.users": "process.serving.user_sources",
     "process.users_wait": "process.cluster_wide.users_wait",
     "process.wiring": "process.serving.wiring",
+    "resp.tls_files": "proxy.tls_files",
     "wire.auth": "wire.security.auth",
     "wire.frames": "wire.kv.frames",
     "wire.tls": "wire.security.tls",
@@ -161,6 +162,7 @@ MOVED_NAMES = {
     "cli.commands.admin.wait_option": "cli.commands.change_map",
     "cli.commands.admin.wait_timeout_option": "cli.commands.change_map",
     "cli.restore_options.describe_newer_archive": "admin.backups",
+    "observe.exporting.metrics.certificate_metrics": "observe.exporting.certificates",
     "shardctrler.balance.view.format_mib": "wire.util.text",
 }
 

@@ -12,6 +12,7 @@ import re
 from pathlib import Path
 
 import pytest
+from prometheus_client import generate_latest
 
 from docs.reference.metrics import Metric, declared_metrics
 from shardkv.access.audit import BURST, AuditLog
@@ -60,7 +61,7 @@ def test_every_recorded_label_is_listed() -> None:
 
 
 def test_every_metric_of_the_http_proxy_is_listed_with_its_type() -> None:
-    body, _ = ProxyMetrics(connections=[], turned_away={}).render(accept="")
+    body = generate_latest(ProxyMetrics(connections=[], turned_away={}))
     served = dict(re.findall(r"^# TYPE (\w+) (\w+)$", body.decode(), re.MULTILINE))
     assert "shardkv_http_requests_total" in served
     listed = listed_metrics()

@@ -13,5 +13,5 @@ Begin with `proxy.py`. A request passes the first two files, one of the three wi
 All these routes call that service, so this package has no rule about permissions, quotas or retries.
 `sliced_response.py` writes its large replies and its streams.
 `errors.py` turns its errors into responses, `metrics.py` counts the requests, and `openapi.json` describes the
-API. The listener and the check of logins are those of the Redis proxy (`shardkv/resp/proxy.py`).
+API. The listener and the check of logins are in `shardkv/proxy/`.
 """

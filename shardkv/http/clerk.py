@@ -1,6 +1,6 @@
 """The HTTP proxy's clerk for one login, with the gRPC service `KV` that acts for that login.
 
-The proxy has no login of its own, so nothing is shared between logins, not even the shard map. The removal of a
+The proxy has no login of its own, so each clerk refreshes the shared shard map by itself. The removal of a
 user therefore affects no other user.
 """
 
@@ -24,9 +24,10 @@ from shardkv.gateway.principal import PRINCIPAL
 from shardkv.gateway.service import KVService
 from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
 from shardkv.http.replace import replace_value
-from shardkv.resp.clerk import ProxyClerk
+from shardkv.proxy.clerk import LoginClerk
+from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
-from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, FIRST_KEY, GET, IF_VERSION, PUT, TTL, WITH_TTL
+from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, GET, IF_VERSION, PUT, TTL, WITH_TTL
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.util.read_meter import READ_METER
@@ -34,7 +35,7 @@ from shardkv.wire.util.read_meter import READ_METER
 KINDS_WITH_TTL_OR_CONDITION = (WITH_TTL, EXPIRE, IF_VERSION, CAS_OP)
 
 
-class HttpClerk(ProxyClerk):
+class HttpClerk(LoginClerk):
     """A clerk whose `service` shares its connections, which count toward the user's quota."""
 
     def __init__(
@@ -49,9 +50,9 @@ class HttpClerk(ProxyClerk):
         )
         self.service = ProxyService(self._gateway, internals)
 
-    def prefetch_map(self) -> None:
-        """Let the service load its shard map now, so that its first call does not need the controllers."""
-        self._gateway.forwarder.locate(FIRST_KEY)
+    def share_map(self, shared: SharedMap) -> None:
+        super().share_map(shared)
+        self._gateway.forwarder.shard_map = shared
 
     def watch(self, *arguments: Any, **options: Any) -> AsyncWatch[Any]:
         """Begin a watch whose unconsumed events count toward the current request's memory."""

@@ -7,10 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sized
 from itertools import accumulate
 
-from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-from prometheus_client.exposition import choose_encoder
-from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
 from shardkv.wire.calls import BUCKETS
@@ -26,9 +23,6 @@ class ProxyMetrics(Collector):
         self._requests = Counter[tuple[str, int]]()
         self._buckets = defaultdict[str, list[int]](lambda: [0] * (len(BUCKETS) + 1))
         self._seconds = defaultdict[str, float](float)
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-        ProcessCollector(registry=self._registry)
 
     def record(self, route: str, status: int, seconds: float | None) -> None:
         """Count a request that has ended. A watch has no meaningful duration."""
@@ -36,11 +30,6 @@ class ProxyMetrics(Collector):
         if seconds is not None:
             self._buckets[route][bisect_left(BUCKETS, seconds)] += 1
             self._seconds[route] += seconds
-
-    def render(self, accept: str) -> tuple[bytes, str]:
-        """The body and the content type for a request with this Accept header."""
-        encode, content_type = choose_encoder(accept)
-        return encode(self._registry), content_type
 
     def collect(self) -> Iterator[Metric]:
         requests = CounterMetricFamily(

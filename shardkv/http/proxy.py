@@ -1,6 +1,6 @@
 """The server of the HTTP proxy: it admits each request, and passes it to its route.
 
-The listener, TLS and the check of logins are those of the Redis proxy. The limits of open calls, and their end
+The listener, TLS and the check of logins are in `shardkv/proxy/`. The limits of open calls, and their end
 when the process stops, are those of gRPC.
 """
 
@@ -31,17 +31,18 @@ from shardkv.http.keys import KEYS_PATH, serve_key
 from shardkv.http.metrics import ProxyMetrics
 from shardkv.http.ranges import serve_ls, serve_scan, serve_watch
 from shardkv.http.targets import Query
-from shardkv.resp.clerk import ProxyClerk
-from shardkv.resp.proxy import Proxy
-from shardkv.web.server import is_our_host
-from shardkv.wire.calls import WRONG_LOGIN
+from shardkv.proxy.logins import NotVerified
+from shardkv.proxy.monitoring import STOPPING
+from shardkv.proxy.server import Proxy
+from shardkv.wire.calls import WRONG_LOGIN, Dialer
 from shardkv.wire.rpc.acceptor import Acceptor, Inbound
-from shardkv.wire.security.auth import AuthState, Login
+from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
+from shardkv.wire.security.auth import Audit, AuthState, Login
 from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.util.address import is_our_host
 
 log = logging.getLogger(__name__)
 
-PROBE_KEY = b"http"  # A login check reads this key while the controllers are down. Any key would do.
 CACHED_HOSTS = 64  # Parsing a Host header costs as much as a tenth of a request, so the results are cached.
 LAST_RESPONSE_SECONDS = 1.0  # Open requests fail this long before draining ends, so that their errors arrive.
 CLIENT_CLOSED = 499  # nginx's status for a request whose client has gone.
@@ -67,7 +68,7 @@ class Route(NamedTuple):
 KEY_ROUTE = Route("kv", serve_key, ("GET", "HEAD", "PUT", "DELETE"))
 
 
-class HttpProxy(Proxy):
+class HttpProxy(Proxy[HttpClerk]):
     """Listens for HTTP clients, and serves their requests with their own logins."""
 
     def __init__(
@@ -76,15 +77,17 @@ class HttpProxy(Proxy):
         timeout: float,
         host_names: Collection[str] = (),
         certificates: TlsFiles | None = None,
+        audit: Audit | None = None,
     ) -> None:
         """`timeout` is in seconds per request. `host_names` are accepted besides IP addresses and localhost."""
-        super().__init__(controllers, timeout, certificates, PROBE_KEY)
+        super().__init__(controllers, timeout, certificates, audit)
         self.connections: set[Connection] = set()
         self._server = web.Server(self._handle, handler_cancellation=True)
         self._is_our_host = lru_cache(CACHED_HOSTS)(partial(is_our_host, host_names=host_names))
         # Each watch has a connection. They must leave some for other requests, or those would evict them.
         self._calls = OpenCalls(streams_per_owner=min(self.max_clients // 2, CALL_LIMITS.calls_per_owner))
         self._metrics = ProxyMetrics(self.connections, self._acceptor.turned_away)
+        self.monitoring.registry.register(self._metrics)
         self._openapi = files("shardkv.http").joinpath("openapi.json").read_bytes()
         self._drain_deadline = inf
         self.routes = {
@@ -94,6 +97,7 @@ class HttpProxy(Proxy):
             "/v1/watch": Route("watch", serve_watch, is_stream=True),
             "/v1/openapi.json": Route("openapi", self._serve_openapi, needs_login=False),
             "/health": Route("health", self._serve_health, ("GET", "HEAD"), needs_login=False),
+            "/ready": Route("ready", self._serve_ready, ("GET", "HEAD"), needs_login=False),
             "/metrics": Route("metrics", self._serve_metrics, calls_groups=False),
         }
         for descriptor in SERVICE.methods:
@@ -103,17 +107,19 @@ class HttpProxy(Proxy):
             )
             self.routes[SERVICE_PATH + descriptor.name] = route
 
-    def _create_acceptor(self, unauthenticated: int, clients: int) -> Acceptor:
+    def _create_acceptor(self, unauthenticated: int, clients: int, audit: Audit) -> Acceptor:
         return Acceptor(
             "http",
             lambda inbound: Connection(self, self._server, inbound),
             unauthenticated=unauthenticated,
             clients=clients,
             idle_seconds=LIMITS.idle_seconds,
+            audit=audit,
+            handshakes=PROXY_OPTIONS,
         )
 
-    def _create_clerk(self, login: Login | None) -> HttpClerk:
-        return HttpClerk(self._controllers, self._timeout, self._create_dialer(login))
+    def _create_clerk(self, dialer: Dialer) -> HttpClerk:
+        return HttpClerk(self._controllers, self._timeout, dialer)
 
     def evict(self, inbound: Inbound, reason: str) -> None:
         self._acceptor.evict(inbound, reason)
@@ -125,6 +131,7 @@ class HttpProxy(Proxy):
     async def close(self) -> None:
         """Finish the open requests and end the watches, for at most `DRAIN_SECONDS`, and then close."""
         self._drain_deadline = self._loop.time() + DRAIN_SECONDS
+        self.monitoring.is_stopping = True
         self._acceptor.stop_accepting()
         self._calls.begin_stop()
         interruption = self._loop.call_later(DRAIN_SECONDS - LAST_RESPONSE_SECONDS, self._interrupt_requests)
@@ -189,6 +196,14 @@ class HttpProxy(Proxy):
             return await route.serve(exchange)
         exchange.read_timeout()
         PRINCIPAL.set(await self._authenticate(exchange, route))
+        try:
+            return await self._serve_user(exchange, route)
+        except CallFailed as error:
+            if error.code is ErrorCode.DENIED:
+                await self._on_denied(exchange, route, str(error))
+            raise
+
+    async def _serve_user(self, exchange: Exchange, route: Route) -> Any:
         exchange.open_call = self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
         if not route.is_stream:
             return await route.serve(exchange)
@@ -212,55 +227,69 @@ class HttpProxy(Proxy):
         if "Origin" in headers or headers.get("Sec-Fetch-Site", "none") != "none":
             raise CallFailed(ErrorCode.DENIED, "web pages may not use this proxy")
         host = headers.get("Host")
-        if host is not None and self._certificates is None and not self._is_our_host(host):
+        if host is not None and not self._serves_tls and not self._is_our_host(host):
             text = f"the proxy is not served for the host {host[:100]!r}: start it with --allow-host NAME"
             raise CallFailed(ErrorCode.DENIED, text)
 
+    # ---- Logins
+
     async def _authenticate(self, exchange: Exchange, route: Route) -> Principal:
-        """Verify the request's login, unless the connection's last request had the same. Raises CallFailed."""
+        """Give the connection the session of the request's login. Raises CallFailed."""
         connection = exchange.connection
         authorization = exchange.headers.getall("Authorization", [])
         session = connection.session
-        if route.calls_groups and session is not None and session.authorization == authorization:
-            return session.principal
-        login = _login_of(authorization)
-        # If no group checks the login again, a caller must not be able to skip its check with a short timeout.
-        may_assume = route.calls_groups or exchange.requested_timeout is None
-        with exchange.waiting():
-            clerk = await self._log_in_within(login, min(exchange.timeout, self._timeout), may_assume)
-        assert isinstance(clerk, HttpClerk)
-        clerk.prefetch_map()
-        user = "" if login is None else login.name
+        if session is not None and session.authorization == authorization:
+            if route.calls_groups and not session.clerk.is_rejected:
+                return session.principal
+        try:
+            login = _login_of(authorization)
+        except CallFailed:
+            self.audit.on_wrong_login(connection.inbound, "")
+            raise
+        clerk = self._logins.acquire_verified(login) if route.calls_groups else None
+        if clerk is None:
+            clerk = await self._log_in(exchange, route, login)
+        user = clerk.verified_user
         principal = Principal(user, login, recheck=self._calls.check_not_overdue)
         connection.set_session(Session(authorization, principal, clerk))
         connection.inbound.set_auth_state(AuthState.KNOWN, user)
+        self.audit.on_login(connection.inbound, user)
         return principal
 
-    async def _log_in_within(self, login: Login | None, seconds: float, may_assume: bool) -> ProxyClerk:
-        """The clerk of a valid login, which the caller must release. Raises CallFailed.
-
-        With `may_assume`, a login that was valid before is accepted if its check takes half of the time. So its
-        requests are served while the controllers are silent.
-        """
-        is_known = may_assume and self.was_verified(login)
+    async def _log_in(self, exchange: Exchange, route: Route, login: Login | None) -> HttpClerk:
+        """Check a login, and return its clerk, which the caller must release. Raises CallFailed."""
         try:
-            async with asyncio.timeout(seconds / 2 if is_known else seconds):
-                return await self._verify(login)
-        except TimeoutError:
-            if is_known and self.was_verified(login):  # Another request's check may have failed meanwhile.
-                return self.acquire_clerk(login)
-            text = f"neither the controllers nor a group have verified the login within {seconds:g} s"
-            raise CallFailed(ErrorCode.LATE, text) from None
-
-    async def _verify(self, login: Login | None) -> ProxyClerk:
-        if login is None:
-            if not await self.allows_anonymous():
-                raise unauthenticated(NO_LOGIN)
-            return self.acquire_clerk(None)
-        clerk = await self.log_in(login.name.encode(), login.token.encode())
+            with exchange.waiting():
+                clerk = await self._logins.log_in(login, exchange.timeout)
+        except NotVerified as error:
+            raise CallFailed(ErrorCode.LATE, str(error)) from None
         if clerk is None:
-            raise unauthenticated(WRONG_LOGIN)
+            raise self._reject_login(exchange, route, login)
+        if clerk.needs_check and not route.calls_groups:
+            self.release_clerk(clerk)
+            raise CallFailed(ErrorCode.LATE, "no server has confirmed that the login is still valid: try again")
         return clerk
+
+    async def _on_denied(self, exchange: Exchange, route: Route, reason: str) -> None:
+        """Record a group's denial. Raises CallFailed if its cause is that the login is no longer valid."""
+        clerk = exchange.clerk
+        clerk.on_denied(reason)
+        if clerk.needs_check:
+            await self._logins.recheck(clerk.acts_for, exchange.timeout)
+        if clerk.is_rejected:
+            raise self._reject_login(exchange, route, clerk.acts_for)
+        self._audit_denial(exchange, route, clerk.verified_user, reason)
+
+    def _reject_login(self, exchange: Exchange, route: Route, login: Login | None) -> CallFailed:
+        """Record a missing or wrong login, and return its error."""
+        if login is None:
+            self._audit_denial(exchange, route, "", NO_LOGIN)
+            return unauthenticated(NO_LOGIN)
+        self.audit.on_wrong_login(exchange.connection.inbound, login.name)
+        return unauthenticated(WRONG_LOGIN)
+
+    def _audit_denial(self, exchange: Exchange, route: Route, user: str, reason: str) -> None:
+        self.audit.on_denied(exchange.connection.inbound, user, f"{exchange.method} {route.name}", reason)
 
     # ---- The proxy's own routes
 
@@ -268,12 +297,18 @@ class HttpProxy(Proxy):
         """It does not depend on the cluster, whose outage must not make a supervisor restart every proxy."""
         Query(exchange.query)
         if self._is_draining:
-            raise CallFailed(ErrorCode.LATE, "this proxy is stopping: use another one")
+            raise CallFailed(ErrorCode.LATE, STOPPING)
+        return response(200, json_line({"ok": True}))
+
+    async def _serve_ready(self, exchange: Exchange) -> Any:
+        Query(exchange.query)
+        if reason := await self.monitoring.unready_reason():
+            raise CallFailed(ErrorCode.LATE, reason)
         return response(200, json_line({"ok": True}))
 
     async def _serve_metrics(self, exchange: Exchange) -> Any:
         Query(exchange.query)
-        return response(200, *self._metrics.render(exchange.headers.get("Accept", "")))
+        return response(200, *await self.monitoring.render(exchange.headers.get("Accept", "")))
 
     async def _serve_openapi(self, exchange: Exchange) -> Any:
         Query(exchange.query)

@@ -1,7 +1,7 @@
 """The Redis proxy: it speaks RESP, the Redis protocol, so that programs written for Redis can use a cluster.
 
 Begin with `connection.py`, which runs the commands of one client in order. `run.py` starts the process, and
-`proxy.py` accepts the clients, with the TLS files of `tls_files.py`. A command passes these files in order:
+`proxy.py` accepts the clients, both with `shardkv/proxy/`. A command passes these files in order:
 
     parser.py       parses it from the client's bytes
     session.py      checks the client's login, and executes commands on the connection itself, such as AUTH
@@ -19,5 +19,9 @@ Several commands may run together:
 
 `info.py` builds the reply to INFO.
 """
+
+from shardkv._former_paths import forward_former_paths
+
+forward_former_paths(__name__)
 
 PREFIX = "redis/"  # The default prefix of all keys. The number of the database follows it.

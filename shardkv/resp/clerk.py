@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
 from typing import Any, assert_never, cast
 
 from shardkv.client.errors import (
@@ -22,13 +21,14 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     reason_of,
 )
-from shardkv.client.internal import ClerkInternals, InterceptingClerk
+from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, InSeveralGroups, Operation, Waiter
 from shardkv.client.requests import Request, check_key, check_value
 from shardkv.client.snapshots.calls import SnapshotsUnsupported
 from shardkv.client.snapshots.handle import ranges_of_keys
 from shardkv.client.transactions import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
+from shardkv.proxy.clerk import LoginClerk
 from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.dispatch import Work
 from shardkv.resp.read_budget import Read, ReadBatch, ReadBudget, saw_one_instant
@@ -66,10 +66,8 @@ ARGUMENT_OVERHEAD_BYTES = 64  # An upper bound on the bytes that a TTL and other
 DELETE_ATTEMPTS = 5  # After this many conflicts, a DEL of several keys replies with an approximate count.
 
 
-class ProxyClerk(InterceptingClerk):
+class ProxyClerk(LoginClerk):
     """A clerk that executes Redis commands, each with as few round trips as its kind of work allows."""
-
-    verified_at = -inf  # When the cluster last accepted its login.
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -124,10 +122,6 @@ class ProxyClerk(InterceptingClerk):
                 assert_never(work)
         (reply,) = await self.atomically([work], ()) or [None]
         return reply
-
-    async def check_login(self, timeout: float) -> None:
-        """Make a call that every user may make. Raises AccessDenied, BadQuery, ControllerUnavailable."""
-        await self._internals.clerk_core.ping_controllers(timeout)
 
     def locate(self, key: bytes) -> tuple[int, int]:
         """The shard and the group of a key, according to the clerk's cached map."""

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Coroutine
 from typing import Any
 
-from shardkv.client.errors import OutcomeUnknown, ShardKVError
+from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.dispatch import COMMANDS, work_of
 from shardkv.resp.parser import Command, Parser, ProtocolError
@@ -25,7 +25,6 @@ from shardkv.resp.replies import CommandError, encode, error_reply
 from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
 from shardkv.resp.work import Step, value_or_nil
 from shardkv.wire.rpc.acceptor import Inbound
-from shardkv.wire.security.auth import AuthState
 from shardkv.wire.util.text import format_mib
 
 READ_AHEAD_BYTES = 1 << 20  # The connection stops reading when so many bytes of commands wait for the cluster.
@@ -45,7 +44,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, proxy: SessionHost, inbound: Inbound, number: int) -> None:
         self._inbound, self._statistics = inbound, proxy.statistics
-        self._session = Session(proxy, number, self._logged_in)
+        self._session = Session(proxy, number, inbound)
         self._loop = asyncio.get_running_loop()
         self._transport: Any = None
         self._parser = Parser()
@@ -101,9 +100,6 @@ class Connection(asyncio.Protocol):
         self._statistics.connected_clients -= 1
         self._session.log_out()
         self._inbound.on_closed()
-
-    def _logged_in(self, user: str) -> None:
-        self._inbound.set_auth_state(AuthState.KNOWN, user)
 
     # ---- The main loop
 
@@ -217,6 +213,8 @@ class Connection(asyncio.Protocol):
                 self._spawn(self._continue(self._run))
             return
         session = self._session
+        if session.clerk is not None and session.clerk.is_rejected:
+            session.log_out()
         name = self._commands[0][0].upper()
         if name in HTTP_WORDS:
             self._commands.clear()
@@ -319,6 +317,8 @@ class Connection(asyncio.Protocol):
         elif isinstance(outcome, Exception):
             assert isinstance(outcome, ShardKVError)
             self._is_behind_unknown |= isinstance(outcome, OutcomeUnknown)
+            if isinstance(outcome, PermissionDenied):
+                self._session.on_denied(str(outcome))
             outcome = error_reply(outcome, self._session.has_login)
         self._statistics.commands += 1
         self._replies.append(encode(outcome, self._session.version))

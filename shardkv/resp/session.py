@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from shardkv.proxy.audit import CallerAudit
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix, select
 from shardkv.resp.commands.expiration import current_time
@@ -21,13 +22,14 @@ from shardkv.resp.parser import Command
 from shardkv.resp.replies import OK, PONG, SYNTAX_ERROR, CommandError, Reply, SimpleString, verbatim
 from shardkv.wire.kv.frames import parse_number
 from shardkv.wire.kv.transactions import MAX_KEYS
-from shardkv.wire.security.auth import Login
+from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.security.auth import AuthState, Login
 
 DEFAULT_USER = b"default"  # Clients send this user name if they were given only a password.
 MAX_WATCHED = MAX_KEYS
 # These commands run at once even after MULTI. All others are queued until EXEC.
 AFTER_MULTI = frozenset((b"MULTI", b"EXEC", b"DISCARD", b"WATCH", b"RESET", b"QUIT"))
-# These commands do not test whether the cluster admits anonymous clients, because a failed test is audited.
+# These commands do not test whether the cluster admits anonymous clients, because a login may follow.
 BEFORE_LOGIN = frozenset((b"AUTH", b"HELLO", b"QUIT", b"CLIENT"))
 NO_LOGIN = "NOAUTH Authentication required."
 
@@ -36,6 +38,7 @@ class SessionHost(Protocol):
     """The interface of the proxy (`proxy.py`) that sessions use."""
 
     statistics: Statistics
+    audit: CallerAudit
 
     def prefix_of(self, database: int) -> KeyPrefix: ...
 
@@ -51,9 +54,8 @@ class SessionHost(Protocol):
 class Session:
     """The state of one connection. `number` is the id that CLIENT ID returns."""
 
-    def __init__(self, proxy: SessionHost, number: int, on_login: Callable[[str], object]) -> None:
-        """`on_login` is called with the user's name, which is empty for an anonymous client."""
-        self._proxy, self._number, self._on_login = proxy, number, on_login
+    def __init__(self, proxy: SessionHost, number: int, inbound: Inbound) -> None:
+        self._proxy, self._number, self._inbound = proxy, number, inbound
         self.clerk: ProxyClerk | None = None
         self.version = 2  # The version of RESP.
         self.prefix = proxy.prefix_of(0)
@@ -84,7 +86,16 @@ class Session:
     def _use(self, clerk: ProxyClerk, user: str) -> None:
         self.log_out()
         self.clerk, self.has_login = clerk, bool(user)
-        self._on_login(user)
+        self._inbound.set_auth_state(AuthState.KNOWN, clerk.verified_user)
+        self._proxy.audit.on_login(self._inbound, clerk.verified_user)
+
+    def on_denied(self, reason: str) -> None:
+        """Record that a command was denied."""
+        user = ""
+        if self.clerk is not None:
+            self.clerk.on_denied(reason)
+            user = self.clerk.verified_user
+        self._proxy.audit.on_denied(self._inbound, user, "command", reason)
 
     def log_out(self) -> None:
         if self.clerk is not None:
@@ -160,6 +171,7 @@ class Session:
             name, _, token = token.rpartition(b":")
         clerk = await self._proxy.log_in(name, token)
         if clerk is None:
+            self._proxy.audit.on_wrong_login(self._inbound, name.decode(errors="replace"))
             # Close the connection, so that each guess needs a new one, which the acceptor can throttle.
             self.is_over = self.has_failed_login = True
             await self.try_anonymous()
@@ -235,6 +247,7 @@ class Session:
     def _require_clerk(self) -> ProxyClerk:
         """The client's clerk. Raises CommandError if a login is required."""
         if self.clerk is None:
+            self.on_denied(NO_LOGIN)
             raise CommandError(NO_LOGIN)
         return self.clerk
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import ipaddress
 import logging
 import ssl
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -38,6 +37,7 @@ from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
+from shardkv.wire.util.address import is_our_host
 from shardkv.wire.util.steps import Steps, run_in_steps
 
 log = logging.getLogger(__name__)
@@ -430,17 +430,3 @@ def check_origin(method: str, headers: Mapping[str, str], host_names: Collection
     if headers.get("Sec-Fetch-Site") == "cross-site" and headers.get("Sec-Fetch-Mode") != "navigate":
         return Rejection(403, "cross-site requests are rejected")
     return None
-
-
-def is_our_host(host: str, host_names: Collection[str]) -> bool:
-    """Whether a Host header has an IP address, localhost or one of `host_names`, which no site can rebind."""
-    if host.startswith("["):  # An IPv6 address is in brackets, because it has colons itself.
-        name, _, _ = host.removeprefix("[").partition("]")
-    else:
-        name, _, _ = host.partition(":")
-    name = name.lower().rstrip(".")
-    try:
-        ipaddress.ip_address(name)
-        return True
-    except ValueError:
-        return name == "localhost" or name in {item.lower() for item in host_names}

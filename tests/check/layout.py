@@ -29,8 +29,9 @@ LAYERS: dict[str, set[str]] = {
     "gateway": {"state", "server", "access"},
     "process": {"storage", "state", "server", "access", "observe", "web", "gateway"},
     "node": {"access", "observe", "process"},
-    "resp": set(),
-    "http": {"access", "web", "gateway", "resp"},
+    "proxy": {"access", "observe"},
+    "resp": {"proxy"},
+    "http": {"access", "gateway", "proxy"},
     "celery": set(),
     "load": set(),
     "interchange": set(),
@@ -43,6 +44,7 @@ LAYERS: dict[str, set[str]] = {
         "observe",
         "process",
         "node",
+        "proxy",
         "resp",
         "http",
         "load",
@@ -77,6 +79,7 @@ CLIENTS = (
     "shardkv/backup/",
     "shardkv/gateway/",
     "shardkv/http/",
+    "shardkv/proxy/",
     "shardkv/resp/",
     *sorted(OUTSIDE_LAYERS),
     "bench/",
@@ -224,6 +227,7 @@ ALLOWED_IMPORTERS = {
         "shardkv/http/metrics.py",
         "shardkv/observe/",
         "shardkv/process/cluster_wide/problem_metrics.py",
+        "shardkv/proxy/monitoring.py",
     ),
     "psutil": ("wire/util/platform.py",),
     "pydantic": ("client/typed_json.py",),
@@ -240,13 +244,13 @@ ALLOWED_IMPORTERS = {
         "client/_sync/driver.py",
         "shardkv/load/workers.py",
         "shardkv/process/serving/run.py",
-        "shardkv/resp/run.py",
+        "shardkv/proxy/run.py",
         "bench/",
     ),
 }
 
 # These files must not even inherit private names: they use `client/internal.py`.
-USE_CLERK_INTERNALS = ("shardkv/gateway/", "shardkv/resp/clerk.py")
+USE_CLERK_INTERNALS = ("shardkv/gateway/", "shardkv/proxy/clerk.py", "shardkv/resp/clerk.py")
 # These files may import dynamically, because they load clients, commands or moved modules lazily.
 DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
 # These files format errors for people, so they may use class names. Between processes, an error is a code.

@@ -527,7 +527,7 @@ async def open_http_proxy(site, user, codec):
     def dialer(login, **_):
         return AuthorizingDialer(site, login.name if login else "stranger")
 
-    with patch("shardkv.resp.proxy.TcpDialer", dialer):
+    with patch("shardkv.proxy.server.TcpDialer", dialer):
         proxy = HttpProxy(["c:1"], 5)
         await proxy.open("127.0.0.1", 0)
         try:

@@ -311,6 +311,7 @@ def test_the_openapi_document_has_the_plain_routes(http):
 
     served = {path: {*route.methods} for path, route in asyncio.run(routes()).items() if CONNECT not in path}
     served["/health"].remove("HEAD")
+    served["/ready"].remove("HEAD")
     paths = http("GET", "/v1/openapi.json").json["paths"]
     assert served == {
         path.removesuffix("{key}"): {name.upper() for name in item} - {"PARAMETERS"}
@@ -354,7 +355,7 @@ def test_watches_slow_senders_and_slow_readers_are_limited(cluster, http, monkey
     limits = replace(connection.LIMITS, body_seconds=0.1, unread_seconds=0.1)
     monkeypatch.setattr(connection, "LIMITS", limits)
     monkeypatch.setattr(exchange, "LIMITS", limits)
-    monkeypatch.setattr("shardkv.resp.proxy.resource.getrlimit", lambda _: (16, 16))
+    monkeypatch.setattr("resource.getrlimit", lambda _: (16, 16))
     http("PUT", "/v1/kv/unread", bytes(MIB))
 
     async def scenario():
@@ -452,8 +453,8 @@ def test_users_get_their_rights_and_quotas(cluster, http):
                 404,
             ]
             cluster.run("admin", "user", "remove", "gone")
-            until(lambda: status_of(gone, "/v1/kv/absent") == 403)
-            assert status_of(gone, "/v1/scan") == 403
+            until(lambda: status_of(gone, "/v1/kv/absent") == 401)
+            assert status_of(gone, "/v1/scan") == 401
             until(lambda: status_of(gone, "/metrics") == 401)
         assert app("GET", "/v1/ls?prefix=app/&limit=2").json == ["app/1", "app/2"]
 

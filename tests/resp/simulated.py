@@ -4,11 +4,13 @@ import asyncio
 import io
 from random import Random
 
+from shardkv.proxy.audit import CallerAudit
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix
 from shardkv.resp.connection import Connection
 from shardkv.resp.info import Statistics
 from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.security.auth import NoAudit
 from tests.resp.raw_client import encode_commands, read_reply
 from tests.sim.environment.network import SimDialer
 
@@ -20,6 +22,7 @@ class SimulatedProxy:
         dialer = SimDialer(world.network, f"proxy-{world.rng.getrandbits(32)}:1")
         self.clerk = ProxyClerk(world.controllers, 60.0, dialer=dialer, rng=Random(world.rng.random()))
         self.statistics = Statistics()
+        self.audit = CallerAudit(NoAudit(), "redis")
         world.clerks.append(self.clerk)
 
     def prefix_of(self, database):

@@ -60,7 +60,7 @@ def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(timeou
     @in_world(groups=(1,), replicas=1, controllers=1)
     async def scenario(world):
         world.kill(world.of(0)[0])
-        monkeypatch.setattr("shardkv.resp.proxy.TcpDialer", lambda **_: SimDialer(world.network, "proxy:1"))
+        monkeypatch.setattr("shardkv.proxy.server.TcpDialer", lambda **_: SimDialer(world.network, "proxy:1"))
         proxy, clock = RedisProxy(world.controllers, timeout), asyncio.get_running_loop().time
         began = clock()
         await proxy.log_in(b"ada", b"token")
@@ -84,8 +84,8 @@ def test_a_login_takes_at_most_the_timeout_while_the_controllers_are_down(timeou
     ],
 )
 def test_no_command_runs_with_the_previous_login_after_a_malformed_one(login, monkeypatch):
-    async def is_login_valid(proxy, login):
-        return login is not None
+    async def admit(proxy, login):
+        return login and proxy.acquire_clerk(login)
 
     async def scenario():
         proxy = RedisProxy(["127.0.0.1:1"], 1.0)
@@ -97,7 +97,7 @@ def test_no_command_runs_with_the_previous_login_after_a_malformed_one(login, mo
         await proxy.close()
         assert [reply.split()[0] for reply in replies] == [b"+OK", b"-WRONGPASS"]
 
-    monkeypatch.setattr(RedisProxy, "_is_login_valid", is_login_valid)
+    monkeypatch.setattr(RedisProxy, "_admit", admit)
     asyncio.run(scenario())
 
 
@@ -173,5 +173,4 @@ def test_correct_logins_are_not_audited_as_denied():
             assert time.monotonic() < deadline
             time.sleep(0.1)
         assert not [line for line in denials() if '"app"' in line and "write" not in line]
-        # The others are the write, and the proxy's own anonymous watch of the controllers.
-        assert len(denials()) <= 3
+        assert all('"app"' in line for line in denials())

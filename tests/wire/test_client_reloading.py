@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
+from shardkv.proxy.tls_files import ProxyTlsFiles
 from shardkv.resp.proxy import RedisProxy
-from shardkv.resp.tls_files import ProxyTlsFiles
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, HandshakeFailed, certificate_fault
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security import client_contexts, reloading

@@ -4,7 +4,7 @@ import asyncio
 import time
 from contextlib import suppress
 
-from shardkv.observe.exporting.metrics import certificate_metrics
+from shardkv.observe.exporting.certificates import certificate_metrics
 from shardkv.observe.symptoms.tls_problems import tls_problems
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.certificate_checks import Holder

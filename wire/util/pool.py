@@ -1,7 +1,7 @@
 """A reference-counted pool of clerks, one per login, in least-recently-used order.
 
-The Redis proxy and the gRPC gateway act for many users, and each user needs a clerk with its own login. The
-owner of the pool decides when idle clerks are evicted.
+The gRPC gateway acts for many users, and each user needs a clerk with its own login. The owner of the pool
+decides when idle clerks are evicted.
 """
 
 from __future__ import annotations
@@ -39,10 +39,6 @@ class ClerkPool(Generic[K, C]):
         """Returns whether the clerk is idle now."""
         self._references[clerk] -= 1
         return not self._references[clerk]
-
-    def idle_logins(self) -> list[K]:
-        """The logins whose clerks are not in use, least recently used first."""
-        return [login for login, clerk in self.clerks.items() if not self._references[clerk]]
 
     def evict(self, login: K) -> None:
         """Remove an idle clerk, and close it in the background."""

@@ -300,7 +300,21 @@ def _proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], 
         metavar="HOST:PORT,…",
         help="Addresses of the controllers. By default ./data/cluster.json names them.",
     )
-    return lambda command: port_option(host_option(controllers_option(command)))
+    plaintext_option = click.option(
+        "--plaintext",
+        "is_plaintext",
+        is_flag=True,
+        help="Serve clients without TLS, and use it only to the cluster. --host must be a loopback address.",
+    )
+    metrics_option = click.option(
+        "--metrics",
+        callback=parsed_with(lambda address: address and single_address(address)),
+        metavar="HOST:PORT",
+        help="Serve /metrics, /ready and /health at this address, without TLS or a login.",
+    )
+    return lambda command: port_option(
+        host_option(controllers_option(plaintext_option(metrics_option(command))))
+    )
 
 
 @serve.command()
@@ -325,7 +339,16 @@ def _proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], 
 @tls_options
 @output_option
 @handle_errors
-def redis(port: int, host: str, controllers: str | None, prefix: str, timeout: float, output: str) -> None:
+def redis(
+    port: int,
+    host: str,
+    controllers: str | None,
+    is_plaintext: bool,
+    metrics: str | None,
+    prefix: str,
+    timeout: float,
+    output: str,
+) -> None:
     """Run the Redis proxy, so that Redis clients can use the cluster.
 
     The proxy sends up to 256 consecutive single-key reads, or writes, as one batch. A pipeline needs another
@@ -350,7 +373,17 @@ def redis(port: int, host: str, controllers: str | None, prefix: str, timeout: f
     tls = find_tls()
     announce = partial(_announce_proxy, "Redis", host, tls is not None, output)
     with convert_errors(CannotOpen, Failed):
-        run(find_controllers(controllers), host, port, timeout, prefix, tls, announce)
+        run(
+            find_controllers(controllers),
+            host,
+            port,
+            timeout,
+            prefix,
+            tls,
+            announce,
+            is_plaintext=is_plaintext,
+            metrics=metrics,
+        )
 
 
 @serve.command()
@@ -374,7 +407,14 @@ def redis(port: int, host: str, controllers: str | None, prefix: str, timeout: f
 @output_option
 @handle_errors
 def http(
-    port: int, host: str, controllers: str | None, host_names: tuple[str, ...], timeout: float, output: str
+    port: int,
+    host: str,
+    controllers: str | None,
+    is_plaintext: bool,
+    metrics: str | None,
+    host_names: tuple[str, ...],
+    timeout: float,
+    output: str,
 ) -> None:
     """Run the HTTP proxy, so that HTTP clients can use the cluster.
 
@@ -388,14 +428,14 @@ def http(
     if find_spec("aiohttp") is None:
         raise Failed(f"the HTTP proxy needs the package aiohttp: {install_advice('web')}")
     from shardkv.http.proxy import HttpProxy
-    from shardkv.resp.run import CannotOpen, run_proxy
+    from shardkv.proxy.run import CannotOpen, run_proxy
 
     _rotate_proxy_log()
     tls = find_tls()
     create = partial(HttpProxy, find_controllers(controllers), timeout, (host, *host_names))
     announce = partial(_announce_proxy, "HTTP", host, tls is not None, output)
     with convert_errors(CannotOpen, Failed):
-        run_proxy(create, host, port, tls, announce)
+        run_proxy(create, host, port, tls, announce, is_plaintext=is_plaintext, metrics=metrics)
 
 
 def _rotate_proxy_log() -> None:

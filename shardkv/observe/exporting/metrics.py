@@ -31,6 +31,7 @@ from prometheus_client.gc_collector import GCCollector
 from prometheus_client.process_collector import ProcessCollector
 from prometheus_client.registry import Collector
 
+from shardkv._former_paths import forward_former_paths
 from shardkv.observe.collecting.backup_times import BackupTimes
 from shardkv.observe.diagnosing.node_summary import STATES, node_problems, node_rows, placement_problems
 from shardkv.observe.exporting.http import http_response
@@ -53,7 +54,6 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import BUCKETS
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import ParticipantStatus
-from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.status import Connections, PaceStatus
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.shield import shielded
@@ -330,32 +330,6 @@ def acceptor_metrics(status: Connections) -> Iterator[Metric]:
     yield _gauge("connection_held_bytes", "Bytes buffered for connections", status.held_bytes)
     yield _counter(
         "accept_failures", "Accepts that failed for lack of a file descriptor", status.accept_failures
-    )
-
-
-def certificate_metrics(certificates: TlsFiles) -> Iterator[Metric]:
-    status = certificates.status()
-    yield _gauge(
-        "certificate_expiry_time_seconds",
-        "Earliest expiry time in the TLS certificate's chain",
-        status.expires_at,
-    )
-    if status.revocations_until is not None:
-        yield _gauge(
-            "revocation_list_expiry_time_seconds",
-            "Expiry time of the revocation list, after which no certificate is accepted",
-            status.revocations_until,
-        )
-    yield _gauge(
-        "certificate_warning_time_seconds",
-        "Time from which the TLS certificate, one of its CAs or a revocation list is overdue for renewal",
-        min(expiry.warn_at for expiry in status.expiries),
-    )
-    yield _counter("certificate_reloads", "Reloads of changed TLS files", certificates.reloads)
-    yield _gauge(
-        "certificate_files_broken",
-        "1 while the TLS files cannot be used",
-        float(bool(status.problem or status.defect)),
     )
 
 
@@ -696,3 +670,6 @@ class MetricsServer:
                 log.warning("cannot gather the metrics: %s", error)
                 return http_response("503 Service Unavailable", b"", "text/plain")
         return http_response("200 OK", body, kind)
+
+
+forward_former_paths(__name__)

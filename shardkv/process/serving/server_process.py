@@ -15,7 +15,7 @@ from importlib.metadata import version
 
 from shardkv.access.audit import AUDIT_FILE, AuditLog
 from shardkv.access.authorizer import AccessControl
-from shardkv.observe.exporting.metrics import certificate_metrics
+from shardkv.observe.exporting.certificates import certificate_metrics
 from shardkv.process.options import STDERR
 from shardkv.process.secret_file import SecretFile
 from shardkv.process.serving.frontend import Frontend

@@ -1,0 +1,35 @@
+"""The base class of the clerks with which a proxy acts for its clients."""
+
+from __future__ import annotations
+
+from math import inf
+
+from shardkv.client.internal import ClerkInternals, InterceptingClerk
+from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.wire.calls import WRONG_LOGIN
+from shardkv.wire.security.auth import Login
+
+
+class LoginClerk(InterceptingClerk):
+    """The clerk of one login, with what `Logins` knows about that login."""
+
+    acts_for: Login | None = None  # None stands for the clients without a login.
+    verified_at = -inf  # When the cluster last accepted the login.
+    needs_check = True  # The login has never been verified, or there are signs that it has become invalid.
+    is_rejected = False  # The cluster has rejected the login. This is final, and the clerk is closed soon.
+
+    @property
+    def verified_user(self) -> str:
+        """The user's name. It is empty without a login, and while the name is only a claim."""
+        return self.acts_for.name if self.acts_for is not None and self.verified_at > -inf else ""
+
+    def share_map(self, shared: SharedMap) -> None:
+        """Use the proxy's shard map, and start to load it. Call this before the first operation."""
+        core = ClerkInternals(self).clerk_core
+        core.share_map(shared)
+        core.preload_map()
+
+    def on_denied(self, message: str) -> None:
+        """Note a denial. Its message may quote the client, so it can only prompt a check of the login."""
+        if self.acts_for is None or WRONG_LOGIN in message:
+            self.needs_check = True

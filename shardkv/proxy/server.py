@@ -1,0 +1,111 @@
+"""The base class of the Redis proxy and the HTTP proxy: a listener, with logins and monitoring."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from functools import partial
+from random import Random
+from typing import Generic, TypeVar
+
+from shardkv.proxy.audit import CallerAudit
+from shardkv.proxy.clerk import LoginClerk
+from shardkv.proxy.logins import Logins
+from shardkv.proxy.monitoring import Monitoring
+from shardkv.proxy.probe import ClusterProbe, Readiness
+from shardkv.shardctrler.addresses import ControllerAddresses
+from shardkv.shardctrler.client import AccessDenied, ControllerClient
+from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc.acceptor import Acceptor
+from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc.handshake import FoundingId
+from shardkv.wire.security.auth import Audit, Login, NoAudit
+from shardkv.wire.security.tls import TlsFiles
+from shardkv.wire.util.tasks import cancel_and_wait
+
+C = TypeVar("C", bound=LoginClerk)
+
+
+class Proxy(ABC, Generic[C]):
+    """A subclass adds the protocol of its clients, and the clerk that acts for them."""
+
+    def __init__(
+        self, controllers: Sequence[str], timeout: float, certificates: TlsFiles | None, audit: Audit | None
+    ) -> None:
+        """`timeout` is in seconds per operation."""
+        self._controllers = ControllerAddresses(controllers)  # Shared by the clerks of all logins.
+        self._timeout = timeout
+        self._certificates = certificates
+        self._serves_tls = False
+        self._founding = FoundingId()  # A later login must not get a clerk of another cluster.
+        self._loop = asyncio.get_running_loop()
+        self._tasks: list[asyncio.Task[None]] = []
+
+        # Clients get half of the descriptors. New connections and those to the cluster get a quarter each.
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        limit = 1 << 20 if limit == resource.RLIM_INFINITY else limit
+        self.max_clients = limit // 2
+        audit = audit or NoAudit()
+        self._acceptor = self._create_acceptor(
+            unauthenticated=limit // 4, clients=self.max_clients, audit=audit
+        )
+        self.audit = CallerAudit(audit, self._acceptor.name)
+
+        shard_map = SharedMap()  # Every user may see all that routing needs.
+        probe = ClusterProbe(self._controllers, shard_map)
+        self._logins = Logins(self._create_dialer, self._create_clerk, probe, shard_map, descriptors=limit // 4)
+        self._readiness = Readiness(probe, partial(self._create_dialer, None))
+        self.monitoring = Monitoring(self._readiness, self._logins, certificates)
+
+    @abstractmethod
+    def _create_acceptor(self, unauthenticated: int, clients: int, audit: Audit) -> Acceptor:
+        """The listener, with these limits of connections before and after their login."""
+
+    @abstractmethod
+    def _create_clerk(self, dialer: Dialer) -> C:
+        """A clerk that owns this dialer."""
+
+    def _create_dialer(self, login: Login | None) -> Dialer:
+        return TcpDialer(tls=self._certificates, login=login, founding=self._founding)
+
+    async def open(self, host: str, port: int, is_plaintext: bool = False) -> None:
+        """With `is_plaintext`, TLS is used only to the cluster. Raises OSError for an unusable address."""
+        context = None if self._certificates is None or is_plaintext else self._certificates.browser_contexts()
+        self._serves_tls = context is not None
+        await self._acceptor.open(host, port, context)
+        self._tasks.append(self._loop.create_task(self._follow_controllers()))
+        self._tasks.append(self._loop.create_task(self._logins.sweep_forever()))
+
+    async def _follow_controllers(self) -> None:
+        """Keep the controllers' addresses up to date, also while no client is connected.
+
+        With access control the proxy has no login of its own, so its users' clerks refresh the list.
+        """
+        dialer = self._create_dialer(None)
+        try:
+            await ControllerClient(self._controllers, dialer, Random()).follow_addresses(retry_denied=False)
+        except AccessDenied:
+            self._logins.check_anonymous_soon()
+        finally:
+            await dialer.close()
+
+    @property
+    def port(self) -> int:
+        return self._acceptor.port
+
+    def acquire_clerk(self, login: Login | None) -> C:
+        """The clerk of a login, or the anonymous one for None, without a check. The caller must release it."""
+        return self._logins.acquire(login)
+
+    def release_clerk(self, clerk: C) -> None:
+        self._logins.release(clerk)
+
+    async def close(self) -> None:
+        await self.monitoring.close()
+        await self._acceptor.close()
+        await cancel_and_wait(*self._tasks)
+        await self._readiness.close()
+        await self._logins.close()
