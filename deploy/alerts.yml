@@ -111,6 +111,7 @@ groups:
           do: >-
             Run `shardkv status`, which names the cause. Renew with `shardkv certs` or at your own CA, and replace
             the files, as `shardkv node --install` does. The process reloads them without a restart.
+            For a proxy, read its log instead, and replace its files in place.
       - alert: ShardkvStateDamaged
         # A repair may take less time than one scrape interval, so the alert stays on for an hour.
         expr: >-
@@ -160,3 +161,17 @@ groups:
         annotations:
           summary: "the failure of one host or zone would leave a group without a majority"
           do: "`shardkv status` names the host or zone, and says how to spread the replicas."
+      - alert: ShardkvProxyDown
+        expr: up{job="shardkv-proxy"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the proxy {{ $labels.instance }} is unreachable"
+          do: "Check the service shardkv-http or shardkv-redis there. Nodes do not restart proxies."
+      - alert: ShardkvProxyNotReady
+        expr: shardkv_proxy_ready == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the proxy {{ $labels.instance }} reaches no server of the cluster, so its requests fail"
+          do: "Its log has the cause. If `shardkv status` is healthy, check the proxy's certificate and its network."

@@ -134,6 +134,30 @@ def test_kubernetes_accepts_the_manifests():
         pytest.importorskip("kubernetes_validate").validate(document, "1.31", strict=True)
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("kind", ["http", "redis"])
+def test_the_manifests_of_a_proxy_name_its_ports_and_the_image_of_the_nodes(kind):
+    documents = list(yaml.safe_load_all((DEPLOY / f"kubernetes-proxies/{kind}.yaml").read_text()))
+    (container,) = documents[0]["spec"]["template"]["spec"]["containers"]
+    options = parsed(container["args"])
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    assert (options["port"], options["metrics"]) == (ports["clients"], f"0.0.0.0:{ports['metrics']}")
+    nodes, proxies = (
+        yaml.safe_load((DEPLOY / f"kubernetes-{name}/kustomization.yaml").read_text())
+        for name in ("nodes", "proxies")
+    )
+    assert proxies["images"] == nodes["images"]
+    for document in documents:
+        pytest.importorskip("kubernetes_validate").validate(document, "1.31", strict=True)
+
+
+def test_the_guide_has_the_units_of_the_proxies():
+    (unit,) = re.findall(r"```ini\n(.*?)```", (ROOT / "docs/deploy.md").read_text(), re.S)
+    assert (DEPLOY / "systemd/shardkv-http.service").read_text().endswith(unit)
+    for_redis = unit.replace("http", "redis").replace("HTTP", "Redis").replace("7481", "7482")
+    assert (DEPLOY / "systemd/shardkv-redis.service").read_text().endswith(for_redis)
+
+
 def test_one_file_names_the_image_and_applies_everything():
     (chosen,) = yaml.safe_load_all((DEPLOY / "kubernetes/kustomization.yaml").read_text())
     others = {file.name for file in (DEPLOY / "kubernetes").glob("*.yaml")} - {"kustomization.yaml"}
@@ -180,10 +204,10 @@ def test_prometheus_scrapes_what_the_units_serve_and_accepts_the_alerts():
     (job,) = yaml.safe_load((DEPLOY / "prometheus.yml").read_text())["scrape_configs"]
     assert {target.rpartition(":")[2] for target in job["static_configs"][0]["targets"]} == ports
     rules = yaml.safe_load((DEPLOY / "alerts.yml").read_text())["groups"][0]["rules"]
-    metrics = (ROOT / "shardkv/observe/exporting/metrics.py").read_text()
+    metrics = (ROOT / "docs/metrics-reference.md").read_text()
     for rule in rules:
         for name in re.findall(r"\bshardkv_(\w+)", rule["expr"]):
-            assert f'"{name}"' in metrics, f"{rule['alert']}: no process has shardkv_{name}"
+            assert f"`shardkv_{name}`" in metrics, f"{rule['alert']}: no process has shardkv_{name}"
     promtool = shutil.which("promtool")
     if promtool is None:
         return
@@ -241,7 +265,7 @@ def test_the_systemd_units_are_valid_and_their_options_exist(tmp_path: Path) -> 
         return
     for unit in (DEPLOY / "systemd").glob("*.service"):
         here = tmp_path / unit.name.replace("@", "@1")
-        here.write_text(unit.read_text().replace("/opt/shardkv/bin/shardkv", "/bin/true"))
+        here.write_text(re.sub(r"[/\w]+/bin/shardkv", "/bin/true", unit.read_text()))
         done = subprocess.run([analyze, "verify", str(here)], capture_output=True, text=True, check=False)
         wrong = [line for line in done.stderr.splitlines() if here.name in line]
         assert not wrong, wrong

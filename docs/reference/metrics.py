@@ -28,15 +28,15 @@ This page lists every Prometheus metric, with the help text that a scrape return
 [Monitoring](monitoring.md) explains how to collect them, and the [alerts reference](alerts-reference.md) lists
 the rules that use them.
 
-Each replica, each controller and each HTTP proxy serves its own metrics at `/metrics`. Nodes, the archiver, the
-web page and the Redis proxy export none. The controllers report on [the nodes](#the-controllers-leader) and on
+Each replica, each controller and each proxy serves its own metrics at `/metrics`. Nodes, the archiver and the
+web page export none. The controllers report on [the nodes](#the-controllers-leader) and on
 [the archive](#controllers) instead. If Prometheus discovers a replica through a node, its metrics also have the
 labels `instance` (the replica's address), `host` (the node's address) and `group` (0 for a controller).
 
 A counter starts at 0 with its process, unless its description says otherwise. A name that ends in
 `_time_seconds` is a Unix time. A histogram has the series `_bucket`, `_count` and `_sum`."""
 LIBRARY_INTRODUCTION = """\
-These are the standard metrics of `prometheus_client`. Those of the process exist only on Linux, and an HTTP
+These are the standard metrics of `prometheus_client`. Those of the process exist only on Linux, and a
 proxy lacks those of the garbage collector. The library also adds a gauge `_created`, with the time at which the
 series began, to `shardkv_call_seconds` and `shardkv_wal_append_seconds`."""
 
@@ -61,7 +61,7 @@ SECTIONS = [
     ),
     Section(
         "Certificates",
-        "Replicas and controllers export these metrics if they use TLS.",
+        "Replicas, controllers and proxies export these metrics if they use TLS.",
         ["certificate_metrics"],
     ),
     Section(
@@ -89,6 +89,7 @@ SECTIONS = [
         "A scrape returns the problems that were found after an earlier scrape, so the first one has none.",
         ["placement_metrics", "node_metrics", "problem_metrics"],
     ),
+    Section("Proxies", "Each HTTP or Redis proxy exports these metrics.", ["Monitoring.collect"]),
     Section("The HTTP proxy", "Each HTTP proxy exports these metrics.", ["ProxyMetrics.collect"]),
 ]
 

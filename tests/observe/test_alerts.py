@@ -70,6 +70,11 @@ def leader(host, members="", problem=None, **metrics):
     return found | ({f'shardkv_problems{{{labels}, kind="{problem}"}}': "1x200"} if problem else {})
 
 
+def proxy(**metrics):
+    labels = 'job="shardkv-proxy", instance="p:7481"'
+    return {f"{name}{{{labels}}}": f"{value}x200" for name, value in metrics.items()}
+
+
 def by_hand(series):
     return {re.sub(r', (host|group)="[^"]*"', "", name): values for name, values in series.items()}
 
@@ -79,6 +84,12 @@ AILING = {"raft_has_leader": 0, "disk_space_state": 2, "certificate_files_broken
 # Each case has the series of 200 minutes, and the alerts that fire after 150 minutes.
 CASES = {
     "healthy": (HEALTHY, ""),
+    "a proxy is ready": (HEALTHY | proxy(up=1, shardkv_proxy_ready=1), ""),
+    "a proxy is dead": (HEALTHY | proxy(up=0), "ProxyDown"),
+    "a proxy has an expired certificate": (
+        HEALTHY | proxy(up=1, shardkv_proxy_ready=0, shardkv_certificate_warning_time_seconds=0),
+        "ProxyNotReady CertificateExpires",
+    ),
     "two groups serve a key": (running(*"bcd") | leader("b", "bcd", "two_owners"), "TwoOwners"),
     "one node is dead": (running(*"bc") | dead("d") | leader("b", "bcd", "node"), "ReplicaDown Problem"),
     "a dead source lists its removed replicas": (HEALTHY | dead("a"), ""),
