@@ -17,7 +17,7 @@ from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.logins import IDLE_SECONDS
 from shardkv.gateway.principal import PRINCIPAL, Principal
-from shardkv.wire.calls import parse_reply
+from shardkv.wire.calls import Unreachable, parse_reply
 from shardkv.wire.kv.frames import APPEND, Limits, Status
 from shardkv.wire.kv.transactions import Body
 from shardkv.wire.kv.watches import (
@@ -75,6 +75,7 @@ def test_the_clerks_of_the_last_callers_stay_open_until_they_are_idle() -> None:
     async def scenario(scene: Scene) -> None:
         for name in "abacab":
             assert await scene.transact(name, Login(name, "token")) == Status.OK
+        await asyncio.sleep(0.001)  # A clerk is closed in the background.
         assert scene.open == ["a", "b"]
         assert scene.group.value(b"k") == b"x" * 6
         assert await scene.gateway.forwarder.call(
@@ -85,6 +86,24 @@ def test_the_clerks_of_the_last_callers_stay_open_until_they_are_idle() -> None:
         assert scene.open == ["a", "b", "c"]
         await asyncio.sleep(2)
         assert scene.open == ["a"]
+
+    run_scenario(scenario)
+
+
+def test_a_user_without_a_clerk_is_served_while_the_controllers_are_down() -> None:
+    async def scenario(scene: Scene) -> None:
+        await scene.transact("a", Login("a", "token"))
+        await asyncio.sleep(IDLE_SECONDS + 1)
+        serve = scene.group.call
+
+        async def call(address: str, method: str, *rest: Any) -> bytes:
+            if method.startswith("ctl."):
+                raise Unreachable("it is down")
+            return await serve(address, method, *rest)
+
+        scene.group.call = call
+        for name in "abc":
+            assert await scene.transact(name, Login(name, "token")) == Status.OK
 
     run_scenario(scenario)
 

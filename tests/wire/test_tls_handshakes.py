@@ -115,3 +115,18 @@ def test_the_memory_for_sources_is_bounded(monkeypatch: pytest.MonkeyPatch) -> N
         handshakes.close()
 
     run_scenario(scenario)
+
+
+def test_a_proxy_has_no_rate_limit_but_begins_few_handshakes_at_a_time() -> None:
+    async def scenario() -> None:
+        clock, begun_at, dropped = asyncio.get_running_loop().time, [], []
+        handshakes = HandshakeScheduler(
+            lambda _: begun_at.append(clock()), dropped.append, options=tls_handshakes.PROXY_OPTIONS
+        )
+        for number in range(1000):
+            handshakes.add(number, "balancer")
+        await asyncio.sleep(0.2)
+        assert len(begun_at) == 1000 and not dropped
+        assert max(map(begun_at.count, begun_at)) == 8
+
+    run(scenario())

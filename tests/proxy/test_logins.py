@@ -1,0 +1,188 @@
+"""The logins and the readiness of a proxy, in virtual time."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from shardkv.access.audit import is_access_probe
+from shardkv.proxy.clerk import LoginClerk
+from shardkv.proxy.logins import OPTIONS, Logins, NotVerified
+from shardkv.proxy.probe import ClusterProbe, Readiness
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.addresses import ControllerAddresses
+from shardkv.shardctrler.client import NO_CHANGES, addresses_request
+from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.wire.calls import WRONG_LOGIN, Code, Unreachable, reject
+from shardkv.wire.security.auth import Caller, Login
+from tests.client.one_group import OneGroup
+from tests.sim.loop import run
+
+CONTROLLER, REPLICA = "c:1", "g:1"
+
+
+class UserDialer:
+    def __init__(self, scene, login):
+        self.scene, self.name = scene, login.name if login else ""
+        scene.open.add(self)
+
+    async def call(self, address, method, payload, timeout):
+        self.scene.calls[self.name] += 1
+        await asyncio.sleep(0.001)
+        if address in self.scene.silent:
+            await asyncio.sleep(timeout)
+            raise Unreachable("no reply")
+        if self.name in self.scene.invalid:
+            return reject(Code.DENIED, WRONG_LOGIN)
+        return await self.scene.group.call(address, method, payload, timeout)
+
+    async def close(self):
+        self.scene.open.discard(self)
+
+
+class Scene:
+    def __init__(self, descriptors):
+        self.group, self.calls = OneGroup(), Counter()
+        self.open, self.silent, self.invalid = set(), set(), {""}
+        shard_map = SharedMap()
+        probe = ClusterProbe(ControllerAddresses([CONTROLLER]), shard_map)
+        self.readiness = Readiness(probe, lambda: UserDialer(self, None))
+        self.logins = Logins(
+            lambda login: UserDialer(self, login),
+            lambda dialer: LoginClerk([CONTROLLER], dialer=dialer),
+            probe,
+            shard_map,
+            descriptors,
+        )
+
+    async def log_in(self, name):
+        return await self.logins.log_in(Login(str(name), "token") if name != "" else None, 4.0)
+
+    async def visit(self, *names):
+        clerks = []
+        for name in names:
+            clerks.append(await self.log_in(name))
+            self.logins.release(clerks[-1])
+        return clerks
+
+
+def in_scene(descriptors=4000):
+    def decorate(scenario):
+        async def main():
+            scene = Scene(descriptors)
+            sweeping = asyncio.create_task(scene.logins.sweep_forever())
+            await scenario(scene)
+            assert sweeping.cancel()
+            await scene.logins.close()
+            assert not scene.open
+
+        def test():
+            run(main())
+
+        return test
+
+    return decorate
+
+
+@pytest.mark.costly
+@in_scene()
+async def test_1000_users_keep_their_clerks_until_the_descriptors_run_out(scene):
+    clerks = await scene.visit(*range(1000))
+    assert await scene.visit(0) == clerks[:1]
+    await scene.visit("one-more")
+    assert len(scene.logins) == 1000
+    assert await scene.visit(0, 2) == [clerks[0], clerks[2]]
+    assert await scene.visit(1) != [clerks[1]]
+
+
+@in_scene()
+async def test_idle_clerks_are_closed_after_ten_minutes_except_the_latest(scene):
+    held = await scene.log_in("held")
+    await scene.visit("held", *range(20))
+    await asyncio.sleep(595)
+    assert len(scene.open) == 21
+    await asyncio.sleep(10)
+    assert {each.name for each in scene.open} == {"held", *map(str, range(4, 20))}
+    assert await held.get("k") is None
+
+
+@in_scene(descriptors=0)
+async def test_wrong_and_unverified_logins_displace_no_user(scene):
+    users = range(OPTIONS.min_idle)
+    clerks = await scene.visit(*users)
+    scene.invalid.add("wrong")
+    assert await scene.log_in("wrong") is None
+    scene.silent = {CONTROLLER, REPLICA}
+    with pytest.raises(NotVerified):
+        await scene.log_in("new")
+    unverified = scene.logins.acquire(Login("new", "token"))
+    assert not unverified.verified_user and scene.logins.acquire_verified(unverified.acts_for) is None
+    scene.logins.release(unverified)
+    assert await scene.visit(*users) == clerks
+    assert await scene.log_in("wrong") is None
+    assert len(scene.logins) == len(users)
+
+
+@in_scene()
+async def test_a_group_verifies_and_serves_a_new_user_without_the_controllers(scene):
+    await scene.visit("first")
+    await asyncio.sleep(60)
+    scene.silent = {CONTROLLER}
+    clerk = await scene.log_in("second")
+    await clerk.put("k", "v", timeout=1)
+    assert clerk.verified_user == "second" and await scene.log_in("") is None
+
+
+@in_scene()
+async def test_a_replaced_token_is_not_retried_although_a_connection_holds_it(scene):
+    clerks = [await scene.log_in("held"), *await scene.visit("idle")]
+    await asyncio.sleep(5)
+    scene.invalid |= {"held", "idle"}
+    await asyncio.sleep(40)
+    assert all(clerk.is_rejected for clerk in clerks) and not scene.open
+    scene.calls.clear()
+    await asyncio.sleep(100)
+    scene.logins.release(clerks[0])
+    assert not scene.calls
+
+
+@in_scene()
+async def test_concurrent_and_recent_callers_share_a_rejection(scene):
+    for name, seconds in (("wrong", 5), ("", 1)):
+        scene.invalid = {name}
+        assert await asyncio.gather(*(scene.log_in(name) for _ in range(5))) == [None] * 5
+        scene.invalid.clear()
+        await asyncio.sleep(seconds - 0.1)
+        assert await scene.log_in(name) is None and scene.calls[name] == 1
+        await asyncio.sleep(0.2)
+        assert await scene.log_in(name) is not None
+
+
+@in_scene()
+async def test_a_new_user_casts_doubt_on_access_without_a_login(scene):
+    scene.invalid.clear()
+    (anonymous,) = await scene.visit("")
+    assert not anonymous.needs_check
+    await scene.visit("root")
+    assert anonymous.needs_check
+
+
+@in_scene()
+async def test_a_proxy_is_ready_while_any_server_replies(scene):
+    await scene.visit("first")
+    assert all([await scene.readiness.check() for _ in range(5)]) and scene.calls[""] == 1
+    for scene.silent in ({CONTROLLER}, {CONTROLLER, REPLICA}, {REPLICA}):
+        await asyncio.sleep(1.1)
+        async with asyncio.timeout(5):
+            assert await scene.readiness.check() == (len(scene.silent) == 1)
+
+
+def test_only_the_probe_of_a_caller_without_a_login_is_left_out_of_the_audit_log():
+    probe = addresses_request(20, ["c:1"]).SerializeToString()
+    assert is_access_probe(Caller(), "ctl.changes", probe)
+    assert not is_access_probe(Caller(user="ada"), "ctl.changes", probe)
+    assert not is_access_probe(Caller(), "ctl.query", probe)
+    assert not is_access_probe(Caller(), "ctl.changes", b"\xff")
+    for fields in ({}, {"limit": 1, "with_users": True}):
+        other = pb.ChangesRequest(since=NO_CHANGES, **fields)
+        assert not is_access_probe(Caller(), "ctl.changes", other.SerializeToString())
