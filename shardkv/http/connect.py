@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import aclosing
 from typing import Any, NamedTuple
 
+from aiohttp import web
 from google.protobuf.message import DecodeError
 
 from shardkv import kv_pb2
@@ -52,7 +53,7 @@ class ConnectMethod:
         stem = "application/connect+" if self.is_stream else "application/"
         self._codecs = {stem + name: codec for name, codec in CODECS.items()}
 
-    async def serve(self, exchange: Exchange) -> Any:
+    async def serve(self, exchange: Exchange) -> web.StreamResponse:
         content_type = _content_type_of(exchange)
         codec = self._codecs.get(content_type)
         if codec is None:
@@ -79,7 +80,7 @@ class ConnectMethod:
         await exchange.stream.send(_envelop(END_OF_STREAM, b"{}"))
         return exchange.stream
 
-    async def fail(self, exchange: Exchange, error: CallFailed) -> Any:
+    async def fail(self, exchange: Exchange, error: CallFailed) -> web.StreamResponse:
         """The response for an error. A stream always has the status 200, and ends with its error."""
         content_type = _content_type_of(exchange)
         if not self.is_stream or exchange.method != "POST" or content_type not in self._codecs:
@@ -90,7 +91,7 @@ class ConnectMethod:
         await exchange.stream.send(_envelop(END_OF_STREAM, outcome))
         return exchange.stream
 
-    async def _read_request(self, exchange: Exchange, codec: Codec) -> Any:
+    async def _read_request(self, exchange: Exchange, codec: Codec) -> web.StreamResponse:
         Query(exchange.query)  # This rejects all parameters.
         if exchange.header("Connect-Protocol-Version") not in (None, "1"):
             raise invalid("the only supported Connect-Protocol-Version is 1")

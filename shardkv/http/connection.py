@@ -51,7 +51,7 @@ def json_line(document: object) -> bytes:
 
 def response(
     status: int, body: bytes | None = None, content_type: str = JSON, headers: dict[str, str] | None = None
-) -> Any:
+) -> web.StreamResponse:
     all_headers = SECURITY_HEADERS | (headers or {})
     if body is not None:
         all_headers["Content-Type"] = content_type
@@ -60,7 +60,7 @@ def response(
     return web.Response(status=status, body=body, headers=all_headers)
 
 
-def switches_protocol(request: Any) -> bool:
+def switches_protocol(request: web.BaseRequest) -> bool:
     """Whether aiohttp may stop parsing HTTP at this request. It ignores other upgrades, such as Java's h2c."""
     return request.headers.get("Upgrade", "").lower() in ("websocket", "tcp")
 
@@ -84,14 +84,14 @@ class ConnectionHost(Protocol):
     def evict(self, inbound: Inbound, reason: str) -> None: ...
 
 
-class Connection(web.RequestHandler):  # type: ignore[misc]
+class Connection(web.RequestHandler):
     """Serves the requests of one client, one at a time."""
 
-    def __init__(self, host: ConnectionHost, server: Any, inbound: Inbound) -> None:
+    def __init__(self, host: ConnectionHost, server: web.Server, inbound: Inbound) -> None:
         super().__init__(
             server,
             loop=asyncio.get_running_loop(),
-            access_log=None,
+            access_log=None,  # type: ignore[arg-type]  # This is how aiohttp's runners turn it off.
             max_line_size=LIMITS.line_bytes,
             keepalive_timeout=LIMITS.idle_seconds,
             auto_decompress=False,  # A small compressed body could otherwise fill the memory.
@@ -209,7 +209,7 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         cancel(self._unread_timer)
         self._report_memory()
 
-    def connection_lost(self, error: Exception | None) -> None:
+    def connection_lost(self, error: BaseException | None) -> None:
         super().connection_lost(error)  # This cancels the request that is being served.
         cancel(self._unread_timer)
         if self._response is not None:
@@ -225,7 +225,9 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
             drop_tracebacks(error)
             raise
 
-    async def finish_response(self, request: Any, resp: Any, start_time: Any) -> Any:
+    async def finish_response(
+        self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
+    ) -> tuple[web.StreamResponse, bool]:
         if switches_protocol(request):
             # The unparsed bytes may be this request's body, which must never be taken for further requests.
             self._message_tail = b""
@@ -233,8 +235,12 @@ class Connection(web.RequestHandler):  # type: ignore[misc]
         return await super().finish_response(request, resp, start_time)
 
     def handle_error(
-        self, request: Any, status: int = 500, exc: BaseException | None = None, message: str | None = None
-    ) -> Any:
+        self,
+        request: web.BaseRequest,
+        status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
         """Reject a request that aiohttp cannot parse, in JSON like any other."""
         if not isinstance(exc, HttpProcessingError):
             return super().handle_error(request, status, exc, message)

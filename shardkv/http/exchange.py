@@ -60,15 +60,16 @@ class Exchange:
 
     open_call: OpenCall  # The proxy sets this when it admits the request.
 
-    def __init__(self, request: Any, timeout: float) -> None:
+    def __init__(self, request: web.BaseRequest, timeout: float) -> None:
         """`timeout` is in seconds, for each call of the service, unless the request has a timeout itself."""
         self._request, self._timeout = request, timeout
-        self.connection: Connection = request.protocol
+        assert isinstance(request.protocol, Connection)
+        self.connection = request.protocol
         self.method: str = request.method
         self.headers = request.headers
         self.path, self.query = split_target(request.raw_path)
         self._waited_seconds = 0.0  # The waits for the cluster before the first call count toward its timeout.
-        self.stream: Any = None  # The response, once it has begun as a stream.
+        self._stream: SlicedResponse | None = None
         self.requested_timeout: float | None = None  # In seconds.
         self._deadline = 0.0  # That of the current call, by the event loop's clock.
         self.has_sent_write = False
@@ -228,21 +229,31 @@ class Exchange:
 
     # ---- The response
 
+    @property
+    def has_stream(self) -> bool:
+        """Whether the response has begun as a stream."""
+        return self._stream is not None
+
+    @property
+    def stream(self) -> SlicedResponse:
+        assert self._stream is not None, "the stream has not begun"
+        return self._stream
+
     async def begin_stream(self, content_type: str) -> None:
         """Send the head of a streamed response, unless that was done before."""
-        if self.stream is None:
+        if not self.has_stream:
             # Without the second header, nginx holds events back until its buffer is full.
             headers = {"Content-Type": content_type, "X-Accel-Buffering": "no"}
-            self.stream = SlicedResponse(200, SECURITY_HEADERS | headers)
+            self._stream = SlicedResponse(200, SECURITY_HEADERS | headers)
             if self._request.version < HttpVersion11:
                 self.stream.force_close()  # Without chunks, only the connection's end marks that of the body.
             await self.stream.prepare(self._request)
 
-    async def fail(self, error: CallFailed) -> Any:
+    async def fail(self, error: CallFailed) -> web.StreamResponse:
         """The response for an error. In a stream that has begun, the error is the last line."""
         drop_tracebacks(error)
         document = error_document(error, self.has_sent_write)
-        if self.stream is not None:
+        if self.has_stream:
             # The response stays incomplete, so that no client takes a part of a listing for the whole.
             is_within_line = self.stream.content_type == JSON  # A listing is one line.
             await self.stream.send((b"\n" if is_within_line else b"") + json_line({"error": document}))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+
+from aiohttp import web
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.dispatch import KeyOperation
@@ -20,7 +21,7 @@ KEYS_PATH = "/v1/kv/"
 VALUE_TYPE = "application/octet-stream"
 
 
-async def serve_key(exchange: Exchange) -> Any:
+async def serve_key(exchange: Exchange) -> web.StreamResponse:
     key = percent_decode(exchange.path.removeprefix(KEYS_PATH))
     if not key:
         raise invalid(f"the key is empty: use {KEYS_PATH}KEY, or list keys with /v1/scan?prefix=PREFIX")
@@ -30,7 +31,7 @@ async def serve_key(exchange: Exchange) -> Any:
     return await (_delete if exchange.method == "DELETE" else _get)(exchange, key)
 
 
-async def _get(exchange: Exchange, key: bytes) -> Any:
+async def _get(exchange: Exchange, key: bytes) -> web.StreamResponse:
     reply = await exchange.call("Get", pb.GetRequest(key=key, want_version=True))
     if not reply.found:
         raise CallFailed(ErrorCode.NOT_FOUND, "there is no such key")
@@ -44,7 +45,7 @@ async def _get(exchange: Exchange, key: bytes) -> Any:
     return response(200, reply.value, VALUE_TYPE, headers=headers)
 
 
-async def _put(exchange: Exchange, key: bytes) -> Any:
+async def _put(exchange: Exchange, key: bytes) -> web.StreamResponse:
     ttl_ms = Query(exchange.query, ("ttl_ms",)).positive("ttl_ms", MAX_TTL_MS)
     if "Content-Range" in exchange.headers:
         raise invalid("a PUT replaces the whole value, so it cannot have a Content-Range")
@@ -77,7 +78,7 @@ async def _put_without_copies(exchange: Exchange, key: bytes, value: bytes) -> N
     await exchange.call("Put", pb.PutRequest(key=key), put)
 
 
-async def _delete(exchange: Exchange, key: bytes) -> Any:
+async def _delete(exchange: Exchange, key: bytes) -> web.StreamResponse:
     version = _required_version(exchange)
     if version is None:
         await exchange.call("Delete", pb.DeleteRequest(key=key))

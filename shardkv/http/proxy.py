@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import lru_cache, partial
 from importlib.resources import files
 from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from aiohttp import web
 
@@ -57,12 +57,12 @@ class Route(NamedTuple):
     """How the requests for a path are served. `name` is its label in metrics."""
 
     name: str
-    serve: Callable[[Exchange], Awaitable[Any]]
+    serve: Callable[[Exchange], Awaitable[web.StreamResponse]]
     methods: tuple[str, ...] = ("GET",)
     needs_login: bool = True
     calls_groups: bool = True  # The groups notice a removed user. For other routes, the proxy has to.
     is_stream: bool = False  # Whether it counts as a watch, which may last indefinitely.
-    fail: Callable[[Exchange, CallFailed], Awaitable[Any]] = Exchange.fail
+    fail: Callable[[Exchange, CallFailed], Awaitable[web.StreamResponse]] = Exchange.fail
 
 
 KEY_ROUTE = Route("kv", serve_key, ("GET", "HEAD", "PUT", "DELETE"))
@@ -149,7 +149,7 @@ class HttpProxy(Proxy[HttpClerk]):
 
     # ---- Requests
 
-    async def _handle(self, request: Any) -> Any:  # Hot path: runs per request.
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:  # Hot path: runs per request.
         started_at = self._loop.time()
         exchange = Exchange(request, self._timeout)
         route = KEY_ROUTE if exchange.path.startswith(KEYS_PATH) else self.routes.get(exchange.path)
@@ -157,7 +157,7 @@ class HttpProxy(Proxy[HttpClerk]):
         try:
             reply = await self._respond(exchange, route)
         except ConnectionError:
-            return response(CLIENT_CLOSED) if exchange.stream is None else exchange.stream  # It is not sent.
+            return exchange.stream if exchange.has_stream else response(CLIENT_CLOSED)  # It is not sent.
         finally:
             exchange.connection.end_request()
         # After a rejection, a client that waits for "100 Continue" never sends the rest of its request.
@@ -167,7 +167,7 @@ class HttpProxy(Proxy[HttpClerk]):
         self._metrics.record("unknown" if route is None else route.name, reply.status, seconds)
         return reply
 
-    async def _respond(self, exchange: Exchange, route: Route | None) -> Any:
+    async def _respond(self, exchange: Exchange, route: Route | None) -> web.StreamResponse:
         try:
             self._check_not_from_web_page(exchange)
             if route is None:
@@ -188,7 +188,7 @@ class HttpProxy(Proxy[HttpClerk]):
             failure = CallFailed(ErrorCode.INTERNAL, "the request failed unexpectedly: see the proxy's log")
         return await (Exchange.fail if route is None else route.fail)(exchange, failure)
 
-    async def _serve(self, exchange: Exchange, route: Route) -> Any:
+    async def _serve(self, exchange: Exchange, route: Route) -> web.StreamResponse:
         if exchange.method not in route.methods:
             allowed = ", ".join(route.methods)
             raise HttpError(405, ErrorCode.UNIMPLEMENTED, f"this route takes only {allowed}", Allow=allowed)
@@ -203,7 +203,7 @@ class HttpProxy(Proxy[HttpClerk]):
                 await self._on_denied(exchange, route, str(error))
             raise
 
-    async def _serve_user(self, exchange: Exchange, route: Route) -> Any:
+    async def _serve_user(self, exchange: Exchange, route: Route) -> web.StreamResponse:
         exchange.open_call = self._calls.admit(exchange.connection.inbound.owner, route.is_stream)
         if not route.is_stream:
             return await route.serve(exchange)
@@ -293,24 +293,24 @@ class HttpProxy(Proxy[HttpClerk]):
 
     # ---- The proxy's own routes
 
-    async def _serve_health(self, exchange: Exchange) -> Any:
+    async def _serve_health(self, exchange: Exchange) -> web.StreamResponse:
         """It does not depend on the cluster, whose outage must not make a supervisor restart every proxy."""
         Query(exchange.query)
         if self._is_draining:
             raise CallFailed(ErrorCode.LATE, STOPPING)
         return response(200, json_line({"ok": True}))
 
-    async def _serve_ready(self, exchange: Exchange) -> Any:
+    async def _serve_ready(self, exchange: Exchange) -> web.StreamResponse:
         Query(exchange.query)
         if reason := await self.monitoring.unready_reason():
             raise CallFailed(ErrorCode.LATE, reason)
         return response(200, json_line({"ok": True}))
 
-    async def _serve_metrics(self, exchange: Exchange) -> Any:
+    async def _serve_metrics(self, exchange: Exchange) -> web.StreamResponse:
         Query(exchange.query)
         return response(200, *await self.monitoring.render(exchange.headers.get("Accept", "")))
 
-    async def _serve_openapi(self, exchange: Exchange) -> Any:
+    async def _serve_openapi(self, exchange: Exchange) -> web.StreamResponse:
         Query(exchange.query)
         return response(200, self._openapi)
 

@@ -8,6 +8,8 @@ from contextlib import aclosing
 from math import ceil
 from typing import Any
 
+from aiohttp import web
+
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.principal import PRINCIPAL
 from shardkv.http.connection import JSON, json_line, response
@@ -25,7 +27,7 @@ HEAD_DELAY_MS = 1000
 ElementsOf = Callable[[Any], list[object]]  # It converts the reply with a page to the elements of a JSON array.
 
 
-async def serve_scan(exchange: Exchange) -> Any:
+async def serve_scan(exchange: Exchange) -> web.StreamResponse:
     query = Query(exchange.query, ("prefix", "after", "limit", "keys_only"))
     prefix, after, keys_only = query.key("prefix"), query.key("after"), query.flag("keys_only")
     limit = query.positive("limit")
@@ -42,7 +44,7 @@ async def serve_scan(exchange: Exchange) -> Any:
     return await _stream_listing(exchange, "Scan", request, elements_of)
 
 
-async def serve_ls(exchange: Exchange) -> Any:
+async def serve_ls(exchange: Exchange) -> web.StreamResponse:
     query = Query(exchange.query, ("prefix", "delimiter", "limit"))
     request = pb.ListRequest(prefix=query.key("prefix"), delimiter=query.key("delimiter", default=b"/"))
     if not request.delimiter:
@@ -51,7 +53,9 @@ async def serve_ls(exchange: Exchange) -> Any:
     return await _stream_listing(exchange, "List", request, lambda reply: [*map(json_bytes, reply.keys)])
 
 
-async def _stream_listing(exchange: Exchange, method: str, request: Any, elements_of: ElementsOf) -> Any:
+async def _stream_listing(
+    exchange: Exchange, method: str, request: Any, elements_of: ElementsOf
+) -> web.StreamResponse:
     """Send all pages of a `Scan` or a `List` as one JSON array. The request's `limit` applies to them all."""
     if exchange.method == "HEAD":
         request.limit = 1  # One key suffices to find the status that a GET would have.
@@ -87,7 +91,7 @@ async def _read_page(
     return json.dumps(elements).removeprefix("[").removesuffix("]").encode(), has_more
 
 
-async def serve_watch(exchange: Exchange) -> Any:
+async def serve_watch(exchange: Exchange) -> web.StreamResponse:
     query = Query(exchange.query, ("prefix", "after", "limit", "previous", "no_reset", "heartbeat_ms"))
     prefix, limit, heartbeat_ms = query.key("prefix"), query.positive("limit"), query.positive("heartbeat_ms")
     # The service reports an idle watch at each tick, so that the response begins after one tick at the latest.

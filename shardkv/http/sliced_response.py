@@ -6,15 +6,22 @@ transport would pass all of it on to a buffer whose size it does not report.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Protocol, cast
 
 from aiohttp import web
+from aiohttp.abc import AbstractStreamWriter
 
 SLICE_BYTES = 64 << 10  # aiohttp checks after about this many bytes whether it has to wait for the client.
 NOTHING = memoryview(b"")
 
 
-class SlicedResponse(web.StreamResponse):  # type: ignore[misc]
+class CountingConnection(Protocol):
+    """What a response needs of its connection."""
+
+    def set_writing_response(self, response: SlicedResponse | None, /) -> None: ...
+
+
+class SlicedResponse(web.StreamResponse):
     """A response with a large `body`, or without one a stream of the messages that are passed to `send`."""
 
     def __init__(self, status: int, headers: dict[str, str], body: bytes = b"") -> None:
@@ -28,8 +35,8 @@ class SlicedResponse(web.StreamResponse):  # type: ignore[misc]
         """Drop what has not been written."""
         self._unwritten = NOTHING
 
-    async def prepare(self, request: Any) -> Any:
-        self._connection = request.protocol
+    async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
+        self._connection = cast(CountingConnection, request.protocol)
         if request.method == "HEAD":
             self.discard()
         return await super().prepare(request)

@@ -293,6 +293,7 @@ async def open_page(
     await runner.setup()
 
     def factory(inbound: Inbound) -> asyncio.BaseProtocol:
+        assert runner.server is not None, "the runner has been set up"
         return _BrowserProtocol(runner.server(), inbound, page.inbounds)
 
     half = max(1, max_connections // 2)

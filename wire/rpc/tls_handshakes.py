@@ -100,13 +100,13 @@ class HandshakeScheduler(Generic[T]):
         options: HandshakeOptions = OPTIONS,
     ) -> None:
         self._options = options
-        suspect_limit = suspect_limit or (options.suspects_per_second, options.suspects_burst)
+        suspect_rate, suspect_burst = suspect_limit or (options.suspects_per_second, options.suspects_burst)
         self._begin, self._drop = begin, drop
         self._loop = asyncio.get_running_loop()
         now = self._loop.time()
         self._trusted: _Queue[T] = _Queue(options.handshakes_per_second, options.burst, now)
         self._new: _Queue[T] = _Queue(options.handshakes_per_second, options.burst, now)
-        self._suspected: _Queue[T] = _Queue(*suspect_limit, now)
+        self._suspected: _Queue[T] = _Queue(suspect_rate, suspect_burst, now)
         self._queues = (self._trusted, self._new, self._suspected)
         self._in_progress: FairPool[T] = FairPool(options.max_concurrent)
         self._timer: asyncio.TimerHandle | None = None
