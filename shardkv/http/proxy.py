@@ -39,7 +39,7 @@ from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
 from shardkv.wire.security.auth import Audit, AuthState, Login
 from shardkv.wire.security.tls import TlsFiles
-from shardkv.wire.util.address import is_our_host
+from shardkv.wire.util.host_header import is_our_host
 
 log = logging.getLogger(__name__)
 

@@ -31,22 +31,30 @@ class CallerAudit:
         if user and user not in self._recorded.setdefault(inbound, set()):
             _remember(self._recorded[inbound], user)
             _remember(self._users, user)
-            self._record("login", inbound, user, LOGIN, failure="")
+            self._record_login(inbound, user, failure="")
 
     def on_wrong_login(self, inbound: Inbound, claimed_name: str) -> None:
         user = claimed_name if claimed_name in self._users else ""  # Any other name may be a misplaced token.
-        self._record("login", inbound, user, LOGIN, WRONG_LOGIN)
+        self._record_login(inbound, user, WRONG_LOGIN)
 
     def on_denied(self, inbound: Inbound, user: str, what: str, reason: str) -> None:
-        self._record("denied", inbound, user, what, reason)
-
-    def _record(self, kind: str, inbound: Inbound, user: str, what: str, failure: str) -> None:
         self._audit.record(
-            kind,
+            "denied",
             who=user,
             address=inbound.address,
             listener=self._listener,
             what=what,
+            allowed=False,
+            why=reason,
+        )
+
+    def _record_login(self, inbound: Inbound, user: str, failure: str) -> None:
+        self._audit.record(
+            "login",
+            who=user,
+            address=inbound.address,
+            listener=self._listener,
+            what=LOGIN,
             allowed=not failure,
             why=failure,
         )

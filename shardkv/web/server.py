@@ -37,7 +37,7 @@ from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.handshake import UsersNotLoaded
 from shardkv.wire.security.auth import Audit, AuthState, Login, UnvalidatedLogin
 from shardkv.wire.security.secret_rotation import RETRY_SECONDS
-from shardkv.wire.util.address import is_our_host
+from shardkv.wire.util.host_header import is_our_host
 from shardkv.wire.util.steps import Steps, run_in_steps
 
 log = logging.getLogger(__name__)

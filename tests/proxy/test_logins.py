@@ -186,3 +186,14 @@ def test_only_the_probe_of_a_caller_without_a_login_is_left_out_of_the_audit_log
     for fields in ({}, {"limit": 1, "with_users": True}):
         other = pb.ChangesRequest(since=NO_CHANGES, **fields)
         assert not is_access_probe(Caller(), "ctl.changes", other.SerializeToString())
+
+
+@in_scene()
+async def test_a_denial_prompts_a_check_only_if_the_login_may_be_its_cause(scene):
+    scene.invalid.clear()
+    user, anonymous = await scene.visit("ada", "")
+    user.on_denied("user ada may only read")
+    anonymous.on_denied("this cluster needs a login")
+    assert anonymous.needs_check and not user.needs_check
+    user.on_denied(WRONG_LOGIN)
+    assert user.needs_check

@@ -1,5 +1,6 @@
 """Both proxies as processes, in front of a cluster with TLS and access control."""
 
+import asyncio
 import json
 import re
 import shutil
@@ -16,8 +17,11 @@ import pytest
 from click.testing import CliRunner
 
 from shardkv.cli.main import main
+from shardkv.http.proxy import HttpProxy
 from shardkv.process.local_cluster import free_port_base
+from shardkv.proxy.tls_files import ProxyTlsFiles
 from shardkv.testing import SHARDKV, ThrowawayCluster
+from shardkv.wire.security.tls import Tls
 from tests.http.clients import Client
 from tests.live_files import contents
 from tests.redis_proxy import wait_until_listening
@@ -155,6 +159,24 @@ def test_a_proxy_is_unready_from_a_revocation_until_the_renewal(site, kind):
         assert accepts_tls_1_2(site, proxy.port, "AESGCM")
         assert not accepts_tls_1_2(site, proxy.port, "ALL:!AESGCM:!CHACHA20")
         assert not accepts_tls_1_2(site, int(site.cluster.controllers[0].rpartition(":")[2]), "AESGCM")
+
+
+def test_health_checks_do_not_make_their_address_a_suspect(site):
+    certify(site.pki, "--http", "--host", "127.0.0.1", "--host", "api.example.com")
+    tls = Tls(site.pki / "http.pem", site.pki / "http.key", site.pki / "ca.pem")
+
+    async def scenario():
+        proxy = HttpProxy(site.cluster.controllers, 10, certificates=ProxyTlsFiles(tls))
+        await proxy.open("127.0.0.1", 0)
+        for _ in range(3):
+            reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port, ssl=tls.client())
+            writer.write(b"GET /health HTTP/1.0\r\n\r\n")
+            assert b"200 OK" in await reader.read()
+            writer.close()
+        await proxy.close()
+        assert not proxy._acceptor._handshakes.is_suspect("127.0.0.1")
+
+    asyncio.run(scenario())
 
 
 def test_an_outage_opens_the_metrics_to_nobody(site):

@@ -6,9 +6,8 @@ when a process connects to it, and the error would not show where the address ca
 
 from __future__ import annotations
 
-import ipaddress
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from random import Random
 
 MAX_HOST_BYTES = 255  # The DNS limit for a name.
@@ -116,20 +115,6 @@ def without_credentials(text: str) -> str:
 def host_of(peer: str) -> str:
     """The host of an address from a socket, without IPv6 brackets."""
     return peer.rpartition(":")[0].removeprefix("[").removesuffix("]")
-
-
-def is_our_host(host: str, host_names: Collection[str]) -> bool:
-    """Whether a Host header has an IP address, localhost or one of `host_names`, which no site can rebind."""
-    if host.startswith("["):  # An IPv6 address is in brackets, because it has colons itself.
-        name, _, _ = host.removeprefix("[").partition("]")
-    else:
-        name, _, _ = host.partition(":")
-    name = name.lower().rstrip(".")
-    try:
-        ipaddress.ip_address(name)
-        return True
-    except ValueError:
-        return name == "localhost" or name in {item.lower() for item in host_names}
 
 
 def split_addresses(text: str) -> tuple[str, ...]:

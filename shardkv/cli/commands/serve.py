@@ -302,7 +302,6 @@ def _proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], 
     )
     plaintext_option = click.option(
         "--plaintext",
-        "is_plaintext",
         is_flag=True,
         help="Serve clients without TLS, and use it only to the cluster. --host must be a loopback address.",
     )
@@ -343,7 +342,7 @@ def redis(
     port: int,
     host: str,
     controllers: str | None,
-    is_plaintext: bool,
+    plaintext: bool,
     metrics: str | None,
     prefix: str,
     timeout: float,
@@ -381,7 +380,7 @@ def redis(
             prefix,
             tls,
             announce,
-            is_plaintext=is_plaintext,
+            is_plaintext=plaintext,
             metrics=metrics,
         )
 
@@ -410,7 +409,7 @@ def http(
     port: int,
     host: str,
     controllers: str | None,
-    is_plaintext: bool,
+    plaintext: bool,
     metrics: str | None,
     host_names: tuple[str, ...],
     timeout: float,
@@ -435,7 +434,7 @@ def http(
     create = partial(HttpProxy, find_controllers(controllers), timeout, (host, *host_names))
     announce = partial(_announce_proxy, "HTTP", host, tls is not None, output)
     with convert_errors(CannotOpen, Failed):
-        run_proxy(create, host, port, tls, announce, is_plaintext=is_plaintext, metrics=metrics)
+        run_proxy(create, host, port, tls, announce, is_plaintext=plaintext, metrics=metrics)
 
 
 def _rotate_proxy_log() -> None:

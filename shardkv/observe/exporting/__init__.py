@@ -5,4 +5,5 @@ Prometheus sends a request to `http.py`, for which `metrics.py` reads the replic
     metrics.py      the Prometheus exporter
     http.py         the HTTP server for scrapes and health checks
     log_output.py   formats, limits and writes the log
+    certificates.py has the metrics of the TLS files, also for proxies
 """
