@@ -778,7 +778,7 @@ class ClerkCore:
 
         Raises AccessDenied or ControllerUnavailable.
         """
-        if self._router.can_load_at_once:
+        if self._router.has_shared_map:
             await self._wait_for_map(timeout)
         config = self._router.config
         if config is not None and config.groups:
@@ -791,7 +791,7 @@ class ClerkCore:
             return
         deadline = self.loop.time() + timeout
         try:
-            if not self._router.can_load_at_once:
+            if not self._router.has_shared_map:
                 await self.ping_controllers(timeout)  # Loading reports its errors only to operations.
         except AccessDenied as error:
             raise with_reason(PermissionDenied(str(error)), error.reason) from None

@@ -318,7 +318,6 @@ class ControllerClient:
         """Take the cluster's id and clock from another client of this process, in place of a first reply."""
         self.cluster = other.cluster
         self._clock.observe(other.clock_ms)
-        self._leader.on_reply(other._leader.address)
 
     async def admin(self, request: pb.AdminRequest, timeout: float, *, awaits_replicas: bool = True) -> int:
         """Carry out an admin request exactly once. Returns the number of the resulting configuration.

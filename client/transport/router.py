@@ -19,7 +19,7 @@ from functools import partial
 from random import Random
 
 from shardkv.client.transport.reported_shards import ReportedShards, differing_shards
-from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.previous_owners import PreviousOwners
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
 from shardkv.shardctrler.shard_search import ShardSearch, ask_groups, with_voters
@@ -38,6 +38,7 @@ OUTAGE_SECONDS = 1.5
 # Failures that are further apart belong to different outages. An attempt at a frozen replica takes less.
 OUTAGE_GAP_SECONDS = 5.0
 SEARCH_SECONDS = 0.5  # The minimum interval between two rounds of the search for the shards of one group.
+SHARED_MAP_SECONDS = 0.25  # A new router waits this long for the controllers if a shared map is at hand.
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
 
 
@@ -100,25 +101,33 @@ class Router:
         self._map = shared
 
     @property
-    def can_load_at_once(self) -> bool:
+    def has_shared_map(self) -> bool:
         """Whether another router has loaded the shared map, so that `load` needs no controller."""
         return self._map.source is not None
 
     async def load(self, timeout: float) -> None:
         """Load the first shard map. Raises ControllerUnavailable."""
         if self._map.source is None:
-            await self._controller.changes(0, 0.0, timeout, limit=1)  # This fetches the cluster's id and clock.
-            self.config = await self._map.update(self._controller, timeout)
-            self._map.source = self._controller
+            self.config = await self._fetch_map(timeout)
         else:
-            # Like any cached map, this one may be stale until the refresh ends.
-            assert self._map.config is not None
-            self._controller.learn_from(self._map.source)
-            self.config = self._map.config
-            self.refresh()
+            try:
+                async with asyncio.timeout(min(timeout, SHARED_MAP_SECONDS)):
+                    self.config = await self._fetch_map(timeout)
+            except (TimeoutError, AccessDenied, ControllerUnavailable):
+                # Like any cached map, this one may be stale. The groups report a wrong login themselves.
+                assert self._map.config is not None
+                self._controller.learn_from(self._map.source)
+                self.config = self._map.config
+                self.refresh()
         self._seen_num = self.config.num
         self._remember_addresses(self.config)
         self._timer = asyncio.get_running_loop().call_later(STALE_SECONDS, self._refresh_periodically)
+
+    async def _fetch_map(self, timeout: float) -> Config:
+        await self._controller.changes(0, 0.0, timeout, limit=1)  # This fetches the cluster's id and clock.
+        config = await self._map.update(self._controller, timeout)
+        self._map.source = self._controller
+        return config
 
     def _refresh_periodically(self) -> None:
         """Request the changes of the map. The reply also has the controllers' current addresses."""

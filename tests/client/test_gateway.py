@@ -75,7 +75,6 @@ def test_the_clerks_of_the_last_callers_stay_open_until_they_are_idle() -> None:
     async def scenario(scene: Scene) -> None:
         for name in "abacab":
             assert await scene.transact(name, Login(name, "token")) == Status.OK
-        await asyncio.sleep(0.001)  # A clerk is closed in the background.
         assert scene.open == ["a", "b"]
         assert scene.group.value(b"k") == b"x" * 6
         assert await scene.gateway.forwarder.call(
