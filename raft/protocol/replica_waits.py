@@ -32,10 +32,6 @@ class ReplicaWaits:
         self.writes = Wait()  # This lasts from when an entry is appended until it is applied.
         self.reads = Wait()  # This lasts for one *read round*: the heartbeats that confirm a ReadIndex.
 
-    def forget_apply(self) -> None:
-        """Discard the measured waits of entries that were to be applied."""
-        self.apply = Wait()
-
     def measure(self, applied: Index, now: float) -> None:  # Hot path: runs per `Ready`.
         """Call this after entries were appended or applied, a read round began or ended, or the role changed.
 
