@@ -91,7 +91,7 @@ class ConnectMethod:
         await exchange.stream.send(_envelop(END_OF_STREAM, outcome))
         return exchange.stream
 
-    async def _read_request(self, exchange: Exchange, codec: Codec) -> web.StreamResponse:
+    async def _read_request(self, exchange: Exchange, codec: Codec) -> Any:
         Query(exchange.query)  # This rejects all parameters.
         if exchange.header("Connect-Protocol-Version") not in (None, "1"):
             raise invalid("the only supported Connect-Protocol-Version is 1")
