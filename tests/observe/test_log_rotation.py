@@ -12,17 +12,20 @@ SERVER = """
 from pathlib import Path
 from shardkv.observe.exporting.log_output import configure
 configure("text", "INFO", Path("log"))
-"""
-PROXY = """
-from shardkv.cli.commands.serve import serve
-from shardkv.resp import run
-run.run = run.run_proxy = lambda *arguments: None
-serve.main(["{}", "--controllers", "127.0.0.1:1"], standalone_mode=False)
-"""
-LINES = """
 import logging
 logging.getLogger("shardkv").warning("first")
 logging.getLogger("shardkv").warning("second")
+"""
+PROXY = """
+import os, sys
+from shardkv.cli.commands.serve import serve
+from shardkv.proxy import run
+from tests.waiting import until
+run.run_proxy = lambda *arguments, **options: None
+serve.main(["{}", "--controllers", "127.0.0.1:1"], standalone_mode=False)
+sys.stderr.write("first\\n")  # An audit line is written like this.
+until(lambda: os.fstat(2).st_size == 0)
+sys.stderr.write("second\\n")
 """
 STARTS = {"server": SERVER, "redis": PROXY.format("redis"), "http": PROXY.format("http")}
 
@@ -34,7 +37,7 @@ def test_a_log_is_rotated_once_it_exceeds_the_limit(tmp_path, role):
     previous.write_text("replaced")
     log.touch()
     os.truncate(log, MAX_LOG_BYTES)
-    with spawn([sys.executable, "-c", STARTS[role] + LINES], tmp_path, tmp_path) as child:
+    with spawn([sys.executable, "-c", STARTS[role]], tmp_path, tmp_path) as child:
         assert child.wait() == 0, log.read_bytes()[-1000:]
     assert previous.read_bytes()[-6:] == b"first\n"
     assert [line.split()[-1] for line in log.read_text().splitlines()] == ["second"]

@@ -439,12 +439,12 @@ def http(
 
 def _rotate_proxy_log() -> None:
     """Bound the log of a proxy that `shardkv up` has started."""
-    from shardkv.observe.exporting.log_output import rotate_default_log
+    from shardkv.observe.exporting.log_output import rotate_in_background
     from shardkv.process.child import log_from_parent
 
     file = log_from_parent()
     if file is not None:
-        rotate_default_log(file)
+        rotate_in_background(file)
 
 
 def _announce_proxy(protocol: str, host: str, has_tls: bool, output: str, port: int) -> None:

@@ -14,6 +14,7 @@ import logging
 import os
 import queue
 import sys
+import threading
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -32,6 +33,7 @@ LINES_PER_SECOND, BURST_LINES = 10, 100
 # Beyond this many call sites, all token buckets are discarded to bound memory.
 MAX_CALL_SITES = 10_000
 MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces the previous one.
+ROTATION_SECONDS = 1.0  # The interval at which `rotate_in_background` checks the size.
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
@@ -137,14 +139,19 @@ class _ReopeningStderrHandler(logging.StreamHandler[TextIO]):
 
     def emit(self, record: logging.LogRecord) -> None:
         if self._file is not None:
-            rotate_if_long(self._file, MAX_LOG_BYTES)
-        if self._file is not None and not _is_stderr(self._file):
-            with suppress(OSError):  # If the directory is gone too, keep writing to the old file.
-                reopened = os.open(self._file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
-                for descriptor in (1, 2):  # This also redirects what the interpreter prints at exit.
-                    os.dup2(reopened, descriptor)
-                os.close(reopened)
+            _rotate_stderr(self._file)
         super().emit(record)
+
+
+def _rotate_stderr(file: Path) -> None:
+    """Rotate the file to which stderr was redirected, if it is long. Reopen it if it was moved or deleted."""
+    rotate_if_long(file, MAX_LOG_BYTES)
+    if not _is_stderr(file):
+        with suppress(OSError):  # If the directory is gone too, keep writing to the old file.
+            reopened = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+            for descriptor in (1, 2):  # This also redirects what the interpreter prints at exit.
+                os.dup2(reopened, descriptor)
+            os.close(reopened)
 
 
 def rotate_if_long(file: Path, max_bytes: int) -> None:
@@ -154,10 +161,16 @@ def rotate_if_long(file: Path, max_bytes: int) -> None:
             file.replace(f"{file}.1")
 
 
-def rotate_default_log(file: Path) -> None:
-    """Rotate `file`, if it is stderr, in a process that does not call `configure`. The lines stay the same."""
-    logging.lastResort = _ReopeningStderrHandler(file)
-    logging.lastResort.setLevel(logging.WARNING)
+def rotate_in_background(file: Path) -> None:
+    """Keep rotating `file`, if it is stderr. This is for a proxy, whose audit lines bypass `logging`."""
+
+    def rotate_forever() -> None:
+        while True:
+            _rotate_stderr(file)
+            time.sleep(ROTATION_SECONDS)
+
+    if _is_stderr(file):
+        threading.Thread(target=rotate_forever, name="shardkv-log-rotation", daemon=True).start()
 
 
 def _is_stderr(file: Path) -> bool:
