@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 
 from shardkv.raft.log_aging import AgingOptions
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import Entry
 from shardkv.raft.replica import status
 from shardkv.raft.wal import read_log
-from tests.raft.scripted_replica import ENTRY_BYTES, as_follower, as_leader, hold_calls, settle, snapshot_chunk
+from tests.raft.scripted_replica import (
+    COMMAND,
+    ENTRY_BYTES,
+    as_follower,
+    as_leader,
+    hold_calls,
+    settle,
+    snapshot_chunk,
+)
 from tests.sim.environment.virtual_time import in_virtual_time
 
 AGING = AgingOptions(replay_entries=5, kept_entries=20)
@@ -150,4 +161,24 @@ async def test_a_replay_is_reported_and_is_not_repeated_by_the_next_restart():
         assert status(script.replica).replay_entries == 0
         assert status(script.replica).pace.apply_seconds == 0
         await restart(script)
-        assert (script.core.log.base_index, script.machine.applied.index) == (83, 103)
+        assert (script.core.log.base_index, script.machine.applied.index) == (0, 103)
+
+
+@pytest.mark.parametrize(("seconds_apart", "base_index"), [(0, 0), (6, 0), (10, 39), (60, 80)])
+@in_virtual_time
+async def test_a_restart_keeps_the_last_interval_for_readers_whose_leases_it_has_ended(
+    seconds_apart, base_index
+):
+    async with as_follower(aging=AGING) as script:
+        append = script.next_append(100, 100)
+        entries = [
+            Entry(each.index, each.term, each.kind, STAMP.pack(1000 * seconds_apart * each.index, 0) + COMMAND)
+            for each in append.entries
+        ]
+        await script.deliver(replace(append, entries=tuple(entries)))
+        await restart(script)
+        await script.append(0, commit=100)
+        await tick_after(script, 0)
+        assert script.core.log.base_index == base_index
+        await tick_after(script)
+        assert script.core.log.base_index == 80
