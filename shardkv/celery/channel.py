@@ -224,7 +224,10 @@ class Channel(virtual.Channel):
     def _enqueue(self, message: Envelope, exchange: str, routing_key: str) -> None:
         """Add a job to each queue of the message."""
         if exchange:
-            prepare(partial(self._temporary.renew_routes_to, exchange, routing_key))
+            lookup = partial(
+                self.typeof(exchange).lookup, exchange=exchange, routing_key=routing_key, default=None
+            )
+            prepare(partial(self._temporary.renew_routes_to, exchange, lookup))
         queues = self._lookup(exchange, routing_key) if exchange else [routing_key]
         writes: list[Write] = [partial(self._tasks.put, queue, message) for queue in queues]
         Publication(self._store.clerk, message).send(writes)

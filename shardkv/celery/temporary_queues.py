@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -112,11 +112,14 @@ class TemporaryQueues:
                 self._routes.bind(exchange, route, lease.ttl)
             lease.renewed_at[exchange, route] = now
 
-    def renew_routes_to(self, exchange: str, routing_key: str) -> None:
-        """Count a publication as a use, because kombu skips a producer's repeated declarations."""
+    def renew_routes_to(self, exchange: str, lookup: Callable[[list[Route]], Container[str]]) -> None:
+        """Count a publication as a use, because kombu skips a producer's repeated declarations.
+
+        `lookup` returns the queues that the publication reaches by the given routes.
+        """
         for queue, lease in self._bound.copy().items():
-            bindings = [(bound_exchange, key) for bound_exchange, (key, _, _) in lease.renewed_at.copy()]
-            if (exchange, routing_key) in bindings:
+            routes = [route for bound_exchange, route in lease.renewed_at.copy() if bound_exchange == exchange]
+            if queue in lookup(routes):
                 self.renew(queue)
 
     def close(self) -> None:

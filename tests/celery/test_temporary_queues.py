@@ -105,3 +105,14 @@ def test_only_the_newest_unbound_queues_are_remembered(connection, monkeypatch):
     for name in "abc":
         Queue(name, auto_delete=True)(connection).declare()
     assert list(connection.transport.temporary_queues._unbound) == ["b", "c"]
+
+
+@pytest.mark.parametrize(("routing_key", "matches"), [("sports.chess", True), ("weather.rain", False)])
+def test_a_publication_renews_a_binding_with_a_wildcard(connection, clerk, clock, routing_key, matches):
+    sports = Queue("mine", Exchange("news", "topic"), "sports.*", expires=100)(connection)
+    sports.declare()
+    clerk.delete_prefix("celery/bindings/")
+    clock.now = 151
+    connection.Producer().publish("message", routing_key, exchange="news")
+    assert bool(list(clerk.scan(prefix="celery/bindings/"))) == matches
+    assert (sports.get(no_ack=True) is not None) == matches
