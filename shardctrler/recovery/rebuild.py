@@ -172,10 +172,16 @@ def plan_with_reassignment(
     )
     message = pb.Rebuild(num=num, changes=map(change_to_pb, changes), next_shard=next_shard + len(empty))
     for group in named:
-        incarnation = groups[group.gid].group.incarnation if group.gid in groups else ANY_INCARNATION
         for join in sorted({*joins[group.gid], group.joined}):
-            message.claims.add(gid=group.gid, incarnation=incarnation, joined=join)
+            message.claims.add(gid=group.gid, incarnation=_claimant(groups.get(group.gid), join), joined=join)
     return message, reassignment
+
+
+def _claimant(holdings: pb.Holdings | None, join: int) -> int:
+    """The incarnation that gets a join. That of an earlier group gets none, so that it can be declared lost."""
+    if holdings is None:
+        return ANY_INCARNATION
+    return holdings.group.incarnation if join >= holdings.first_join else 0
 
 
 def _joins_by_number(groups: Mapping[Gid, pb.Holdings], mentioned: Iterable[Group]) -> dict[Gid, set[int]]:

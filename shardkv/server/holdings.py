@@ -72,6 +72,7 @@ def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -
         last_shard=max(ownership.descriptors, default=0),
         busy=any(descriptor.restore_lock is not None for descriptor in ownership.descriptors.values()),
         knows_level=LEVEL,
+        first_join=ownership.joins[0],
         held=_held_shards(ownership, projection),
     )
     for shard, (start, end, epoch) in sorted(projection.assigned.items()):

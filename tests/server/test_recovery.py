@@ -541,3 +541,20 @@ def test_a_rebuilt_map_keeps_both_joins_that_unfinished_moves_name(fate):
         assert await site.read() == ({} if fate.startswith("lost") else dict.fromkeys(KEYS, OLD))
 
     simulate(scenario)
+
+
+@simulated
+async def test_a_replaced_group_can_be_declared_lost_after_a_rebuild(site):
+    world = site.world
+    world.wipe_group(1)
+    await world.leave(1, force=True)
+    await world.start(world.of(1)[0])
+    await world.join(1)
+    await asyncio.sleep(5)
+    await site.recover(Survivor(world, CONTROLLER))
+    await asyncio.sleep(11)
+    await site.admin("rebuild-map --yes")
+    await asyncio.sleep(5)
+    await site.change("leave 1 --data-is-lost --yes")
+    assert await site.read() == {}
+    assert 1 in (await world.config()).groups
