@@ -124,6 +124,7 @@ def plan_with_reassignment(
     for group in sorted(mentioned, key=lambda group: -group.joined):
         # A group that does not reply stays in the map until it does, or is removed.
         live.setdefault(group.gid, group)
+    _check_not_replaced(groups, mentioned)
     joins = _joins_by_number(groups, mentioned)
     rejoined = _unclaimed_joins(groups, joins)
     shards, next_shard = reassignment.applied_to(claimed), reassignment.next_shard
@@ -175,6 +176,24 @@ def plan_with_reassignment(
         for join in sorted({*joins[group.gid], group.joined}):
             message.claims.add(gid=group.gid, incarnation=_claimant(groups.get(group.gid), join), joined=join)
     return message, reassignment
+
+
+def _check_not_replaced(groups: Mapping[Gid, pb.Holdings], mentioned: Iterable[Group]) -> None:
+    """Raises AdminRejection if a group has replied whose number a silent group has taken since.
+
+    The first group would get the join of the second one, and then copy shards that the second may serve.
+    """
+    for later in mentioned:
+        if later.gid not in groups:
+            continue
+        replied = groups[later.gid].group
+        if later.joined > replied.joined and set(later.addresses).isdisjoint(replied.addresses):
+            raise AdminRejection(
+                RejectionCode.OTHER_INCARNATION,
+                f"group {later.gid} at {', '.join(replied.addresses)} has left, and a group at "
+                f"{', '.join(later.addresses)} has joined with its number. Stop the first, start the second, "
+                "and repeat the command",
+            )
 
 
 def _claimant(holdings: pb.Holdings | None, join: int) -> int:

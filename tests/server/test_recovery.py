@@ -558,3 +558,20 @@ async def test_a_replaced_group_can_be_declared_lost_after_a_rebuild(site):
     await site.change("leave 1 --data-is-lost --yes")
     assert await site.read() == {}
     assert 1 in (await world.config()).groups
+
+
+@simulated
+async def test_a_group_that_has_left_does_not_get_the_join_of_its_silent_successor(site):
+    world = site.world
+    await site.change("leave 2")
+    survivor = Survivor(world, CONTROLLER)
+    world.kill(world.of(2)[0])
+    successor = ctl.Group(gid=2, addresses=["elsewhere:1"])
+    await world.controller.admin(ctl.AdminRequest(join={"groups": [successor]}), 10.0)
+    await asyncio.sleep(1)
+    await site.recover(survivor)
+    await world.start(world.of(2)[0])
+    await asyncio.sleep(11)
+    assert "elsewhere:1 has joined with its number" in await site.admin("rebuild-map --yes", status=1)
+    world.kill(world.of(2)[0])
+    assert "group 2 at elsewhere:1 (DOES NOT ANSWER)" in await site.admin("rebuild-map --yes")
