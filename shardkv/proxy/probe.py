@@ -75,7 +75,11 @@ class ClusterProbe:
 
     def _waves(self) -> list[Sequence[str]]:
         """The servers to ask together, in order. The controllers are first, as they have the latest users."""
-        controllers = sorted(self._controllers.with_fallbacks(), key=lambda each: each != self._last_replier)
+        # A controller that is cut off keeps replying, with outdated users. The map comes from a current one.
+        current = "" if self._map.source is None else self._map.source.last_address
+        controllers = sorted(
+            self._controllers.with_fallbacks(), key=lambda each: (each != current, each != self._last_replier)
+        )
         groups = () if self._map.config is None else self._map.config.groups.values()
         replicas = [address for group in groups for address in group.addresses]
         self._rng.shuffle(replicas)

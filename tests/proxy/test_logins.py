@@ -2,18 +2,20 @@
 
 import asyncio
 from collections import Counter
+from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv.access.audit import is_access_probe
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.proxy.logins import OPTIONS, Logins, NotVerified
-from shardkv.proxy.probe import ClusterProbe, Readiness
+from shardkv.proxy.probe import ClusterProbe, Readiness, Verdict
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
-from shardkv.shardctrler.client import NO_CHANGES, addresses_request
+from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, addresses_request
 from shardkv.shardctrler.shared_map import SharedMap
-from shardkv.wire.calls import WRONG_LOGIN, Code, Unreachable, reject
+from shardkv.wire.calls import WRONG_LOGIN, Code, Unreachable, ok_reply, reject
 from shardkv.wire.security.auth import Caller, Login
 from tests.client.one_group import OneGroup
 from tests.sim.loop import run
@@ -197,3 +199,17 @@ async def test_a_denial_prompts_a_check_only_if_the_login_may_be_its_cause(scene
     assert anonymous.needs_check and not user.needs_check
     user.on_denied(WRONG_LOGIN)
     assert user.needs_check
+
+
+def test_a_probe_leaves_a_controller_that_is_cut_off_from_its_leader():
+    async def call(address, *_):
+        return ok_reply(b"") if address == CONTROLLER else reject(Code.DENIED, WRONG_LOGIN)
+
+    async def scenario():
+        dialer, shard_map = SimpleNamespace(call=call), SharedMap()
+        probe = ClusterProbe(ControllerAddresses(["stale:1", CONTROLLER]), shard_map)
+        await probe.ask(dialer)
+        shard_map.source = ControllerClient([CONTROLLER], dialer, Random(0))
+        assert await probe.ask(dialer) is Verdict.ACCEPTED
+
+    run(scenario())
