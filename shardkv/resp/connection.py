@@ -57,6 +57,7 @@ class Connection(asyncio.Protocol):
         self._protocol_error: ProtocolError | None = None  # It is reported after the commands before it.
         self._run: Run | None = None
         self._replies: list[bytes] = []
+        self._unwritten = bytearray()  # The rest of a large reply, and the replies behind it.
         # At most one of these two is in flight.
         self._step: Step | None = None
         self._task: asyncio.Task[None] | None = None
@@ -97,6 +98,7 @@ class Connection(asyncio.Protocol):
             self._task.cancel()
         self._input.clear()
         self._commands.clear()
+        self._unwritten.clear()
         self._statistics.connected_clients -= 1
         self._session.log_out()
         self._inbound.on_closed()
@@ -117,7 +119,7 @@ class Connection(asyncio.Protocol):
         if self._input and self._may_start():
             self._loop.call_soon(self._advance)  # Other connections get a turn first.
         self._flush()
-        if self._is_idle() and self._is_finished():
+        if self._is_idle() and self._is_finished() and not self._unwritten:
             self._close()
         else:
             self._limit_input()
@@ -161,9 +163,20 @@ class Connection(asyncio.Protocol):
                 self._input_bytes = 0
 
     def _flush(self) -> None:
+        """Write a large reply in slices. A TLS transport would pass it on to a buffer of unreported size."""
         if self._replies and not self._transport.is_closing():
             data, self._replies = b"".join(self._replies), []
-            self._transport.write(data)
+            if self._unwritten or len(data) > WRITE_AHEAD_BYTES:
+                self._unwritten += data
+            else:
+                self._transport.write(data)
+        while self._unwritten and not self._is_client_slow and not self._transport.is_closing():
+            self._transport.write(self._unwritten[:WRITE_AHEAD_BYTES])
+            del self._unwritten[:WRITE_AHEAD_BYTES]
+
+    def _unsent_bytes(self) -> int:
+        transport_bytes: int = self._transport.get_write_buffer_size()
+        return transport_bytes + len(self._unwritten)
 
     def _limit_input(self) -> None:
         """Pause or resume reading, and report the memory of this connection to the acceptor."""
@@ -179,9 +192,7 @@ class Connection(asyncio.Protocol):
             self._transport.resume_reading() if has_room else self._transport.pause_reading()
         self._update_sizes()
         commands = self._input_bytes + self._parsed_bytes + self._running_bytes
-        self._inbound.set_buffered_bytes(
-            commands + session.held_bytes + self._transport.get_write_buffer_size()
-        )
+        self._inbound.set_buffered_bytes(commands + session.held_bytes + self._unsent_bytes())
 
     async def _enter_or_abort(self) -> None:
         """Admit a client that has sent much data without logging in, or abort if the cluster needs a login."""
@@ -202,7 +213,7 @@ class Connection(asyncio.Protocol):
 
     def _start_next(self) -> None:  # Hot path: runs per command.
         rejection = BEHIND_UNKNOWN if self._is_behind_unknown else None
-        if self._is_client_slow and self._transport.get_write_buffer_size() > MAX_BUFFER_BYTES:
+        if self._is_client_slow and self._unsent_bytes() > MAX_BUFFER_BYTES:
             rejection = UNREAD_REPLIES
         if self._run is not None:
             if rejection:

@@ -14,18 +14,20 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+import uvloop
 from click.testing import CliRunner
 
 from shardkv.cli.main import main
 from shardkv.http.proxy import HttpProxy
 from shardkv.process.local_cluster import free_port_base
 from shardkv.proxy.tls_files import ProxyTlsFiles
+from shardkv.resp.proxy import RedisProxy
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.security.tls import Tls
 from tests.http.clients import Client
 from tests.live_files import contents
 from tests.redis_proxy import wait_until_listening
-from tests.resp.raw_client import RawClient
+from tests.resp.raw_client import RawClient, encode_commands
 from tests.waiting import until
 
 pytestmark = pytest.mark.processes
@@ -177,6 +179,28 @@ def test_health_checks_do_not_make_their_address_a_suspect(site):
         assert not proxy._acceptor._handshakes.is_suspect("127.0.0.1")
 
     asyncio.run(scenario())
+
+
+def test_a_large_redis_reply_counts_under_tls_until_it_is_read(site):
+    certify(site.pki, "--redis", "--host", "127.0.0.1", "--host", "api.example.com")
+    tls = Tls(site.pki / "redis.pem", site.pki / "redis.key", site.pki / "ca.pem")
+    value, copies = b"x" * (1 << 20), 32
+    commands = [["AUTH", site.root], ["SET", "large", value], ["MGET", *["large"] * copies], ["QUIT"]]
+
+    async def scenario():
+        proxy = RedisProxy(site.cluster.controllers, 60, certificates=ProxyTlsFiles(tls))
+        await proxy.open("127.0.0.1", 0)
+        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port, ssl=tls.client())
+        writer.write(encode_commands(commands))
+        await reader.readuntil(b"*%d\r\n" % copies)
+        counted_bytes = proxy._acceptor._memory.total
+        rest = await reader.read()
+        writer.close()
+        await proxy.close()
+        assert counted_bytes > copies * len(value) // 2
+        assert rest == b"$%d\r\n%b\r\n" % (len(value), value) * copies + b"+OK\r\n"
+
+    uvloop.run(scenario())
 
 
 def test_an_outage_opens_the_metrics_to_nobody(site):
