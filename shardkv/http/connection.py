@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -31,6 +32,7 @@ class HttpLimits:
 
 
 LIMITS = HttpLimits()
+PIPELINED_BYTES = 1024  # The objects of a parsed request that waits take about this much memory.
 JSON = "application/json"
 NOT_HTTP = (
     "the request is not valid HTTP/1.1, or its head is too long "
@@ -101,7 +103,9 @@ class Connection(web.RequestHandler):
         self.session: Session | None = None
         self._request_task: asyncio.Task[Any] | None = None  # It runs until the response is complete.
         self._is_interrupted = False
-        self._received_bytes = 0  # The bytes that have arrived since the last request ended.
+        self._received_bytes = 0  # The sum of `_received_by_request`.
+        # Each read counts for the latest request whose head has been parsed. Requests are numbered from 1.
+        self._received_by_request = Counter[int]()
         self._call_bytes = 0  # What the service holds for the open request.
         self._response: SlicedResponse | None = None  # The response that is writing its body or a message.
         self._backlog_bytes = 0  # The events of a stream that wait behind that message.
@@ -144,7 +148,10 @@ class Connection(web.RequestHandler):
 
     def end_request(self) -> None:
         self._request_task = None
-        self._received_bytes = self._call_bytes = self._backlog_bytes = 0
+        ended = self._request_count - len(self._messages)
+        for number in (ended - 1, ended):  # The start of its head may have counted for the previous request.
+            self._received_bytes -= self._received_by_request.pop(number, 0)
+        self._call_bytes = self._backlog_bytes = 0
         self._report_memory()
 
     # ---- Memory
@@ -169,6 +176,7 @@ class Connection(web.RequestHandler):
         if self.transport is None:
             return
         size = self._received_bytes + self._call_bytes + self._unsent_bytes()
+        size += PIPELINED_BYTES * max(len(self._messages) - 1, 0)  # Every request passes through this queue.
         if self._is_client_slow:  # Otherwise these are written without a wait, so they cannot accumulate.
             size += self._backlog_bytes + (0 if self._response is None else self._response.held_bytes)
         self.inbound.set_buffered_bytes(size)
@@ -193,9 +201,10 @@ class Connection(web.RequestHandler):
         super().connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        self._received_by_request[self._request_count] += len(data)
         self._received_bytes += len(data)
         self._report_memory()
-        super().data_received(data)
 
     def pause_writing(self) -> None:
         super().pause_writing()

@@ -252,6 +252,19 @@ def test_a_closed_connection_frees_its_response_at_once(http, stepped, callers, 
     until(lambda: allocated_bytes() < 6 * MIB)
 
 
+def test_pipelined_requests_count_until_they_are_served(http, stepped, callers):
+    memory = stepped.proxy._acceptor._memory
+    caller = callers(stepped).log_in()
+    head = b"GET %b HTTP/1.1\r\nHost: localhost\r\n\r\n"
+    targets = [b"/health", b"/v1/watch?prefix=pipelined&limit=2", *[b"/".ljust(2 * KIB, b"a")] * 10]
+    caller.socket.sendall(b"".join(head % target for target in targets))
+    with caller.socket.makefile("rb") as lines:
+        assert any(b"token" in line for line in lines)
+    assert 20 * KIB < memory.total < 40 * KIB
+    assert http("PUT", "/v1/kv/pipelined", "v").status == 204
+    until(lambda: memory.total == 0)
+
+
 def test_a_write_that_waits_counts_with_its_copies(cluster, stepped, callers):
     memory = stepped.proxy._acceptor._memory
     plain, connect = (callers(stepped).log_in() for _ in range(2))
