@@ -69,7 +69,7 @@ def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -
     reply = ctl.Holdings(
         group=ctl.Claim(gid=gid, incarnation=incarnation, joined=ownership.joins[1], addresses=addresses),
         config_num=ownership.config_num,
-        last_shard=max(ownership.descriptors, default=0),
+        last_shard=ownership.last_shard,
         busy=any(descriptor.restore_lock is not None for descriptor in ownership.descriptors.values()),
         knows_level=LEVEL,
         first_join=ownership.joins[0],

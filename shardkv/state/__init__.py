@@ -15,7 +15,8 @@ lie in the storage engine. A client's write passes these files in order:
 
     Expiry          `expiry.py` counts the time and deletes the keys that are due, by the timers of `timers.py`.
     Migrations      `journal.py` records the keys that change during a copy, and `incoming_tables.py` installs
-                    the tables that arrive. `codec.py` encodes shard descriptors and chunks.
+                    the tables that arrive. `codec.py` encodes shard descriptors and chunks, and
+                    `stored_descriptors.py` reads the descriptors from the engine.
     Read snapshots  `read_snapshots.py` opens and closes them, and `barriers.py` pauses writes for that.
     Restores        `restore_steps.py` locks shards, fills them from a backup, and reopens them.
     Disasters       `reassignment.py` replaces the shards on which the groups disagree.

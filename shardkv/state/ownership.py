@@ -26,6 +26,9 @@ A group learns no configuration before its first claim, begins with the join tha
 later join of its id only after claiming that one too. So a group that lost its disks has no descriptors, and
 serves nothing.
 
+A descriptor is stored for ever, because a peer may ask about its migration at any later time. But once the
+shard has left or was merged, it is a *former* shard: its descriptor leaves the memory, and is only looked up.
+
 A group that loses the end of its log breaks these promises, and `shardkv/server/recovery/` repairs that.
 
 `TRANSITIONS` is the table, and the diagram in `docs/tour/6-migration.md` is drawn from it.
@@ -34,11 +37,13 @@ A group that loses the end of its log breaks these promises, and `shardkv/server
 from __future__ import annotations
 
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import pairwise, takewhile
+from typing import Protocol
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.shard_map import Change, Gid, Group, KeyRange, ShardId, VoidedChain, overlap
 from shardkv.state.floors import Floors, join_floors, split_floors, uniform_floors
 
@@ -189,6 +194,11 @@ class ShardDescriptor(KeyRange):
         return self.state not in (State.ABSENT, State.PULLING)
 
     @property
+    def has_changed_elsewhere(self) -> bool:
+        """Whether another group has split, merged or passed on the shard since its last migration here."""
+        return self.foreign_change > self.epoch
+
+    @property
     def is_passing_through(self) -> bool:
         """Whether the map already assigns the shard to another group while we are still copying it."""
         return self.state is State.PULLING and bool(self.queue) and self.queue[0].event is Event.LOST
@@ -225,6 +235,37 @@ class Redirect(KeyRange):
     start: bytes
     end: bytes
     group: Group
+
+
+# ---- Former shards
+
+
+def is_active(descriptor: ShardDescriptor | pb.ShardRow) -> bool:
+    """Whether the group has the shard, or waits for a change of it. Otherwise it is a former shard."""
+    return descriptor.state != State.ABSENT or bool(descriptor.queue) or descriptor.halted_for > 0
+
+
+class DescriptorStore(Protocol):
+    """All descriptors, as they were last stored."""
+
+    def read(self, shards: Sequence[ShardId]) -> list[ShardDescriptor]:
+        """The descriptors of those of the shards that have one."""
+
+    def shards(self) -> list[ShardId]: ...
+
+
+@dataclass(slots=True)
+class FormerShards:
+    """The shards whose descriptors are only in the store. Without a store, there are none."""
+
+    store: DescriptorStore | None = None
+    count: int = 0
+    max_id: ShardId = 0  # No former shard has a higher id.
+
+    def add(self, shard: ShardId) -> None:
+        assert self.store is not None, "the descriptor would be lost"
+        self.count += 1
+        self.max_id = max(self.max_id, shard)
 
 
 # ---- Effects of descriptor changes on the engine, which `machine.py` applies
@@ -345,6 +386,7 @@ class Ownership:
         addresses: tuple[str, ...] = (),
         joins: tuple[int, int] = (0, 0),
         foreign_joins_through: int = 0,
+        former: FormerShards | None = None,
     ) -> None:
         self.gid = gid
         self.joins = joins  # The first and the last configuration in which we joined, or zeros.
@@ -352,12 +394,15 @@ class Ownership:
         self.foreign_joins_through = foreign_joins_through
         self.addresses = addresses  # Our addresses in the map. Empty while we are not in it.
         self.config_num = config_num
+        # The active descriptors. During a step, it also has the former ones that the step may change.
         self.descriptors: dict[ShardId, ShardDescriptor] = descriptors or {}
+        self.former = former or FormerShards()
         # Descriptors that the state machine must store. It then clears this set.
         self.changed: set[ShardId] = set()
         self.grace_until_ms = 0  # The end of the expiry grace period for shards that begin to serve now.
         self.has_versions = False  # The state machine sets this once the group is at `Feature.VERSIONS`.
-        # Where each shard has gone from here. This is only a hint for clerks, so it is not stored.
+        # Where each shard has gone from here. This is only a hint for clerks, so it is not stored. It ends
+        # when the map changes the shard again, so the hints do not outnumber the shards of the map.
         self._departures: dict[ShardId, Redirect] = {}
 
     def record_claim(self, joined: int) -> bool:
@@ -409,7 +454,7 @@ class Ownership:
             if gains and not loses:
                 # This holds even if the source has our id: it held the shard, and is another group.
                 event = Event.CREATED if source is None else Event.GAINED
-                known = self.descriptors.get(move.shard)
+                known = self.find(move.shard)
                 foreign_change = known.foreign_change if known is not None and move.shard not in voided else 0
                 self._queue(
                     move.shard,
@@ -459,6 +504,7 @@ class Ownership:
             shards |= {change.split.shard}
         if change.merge is not None and change.merge.holder != self.gid:
             shards |= {change.merge.shard, change.merge.right}
+        self.load_former(shards)
         for shard in shards & self.descriptors.keys():
             self.descriptors[shard].foreign_change = change.num
             self.changed.add(shard)
@@ -626,22 +672,27 @@ class Ownership:
         assert descriptor.peer is not None, "a migrating shard has a peer"
         self._departures[descriptor.shard] = Redirect(descriptor.start, descriptor.end, descriptor.peer)
 
-    def redirect_for(self, descriptor: ShardDescriptor) -> Redirect | None:
+    def redirect_for(self, shard: ShardId) -> Redirect | None:
         """The redirect for a shard that is not served here, if there is one.
 
         After a migration, it names the group that the shard has left for, until the map changes the shard
         again. A clerk with an older map needs that while the controllers are down.
         """
+        descriptor = self.descriptors.get(shard)
+        if descriptor is None:
+            return self._departures.get(shard)
         if descriptor.peer is not None:
             return Redirect(descriptor.start, descriptor.end, descriptor.peer)
-        has_changed = bool(descriptor.queue) or descriptor.foreign_change > descriptor.epoch
-        return None if has_changed else self._departures.get(descriptor.shard)
+        has_changed = bool(descriptor.queue) or descriptor.has_changed_elsewhere
+        return None if has_changed else self._departures.get(shard)
 
     def redirects(self) -> list[Redirect]:
         """The redirects for all shards that are not served here. Those of running migrations come first."""
         unserved = [descriptor for descriptor in self.descriptors.values() if not descriptor.serves]
         unserved.sort(key=lambda descriptor: descriptor.peer is None)
-        return [redirect for redirect in map(self.redirect_for, unserved) if redirect is not None]
+        shards = [descriptor.shard for descriptor in unserved]
+        shards += [shard for shard in self._departures if shard not in self.descriptors]
+        return [redirect for redirect in map(self.redirect_for, shards) if redirect is not None]
 
     def in_state(self, state: State) -> Iterator[ShardDescriptor]:
         return (descriptor for descriptor in self.descriptors.values() if descriptor.state is state)
@@ -655,7 +706,7 @@ class Ownership:
 
     def serves_epoch(self, shard: ShardId, epoch: int) -> bool:
         """Whether this group has ever served that epoch. Once true, it stays true."""
-        descriptor = self.descriptors.get(shard)
+        descriptor = self.find(shard)
         return descriptor is not None and descriptor.served_epoch >= epoch
 
     def attempt_at(self, shard: ShardId, epoch: int) -> int:
@@ -672,13 +723,62 @@ class Ownership:
 
         Either the target has installed the shard, or we took it back.
         """
-        descriptor = self.descriptors.get(shard)
+        descriptor = self.find(shard)
         return descriptor is not None and descriptor.epoch > epoch
 
     def has_given_up(self, shard: ShardId, epoch: int) -> bool:
         """Whether this group gave up that migration, and will never install the shard for it."""
-        descriptor = self.descriptors.get(shard)
+        descriptor = self.find(shard)
         return descriptor is not None and epoch in descriptor.given_up
+
+    # ---- Former shards. These methods may read the store.
+
+    @property
+    def last_shard(self) -> ShardId:
+        """The highest id of any shard that the group has ever had or expected, or 0."""
+        return max([self.former.max_id, *self.descriptors])
+
+    def find(self, shard: ShardId) -> ShardDescriptor | None:
+        """The descriptor of an active or a former shard. The caller must not change it."""
+        return self.descriptors.get(shard) or next(iter(self._read_former([shard])), None)
+
+    def known_shards(self, candidates: Iterable[ShardId]) -> Iterator[ShardId]:
+        """Yield all active shards, and the former ones among the `candidates`."""
+        yield from self.descriptors
+        for descriptor in self._read_former(candidates):
+            yield descriptor.shard
+
+    def for_update(self, shard: ShardId) -> ShardDescriptor:
+        """Find or create a descriptor that is about to change."""
+        self.load_former([shard])
+        self.changed.add(shard)
+        return self.descriptors.setdefault(shard, ShardDescriptor(shard))
+
+    def load_former(self, shards: Iterable[ShardId]) -> None:
+        """Add the former ones among these shards to `descriptors`, until the next `evict_former`."""
+        for descriptor in self._read_former(shards):
+            self.descriptors[descriptor.shard] = descriptor
+            self.former.count -= 1
+
+    def load_all_former(self) -> None:
+        if self.former.store is not None:
+            self.load_former(self.former.store.shards())
+
+    def evict_former(self) -> None:
+        """Drop the descriptors of former shards from memory."""
+        assert not self.changed, "the descriptors must be stored first"
+        for descriptor in [each for each in self.descriptors.values() if not is_active(each)]:
+            del self.descriptors[descriptor.shard]
+            self.former.add(descriptor.shard)
+            if descriptor.has_changed_elsewhere:
+                self._departures.pop(descriptor.shard, None)
+
+    def _read_former(self, shards: Iterable[ShardId]) -> list[ShardDescriptor]:
+        store, max_id = self.former.store, self.former.max_id
+        if store is None or not self.former.count:
+            return []
+        wanted = {shard for shard in shards if shard <= max_id and shard not in self.descriptors}
+        return store.read(sorted(wanted)) if wanted else []
 
     # ---- Firing events
 
@@ -687,8 +787,7 @@ class Ownership:
         return uniform_floors(1) if self.has_versions else ()
 
     def _queue(self, shard: ShardId, pending: QueuedEvent) -> None:
-        self.descriptors.setdefault(shard, ShardDescriptor(shard)).queue.append(pending)
-        self.changed.add(shard)
+        self.for_update(shard).queue.append(pending)
 
     def _fire(self, shard: ShardId, epoch: int, event: Event) -> ShardDescriptor | None:
         """Apply a transition. Returns None, changing nothing, unless the shard's epoch and state allow it."""
@@ -729,10 +828,11 @@ class Ownership:
             case Event.CREATED | Event.GAINED:
                 return not occupied.blocks(pending)
             case Event.SPLIT | Event.MERGE:
-                partner = self.descriptors[pending.other]
+                partner = self.descriptors.get(pending.other)
                 mirror = Event.BORN if pending.event is Event.SPLIT else Event.MERGED
                 return (
-                    bool(partner.queue)
+                    partner is not None
+                    and bool(partner.queue)
                     and partner.queue[0].event is mirror
                     and partner.queue[0].other == descriptor.shard
                     and (partner.state, mirror) in TRANSITIONS

@@ -76,9 +76,10 @@ def reassign(ownership: Ownership, change: Change) -> tuple[list[Effect], list[S
             effects += _divide_copy(ownership, descriptor, shards[first:after_last])
         elif descriptor.state is State.PULLING:
             effects.append(DropShard(descriptor.shard, descriptor.start, descriptor.end))
+    ownership.load_former(change.reassigned)
     known = ownership.descriptors.keys() & set(change.reassigned)
     for shard in known.union(each.shard for each in affected):
-        _clear(_descriptor(ownership, shard), change.num)
+        _clear(ownership.for_update(shard), change.num)
     return effects, [_serve(ownership, shard) for shard in own]
 
 
@@ -96,7 +97,7 @@ def _await_next_reassignment(
     This happens if the group was recovered after the halt, or did not reply to the controllers.
     """
     for shard in own:
-        _descriptor(ownership, shard.id).queue.append(QueuedEvent(Event.CREATED, num, shard.start, shard.end))
+        ownership.for_update(shard.id).queue.append(QueuedEvent(Event.CREATED, num, shard.start, shard.end))
     halt(ownership, [*(each.shard for each in affected), *(shard.id for shard in own)], num)
 
 
@@ -106,7 +107,7 @@ def _divide_copy(ownership: Ownership, copy: ShardDescriptor, shards: Sequence[S
     first, *others = shards
     end = copy.end
     for shard in reversed(others):  # As in a split, each step takes the upper keys off the copy.
-        _descriptor(ownership, shard.id)
+        ownership.for_update(shard.id)
         effects.append(SplitParticipants(copy.shard, shard.id, shard.start))
         if shard.holder == ownership.gid:
             effects.append(InheritSessions(shard.id, copy.shard))
@@ -116,12 +117,6 @@ def _divide_copy(ownership: Ownership, copy: ShardDescriptor, shards: Sequence[S
     if first.holder != ownership.gid:  # Otherwise it has the copy's id, and so its sessions and participants.
         effects.append(DropShard(copy.shard, copy.start, end))
     return effects
-
-
-def _descriptor(ownership: Ownership, shard: ShardId) -> ShardDescriptor:
-    """Find or create a descriptor that is about to change."""
-    ownership.changed.add(shard)
-    return ownership.descriptors.setdefault(shard, ShardDescriptor(shard))
 
 
 def _clear(descriptor: ShardDescriptor, num: int) -> None:
@@ -135,7 +130,7 @@ def _clear(descriptor: ShardDescriptor, num: int) -> None:
 
 
 def _serve(ownership: Ownership, shard: Shard) -> ShardDescriptor:
-    descriptor = _descriptor(ownership, shard.id)
+    descriptor = ownership.for_update(shard.id)
     descriptor.state = State.SERVING
     descriptor.start, descriptor.end = shard.start, shard.end
     descriptor.epoch = descriptor.served_epoch = shard.epoch

@@ -122,7 +122,7 @@ class RestoreSteps:
 
     def chunk(self, chunk: Chunk, table_data: bytes | memoryview) -> Reply:
         """Install the pairs of a chunk. Its digest, or its table, was checked before it was logged."""
-        descriptor = self._ownership.descriptors.get(chunk.shard)
+        descriptor = self._ownership.find(chunk.shard)
         if descriptor is None:
             return Reply(outcome=Reply.NOT_SERVED)
         lock = descriptor.restore_lock

@@ -11,7 +11,7 @@ from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.state import commands, journal, layout
 from shardkv.state.codec import cursor_to_pb, decode_descriptor
 from shardkv.state.machine import ShardMachine
-from shardkv.state.ownership import JOURNAL, START, Cursor, ShardDescriptor
+from shardkv.state.ownership import JOURNAL, START, Cursor, ShardDescriptor, is_active
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.features import LEVEL
@@ -116,7 +116,9 @@ class DrivenMachine:
         self.machine.check()
         pairs = self.engine.scan(layout.DESCRIPTOR, layout.DESCRIPTOR + b"\xff")
         stored = [decode_descriptor(value) for _, value in pairs]
-        assert {each.shard: each for each in stored} == self.machine.ownership.descriptors
+        ownership = self.machine.ownership
+        assert {each.shard: each for each in stored if is_active(each)} == ownership.descriptors
+        assert ownership.former.count == len(stored) - len(ownership.descriptors)
         return replies
 
     def log(self, command: bytes) -> bytes:

@@ -453,6 +453,7 @@ def _pace_metrics(pace: PaceStatus) -> Iterator[Metric]:
 def _group_metrics(machine: ShardMachine, now_ms: int) -> Iterator[Metric]:
     descriptors = machine.ownership.descriptors.values()
     states = Tally(descriptor.state.name for descriptor in descriptors)
+    states[State.ABSENT.name] += machine.ownership.former.count
     yield _gauge(
         "config_num",
         "Number of the shard configuration that the group has applied",

@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import deque
+from collections.abc import Container
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
@@ -129,6 +130,12 @@ class CatchUpMeter:
             bucket, _ = self.slowed.pop(shard)
             bucket.lifted.set()
 
+    def retain(self, shards: Container[int]) -> None:
+        """Forget the targets of all other shards."""
+        for shard in [shard for shard in self._targets if shard not in shards]:
+            self.lift(shard)
+            del self._targets[shard]
+
     def stop(self) -> None:
         for shard in self._targets:
             self.lift(shard)
@@ -148,7 +155,9 @@ class CatchUpMeter:
         writes = copy_cost.writes_of(frame)
         bills = []
         for shard, (bucket, catch_up) in self.slowed.items():
-            descriptor = self._machine.ownership.descriptors[shard]
+            descriptor = self._machine.ownership.descriptors.get(shard)
+            if descriptor is None:
+                continue  # A snapshot has replaced the state, and the shard has left.
             with self._replica.guard_read():
                 cost = copy_cost.cost_of(writes, descriptor, self._machine.engine)
             if cost:

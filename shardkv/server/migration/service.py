@@ -46,6 +46,13 @@ class MigrationService(Service):
         self.catch_ups.stop()
         await self._tasks.stop()
 
+    def forget_former_shards(self) -> None:
+        """Drop what this replica remembers of the migrations of shards that are no longer here."""
+        active = self._machine.ownership.descriptors
+        self._baselines = {shard: each for shard, each in self._baselines.items() if shard in active}
+        self._freeze_policy.retain(active)
+        self.catch_ups.retain(active)
+
     async def pull(self, payload: bytes) -> bytes:
         """At the source: serve a pull, after freezing the shard if it is time to."""
         request = pb.PullRequest.FromString(payload)
@@ -133,8 +140,11 @@ class MigrationService(Service):
             self._replica.check_leader()
         ownership = self._machine.ownership
         is_this_group = ownership.is_us(request.gid, request.joined)
+        with self._replica.guard_read():
+            has_served = ownership.serves_epoch(shard, epoch)
+            has_given_up = ownership.has_given_up(shard, epoch)
         reply = pb.ServesReply(
-            yes=is_this_group and ownership.serves_epoch(shard, epoch),
+            yes=is_this_group and has_served,
             incarnation=self._machine.incarnation,
             other_group=ownership.is_other(request.gid, request.joined),
         )
@@ -143,7 +153,7 @@ class MigrationService(Service):
         # Each of the following lets the source serve again, which is wrong if a third group has the keys.
         if is_this_group and not self._tasks.gate.may_have_passed_on(shard, epoch):
             reply.attempt = ownership.attempt_at(shard, epoch)
-            reply.given_up = ownership.has_given_up(shard, epoch)
+            reply.given_up = has_given_up
             if request.restart:
                 reply.restarted = not reply.yes and await self._delete_partial_copy(shard, epoch)
             elif request.frozen:

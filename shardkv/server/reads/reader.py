@@ -105,7 +105,7 @@ class Reader:
         machine = self._machine
         descriptor = machine.ownership.descriptors.get(shard)  # It has the shard's key range and state.
         if descriptor is None or not descriptor.serves:
-            return frames.pack_reply(machine.clock_ms, [machine.wrong_group_reply(descriptor)])
+            return frames.pack_reply(machine.clock_ms, [machine.wrong_group_reply(shard)])
         lock_table = machine.participants.lock_table(shard)
         value = None
         if descriptor.restore_lock is not None:  # A backup is being restored into the shard.
@@ -139,7 +139,7 @@ class Reader:
         descriptor = machine.ownership.descriptors.get(section.shard)
         if descriptor is None or not descriptor.serves:
             if not read.statuses:  # None of the section's operations has run yet.
-                read.finish_section(machine.wrong_group_reply(descriptor))
+                read.finish_section(machine.wrong_group_reply(section.shard))
                 return True
             # The shard migrated away between two slices. Reply as after a split, so the clerk reroutes.
             read.reject_rest_of_section(Status.WRONG_SHARD)

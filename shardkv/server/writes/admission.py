@@ -126,7 +126,7 @@ class Admission:
 def not_served(machine: ShardMachine, shard: int) -> bytes | None:
     """The rejection for a shard that this replica does not serve, or None if it may serve the shard."""
     descriptor = machine.ownership.descriptors.get(shard)
-    return machine.wrong_group_reply(descriptor) if descriptor is None or not descriptor.serves else None
+    return machine.wrong_group_reply(shard) if descriptor is None or not descriptor.serves else None
 
 
 def _admission_statuses(
