@@ -78,7 +78,7 @@ from shardkv.client.queues.clock import JobClock
 from shardkv.client.requests import quoted
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
-from shardkv.client.transport.batcher import Batcher, LoadBatcher
+from shardkv.client.transport.batcher import NO_SHARD, Batcher, LoadBatcher
 from shardkv.client.transport.direct import DirectPath
 from shardkv.client.transport.lanes import TTL_KINDS, LaneSelector, update_lane
 from shardkv.client.transport.options import BatcherOptions
@@ -169,6 +169,7 @@ class ClerkCore:
         self._withdraw_at = withdraw_unsent_of(dialer)
         self._controller = ControllerClient(controllers, dialer, rng)
         self._router = Router(self._controller)
+        self._router.on_prune = self._prune
         self.limits = LimitLearner(dialer, self._shard_map)
         self._clerk_id = rng.randbytes(16)
         self._sessions: dict[ShardId, Session] = {}
@@ -617,6 +618,20 @@ class ClerkCore:
                 self._renew_session(shard)
                 break
         operation.session = PinnedSession(session.id)
+
+    def _prune(self, config: Config) -> None:
+        """Drop the sessions of shards that no longer exist, and the idle batchers of former groups.
+
+        A write keeps the session in which it got its number, so its retries are still deduplicated. A new
+        session always has a new id.
+        """
+        for shard in [shard for shard in self._sessions if shard != NO_SHARD and shard not in config.by_id]:
+            del self._sessions[shard]
+        if self.direct is not None:
+            self.direct.retain_sessions(config.by_id)
+        for (gid, lane), batcher in list(self._batchers.items()):
+            if self._router.is_former(gid) and not batcher.queue and not batcher.flow.frames_in_flight:
+                del self._batchers[gid, lane]
 
     # ---- Routing
 

@@ -27,7 +27,7 @@ import asyncio
 import logging
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Sized
+from collections.abc import Awaitable, Callable, Collection, Container, Sized
 from dataclasses import dataclass
 from itertools import count
 from typing import Generic, Protocol, TypeVar
@@ -271,6 +271,12 @@ class DirectPath(Generic[S]):
 
     def _new_session_id(self, shard: ShardId) -> bytes:
         return self._session_ids.setdefault(shard, Session(self._clerk_id, shard).id)
+
+    def retain_sessions(self, shards: Container[ShardId]) -> None:
+        """Drop the cached session ids of all other shards. A shard's id is the same if it is computed again."""
+        for shard in list(self._session_ids):  # A caller's thread may add one meanwhile.
+            if shard not in shards:
+                del self._session_ids[shard]
 
     def start(self, attempt: Attempt[S]) -> Route[S] | None:  # Hot path: runs per operation.
         """Publish the attempt. Return the route on which to send it, or None if it must not be sent."""

@@ -13,7 +13,7 @@ search may also find that a group has other shard boundaries than the map (`repo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -40,6 +40,8 @@ OUTAGE_GAP_SECONDS = 5.0
 SEARCH_SECONDS = 0.5  # The minimum interval between two rounds of the search for the shards of one group.
 SHARED_MAP_SECONDS = 0.25  # A new router waits this long for the controllers if a shared map is at hand.
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
+# A group that has left the map may serve shards for hours. After this time, the clerk no longer polls it.
+DEPARTED_SECONDS = 24 * 3600.0
 
 
 @dataclass(slots=True)
@@ -72,7 +74,11 @@ class Router:
         self._controller = controller
         self.config: Config | None = None
         self._map = SharedMap()
-        self._addresses: dict[Gid, tuple[str, ...]] = {}  # This includes groups that have left the cluster.
+        self._addresses: dict[Gid, tuple[str, ...]] = {}  # This includes groups that have left recently.
+        self._departed_at: dict[Gid, float] = {}  # When each of those was first found to be outside the map.
+        # The addresses of earlier groups are only looked up, for example by a watch that was paused.
+        self._former_addresses: dict[Gid, tuple[str, ...]] = {}
+        self.on_prune: Callable[[Config], None] = lambda config: None  # The clerk then prunes its own state.
         self._seen_num = 0  # The configuration as of our last refresh. A shared map may be ahead of it.
         self._redirects: dict[ShardId, Gid] = {}  # These shards are sent to another group than the map says.
         self._leaders: dict[Gid, LeaderTracker] = {}
@@ -135,6 +141,26 @@ class Router:
         self.refresh()
         assert self.config is not None
         self._controller.prefetch(self.config.groups.values())
+        if self.error is None:  # Otherwise a group outside the cached map may be a new one.
+            self._prune_groups(self.config)
+            self.on_prune(self.config)
+
+    def _prune_groups(self, config: Config) -> None:
+        """Stop polling the groups that left long ago. A redirect or a join brings a group back."""
+        now = asyncio.get_running_loop().time()
+        in_use = {*config.groups, *self._redirects.values()}
+        departed = [gid for gid in self._addresses if gid not in in_use]
+        self._departed_at = {gid: self._departed_at.get(gid, now) for gid in departed}
+        for gid in departed:
+            if now - self._departed_at[gid] >= DEPARTED_SECONDS and not self._is_searching(gid):
+                self._former_addresses[gid] = self._addresses.pop(gid)
+                del self._departed_at[gid]
+                for by_group in self._outages, self._rejected_in, self._searches, self._rounds:
+                    by_group.pop(gid, None)
+
+    def is_former(self, gid: Gid) -> bool:
+        """Return whether the group left the map long ago, and nothing has led back to it since."""
+        return gid in self._former_addresses and gid not in self._addresses
 
     def lookup(self, key: bytes) -> tuple[Shard, Gid]:  # Hot path: runs per operation.
         """Return the shard that contains `key`, and the group to send to (0 if no group serves it now)."""
@@ -184,7 +210,7 @@ class Router:
     def addresses(self, gid: Gid) -> tuple[str, ...]:
         if gid not in self._addresses and self.config is not None and gid in self.config.groups:
             self._remember_addresses(self.config)  # Another router has fetched the group's join.
-        return self._addresses.get(gid, ())
+        return self._addresses.get(gid) or self._former_addresses.get(gid, ())
 
     def leader(self, gid: Gid, rng: Random) -> LeaderTracker:
         """Return the clerk's one guess of a group's leader.
