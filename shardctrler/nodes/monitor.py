@@ -69,6 +69,7 @@ class Monitor:
         self._began = now  # A node that has sent no heartbeat counts as silent since then.
         self._polled_at = now
         self._heartbeats: dict[int, tuple[float, pb.Heartbeat]] = {}  # Each node's last one, and its time.
+        self._removed_seen_at: dict[int, float] = {}  # Only the time is kept of a removed node that is gone.
         self.reports: Mapping[Gid, pb.GroupReport] = {}  # Those of the last poll.
         self._down_since: dict[tuple[Gid, int], float] = {}  # The key is a group and a replica's number.
         self._departures: dict[Gid, Departure] = {}
@@ -101,7 +102,8 @@ class Monitor:
                 return False
         if now - self._began >= self._options.unreachable_seconds:
             return True
-        expected = [node for node in table.nodes.values() if node.state in (pb.Node.ACTIVE, pb.Node.DRAINING)]
+        nodes = table.present_nodes().values()
+        expected = [node for node in nodes if node.state in (pb.Node.ACTIVE, pb.Node.DRAINING)]
         awaited = {node.id for node in expected} - self._heartbeats.keys()
         # A node that was already unreachable may have just returned. It gets the time for one failed heartbeat.
         if now - self._began >= self._options.call_seconds + self._options.heartbeat_seconds:
@@ -122,6 +124,9 @@ class Monitor:
             if is_new and should_run and each.incarnation and each.node in heartbeats:
                 callees.append(Callee(each.node, each.address, each.gid, each.replica))
         self._calls = {callee: self._calls.get(callee) for callee in callees}
+        for node in self._heartbeats.keys() - heartbeats.keys():
+            if node in table.nodes and node not in table.present_nodes():
+                self._removed_seen_at[node], _ = self._heartbeats.pop(node)
         oldest = now - self._options.unreachable_seconds
         first, again = [], []
         for callee, call in self._calls.items():
@@ -214,11 +219,13 @@ class Monitor:
             if local.failure or not heartbeat.spare_bytes
         }
 
-    def _silent_seconds(self, table: NodeTable, now: float) -> dict[int, float]:
+    def silent_seconds(self, table: NodeTable, nodes: Collection[int], now: float) -> dict[int, float]:
+        """The time since the last heartbeat of each of these nodes."""
         inherited = self._inherited_timers(table).silent_seconds
         last_seen_at = {node: self._began - seconds for node, seconds in inherited.items()}
+        last_seen_at |= {node: self._removed_seen_at[node] for node in nodes if node in self._removed_seen_at}
         last_seen_at |= {node: at for node, (at, _) in self._heartbeats.items()}
-        return {node: now - last_seen_at.get(node, self._began) for node in table.nodes}
+        return {node: now - last_seen_at.get(node, self._began) for node in nodes}
 
     def observe(self, table: NodeTable, now: float) -> Observations:
         oldest = now - self._options.transfer_seconds
@@ -242,7 +249,7 @@ class Monitor:
         return Observations(
             heartbeats=heartbeats,
             reports=self.reports,
-            silent_seconds=self._silent_seconds(table, now),
+            silent_seconds=self.silent_seconds(table, table.present_nodes(), now),
             down_seconds={key: now - since for key, since in self._down_since.items()},
             departed={gid: departure.obstacle for gid, departure in self._departures.items()},
             transferred=self.transferred_at,
@@ -257,7 +264,7 @@ class Monitor:
 
     def _read_timers(self, table: NodeTable, now: float) -> pb.Timers:
         timers = pb.Timers(lagging=self._followers.timers(now))
-        for node, seconds in self._silent_seconds(table, now).items():
+        for node, seconds in self.silent_seconds(table, table.present_nodes(), now).items():
             if seconds >= self._options.unreachable_seconds and table.nodes[node].state != pb.Node.REMOVED:
                 timers.silent_seconds[node] = seconds
         last_entries = self._last_entries_of_unreachable(now)

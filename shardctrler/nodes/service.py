@@ -105,10 +105,9 @@ class NodeService:
             reason = f"this directory is a copy of the node at {known.address}: a new node needs another --data"
             return reject(Code.BAD_REQUEST, reason)
         monitor, leader = self.executor.monitor, self._replica.leader_address
-        if node.id not in table.nodes and len(table.nodes) >= self.executor.options.max_nodes:
-            return reject(
-                Code.BAD_REQUEST, f"the cluster already has {len(table.nodes):,} nodes, which is the limit"
-            )
+        count = len(table.present_nodes())
+        if node.id not in table.nodes and count >= self.executor.options.max_nodes:
+            return reject(Code.BAD_REQUEST, f"the cluster already has {count:,} nodes, which is the limit")
         orders = pb.Orders(founding=table.founding, generation=table.generation, cluster=self._cluster)
         leader_first = sorted(voters(self._replica), key=lambda address: address != leader)
         orders.controllers.extend(leader_first)
@@ -168,7 +167,9 @@ class NodeService:
         if not table.founding:
             return pb.NodeList()
         seen = self._observe()
-        survey = Survey(table, machine.config, machine.known_groups, seen, self.executor.options)
+        options = self.executor.options
+        survey = Survey(table, machine.config, machine.known_groups, seen, options, with_removed_nodes=True)
+        silent_seconds = self.executor.monitor.silent_seconds(table, table.nodes, self._clock())
         reply = pb.NodeList(settings=table.settings, is_recovering=table.is_recovering)
         add_lines(reply, self.executor.plan.doing, self._waits())
         for id, site in sorted(survey.sites.items(), key=lambda item: item[1].address):
@@ -178,7 +179,7 @@ class NodeService:
             reply.nodes.add(
                 node=site.node,
                 is_reachable=site.heartbeat is not None,
-                silent_ms=int(1000 * seen.silent_seconds[id]),
+                silent_ms=int(1000 * silent_seconds[id]),
                 replicas=replicas,
                 used_slots=len(in_slots),
                 leaders=site.leaders,

@@ -8,7 +8,7 @@ plan. Stored messages are never modified: a change replaces them.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -98,6 +98,16 @@ class NodeTable:
     events: list[pb.NodeEvent] = field(default_factory=list)
     _by_node: dict[int, list[pb.Assignment]] | None = None
     _addresses: tuple[list[str], int] | None = field(default=None, init=False, compare=False)
+    _present: dict[int, pb.Node] | None = field(default=None, init=False, compare=False)
+
+    def present_nodes(self) -> Mapping[int, pb.Node]:
+        """All nodes, except for the decommissioned ones without a replica, which are kept for ever."""
+        if self._present is None:
+            holders = {replica.node for replica in self.replicas.values()}
+            self._present = {
+                id: node for id, node in self.nodes.items() if node.state != pb.Node.REMOVED or id in holders
+            }
+        return self._present
 
     def replicas_on(self, node: int) -> list[pb.Assignment]:
         if self._by_node is None:
@@ -135,7 +145,7 @@ class NodeTable:
     def apply(self, change: pb.NodeChange, now_ms: int) -> None:
         """Apply a change, except for its joins. The messages are copied, so that the change can be freed."""
         self.version += 1
-        self._by_node = self._addresses = None
+        self._by_node = self._addresses = self._present = None
         self.nodes |= {node.id: changed(node) for node in change.nodes}
         self.replicas |= {replica.replica: changed(replica) for replica in change.replicas}
         for number in change.dropped:

@@ -121,6 +121,7 @@ class Survey:
         known_groups: Collection[Gid],
         seen: Observations,
         options: NodeOptions,
+        with_removed_nodes: bool = False,
     ) -> None:
         """`known_groups` has all groups that have ever joined."""
         self.table = table
@@ -136,7 +137,8 @@ class Survey:
         # These addresses are not free for new replicas.
         used = {each.address for each in table.replicas.values() if each.state in RUNNING or is_probe(each)}
         used.update(address for group in config.groups.values() for address in group.addresses)
-        self.sites = make_sites(table.nodes.values(), seen.heartbeats, used)
+        nodes = table.nodes if with_removed_nodes else table.present_nodes()
+        self.sites = make_sites(nodes.values(), seen.heartbeats, used)
         # What the reachable nodes report about their replicas, by the replicas' numbers.
         self.local = {
             local.assignment.replica: local
