@@ -124,7 +124,7 @@ class ControllerMachine(InMemoryMachine):
     @property
     def lost_groups(self) -> set[Gid]:
         """The groups whose data an admin has declared lost."""
-        return {gid for gid, join in self._claims if join.is_lost}
+        return set(self._claims.lost_groups)
 
     def replay(self, num: int) -> Iterator[Config]:
         """See `MapHistory.replay`."""
@@ -149,8 +149,8 @@ class ControllerMachine(InMemoryMachine):
 
     def left_since(self, at_ms: int) -> set[Gid]:
         """The groups that left after this time, and have not joined again."""
-        departed = self._last_addresses.keys() - self.config.groups.keys()
-        return departed & {gid for change in self.history.group_changes_after(at_ms) for gid in change.left}
+        left = {gid for change in self.history.group_changes_after(at_ms) for gid in change.left}
+        return {gid for gid in left if gid in self._last_addresses and gid not in self.config.groups}
 
     def claims(self) -> list[pb.Claim]:
         """All joins of all groups, and the incarnation of each."""
@@ -193,7 +193,7 @@ class ControllerMachine(InMemoryMachine):
     @property
     def has_claims(self) -> bool:
         """Whether any group has ever followed this history."""
-        return any(join.incarnation for _, join in self._claims)
+        return any(join.incarnation for joins in self._claims.joins.values() for join in joins)
 
     @property
     def founder_level(self) -> int:
@@ -691,6 +691,7 @@ class ControllerMachine(InMemoryMachine):
             self._claims.joins.setdefault(claim.gid, []).append(
                 Join(claim.joined, claim.incarnation, claim.lost)
             )
+        self._claims.lost_groups = {claim.gid for claim in state.claims if claim.lost}
         assert self.config.num == len(self.history), "the map does not match its history"
         self.clock.restore(state.clock)
         self._next_shard = state.next_shard
@@ -883,6 +884,7 @@ class Claims:
     """All joins of all groups, in the order of their configurations."""
 
     joins: dict[Gid, list[Join]] = field(default_factory=dict)
+    lost_groups: set[Gid] = field(default_factory=set)  # An index of the groups that have a lost join.
 
     def add_join(self, gid: Gid, num: int) -> None:
         """Record that the group joined in configuration `num`."""
@@ -934,6 +936,7 @@ class Claims:
         join = self.join_of(gid, num)
         if join is not None:
             join.is_lost = True
+            self.lost_groups.add(gid)
 
     def join_of(self, gid: Gid, num: int) -> Join | None:
         """The join of the group in configuration `num`."""

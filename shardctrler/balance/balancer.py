@@ -102,6 +102,7 @@ class Balancer:
         elif report.gid in self._machine.known_groups:
             self._loads.liveness.record_report(report.gid, now_ms, waiting=_waiting_partners(report))
         if self._heat.is_due(now_ms) and (self._heat_task is None or self._heat_task.done()):
+            self._loads.prune(config.groups, config.by_id, now_ms)  # This also runs while balancing is off.
             self._heat_task = asyncio.get_running_loop().create_task(self._record_heat(self._loads, now_ms))
         self._decide_if_due(self._loads, now_ms)
         return pb.LoadReply(next_ms=self.window_ms)
@@ -137,7 +138,8 @@ class Balancer:
         if machine.config.num != self._config_num:
             self._follow_changes()
             loads.prune(machine.config.groups, machine.config.by_id, now_ms)
-        excluded = loads.liveness.excluded(machine.known_groups, now_ms)
+        partners = [gid for gid in loads.migration_partners() if gid in machine.known_groups]
+        excluded = loads.liveness.excluded([*machine.config.groups, *partners], now_ms)
         self._log_exclusions(excluded.describe(machine.config.groups))
         statistics = ClusterStatistics(
             now_ms=now_ms,
@@ -194,6 +196,7 @@ class Balancer:
             self._changed_in |= dict.fromkeys(changed_groups(change, config), change.num)
         if len(changes) != count:
             self._changed_in = dict.fromkeys(config.groups, config.num)
+        self._changed_in = {gid: num for gid, num in self._changed_in.items() if gid in config.groups}
         self._config_num = config.num
 
     def _log_exclusions(self, lines: list[str]) -> None:

@@ -167,6 +167,14 @@ class Liveness:
                 self._last_seen_ms.setdefault(gid, now_ms)
         self._members = frozenset(gids)
 
+    def forget_departed(self, members: Collection[Gid], now_ms: int) -> None:
+        """Forget the unreachable groups that are not in the map. Without a record, they stay unreachable."""
+        gone = [gid for gid in self._last_seen_ms if gid not in members and self._is_unreachable(gid, now_ms)]
+        for gid in gone:
+            self._known.discard(gid)
+            for by_group in self._last_seen_ms, self._busy_since_ms, self._returned_ms, self._waiting:
+                by_group.pop(gid, None)
+
     def excluded(self, gids: Iterable[Gid], now_ms: int) -> ExcludedGroups:
         """Classify the groups as of `now_ms`."""
         unreachable = frozenset(gid for gid in gids if self._is_unreachable(gid, now_ms))

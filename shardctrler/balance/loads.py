@@ -182,9 +182,14 @@ class LoadStatistics:
     def total_work(self) -> float:
         return sum(windows[-1].work for windows in self.windows.values())
 
+    def migration_partners(self) -> set[Gid]:
+        """The other groups of all reported migrations. Some of them may have left the map."""
+        return {gid for windows in self.windows.values() for window in windows for gid in window.partners}
+
     def prune(self, gids: Collection[Gid], shards: Mapping[ShardId, object], now_ms: int) -> None:
         """Forget the groups that left, and from time to time the shards that no longer exist."""
         self.liveness.expect(gids, now_ms)
+        self.liveness.forget_departed(gids, now_ms)
         self.windows = {gid: windows for gid, windows in self.windows.items() if gid in gids}
         if len(self.peaks) > 2 * len(shards) + 100:
             self.peaks = {shard: peak for shard, peak in self.peaks.items() if shard in shards}

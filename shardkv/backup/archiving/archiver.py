@@ -353,6 +353,7 @@ class Archiver:
         results += self._collect_finished()
         await self._admission.close_drained()
         self._record_unread_groups()
+        self._roster.set_aside_done()
         if accounts_error is not None:
             raise accounts_error
         return results
@@ -364,7 +365,9 @@ class Archiver:
         (`retention/incident_holds.py`).
         """
         unread = set()
-        for member in self._roster.at(Stage.CLOSED, Stage.DONE):
+        ended = (Stage.CLOSED, Stage.DONE)
+        known = [self._roster.members[name] for name in self._unread]  # The roster may have set these aside.
+        for member in [*self._roster.at(*ended), *(each for each in known if each.stage in ended)]:
             watermark = self._watermarks.get(member.name)
             if watermark is None or not watermark.unread_from_ms or not member.is_silent or member.is_lost:
                 continue

@@ -83,15 +83,21 @@ class Roster:
         self._controller, self._dialer = controller, dialer
         self.config = Config()  # The groups as of the last `refresh`.
         self.members: dict[ArchivedGroup, Member] = {}
+        self._current: list[Member] = []  # All members but those that `set_aside_done` has found.
         self._joins: Sequence[Claim] = ()
+        self._has_unclaimed_join = False  # Whether a group may get its first shard without a change of the map.
         # All silent members share one `_survey` per `refresh`.
         self._survey_lock = asyncio.Lock()
         self._is_survey_due = False
 
     def at(self, *stages: Stage) -> list[Member]:
-        """The members at these stages, in the order of their joins."""
-        found = [member for member in self.members.values() if member.stage in stages]
+        """The members at these stages, in the order of their joins, unless they were set aside."""
+        found = [member for member in self._current if member.stage in stages]
         return sorted(found, key=lambda member: (member.joined, member.name))
+
+    def set_aside_done(self) -> None:
+        """Spare further rounds the members that are done. They can still be looked up in `members`."""
+        self._current = [member for member in self._current if member.stage is not Stage.DONE]
 
     # ---- What the controllers know
 
@@ -107,14 +113,11 @@ class Roster:
             return  # No group has joined yet, or the controllers have lost the map.
         self.config = config
         self._joins = [join for join in joins if join.joined <= config.num]
+        self._has_unclaimed_join = any(not _is_claimed(join) and not join.lost for join in self._joins)
         self._update_members(archived)
+        self._current = list(self.members.values())
         if self._departed():
             await self._locate_departed()
-
-    @property
-    def _has_unclaimed_join(self) -> bool:
-        """Whether a group may get its first shard without another change of the map."""
-        return any(not _is_claimed(join) and not join.lost for join in self._joins)
 
     def _departed(self) -> list[Member]:
         return [member for member in self.at(Stage.NEW, Stage.OPEN, Stage.CLOSED) if member.left_by]
