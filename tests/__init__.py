@@ -18,6 +18,7 @@ The others span several packages:
     check/        the checkers of histories, and the rules of the source's layout
     cluster/      whole clusters, and the gRPC API
     compat/       earlier releases and their data
+    aging/        what grows with the age of a cluster, and not with its data
     majority/     every command and call while a part of the cluster is unavailable
     neighbours/   healthy calls beside those that wait or are slowed, on the same clerk, proxy or channel
     chaos/        faults in a real cluster under load

@@ -1,0 +1,13 @@
+"""Nothing grows with the age of a cluster, beyond what `bounds.py` states."""
+
+import pytest
+
+from tests.aging.census import SCENARIOS, find_growth
+
+pytestmark = pytest.mark.costly
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_nothing_grows_beyond_its_bound(scenario):
+    growth = find_growth(scenario)
+    assert not growth, f"these counts have grown: {growth}"
