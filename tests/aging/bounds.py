@@ -1,9 +1,11 @@
-"""What may grow with a cluster's age. The names are those of `counting.py`, and each is a sum over all processes.
+"""What may grow with a cluster's age. The names are those of `counting.py`, which adds up all processes.
 
 Any other count must grow by less than `NOISE_PER_EVENT`, so a leak of one item for each event is found.
 """
 
 from shardkv.client.txn import reservations
+from shardkv.raft.log_aging import AgingOptions
+from shardkv.raft.protocol.state import MAX_TIMED_BROADCASTS
 from shardkv.server.reports import key_survival
 from shardkv.shardctrler.balance import heat
 from shardkv.shardctrler.balance.options import OPTIONS
@@ -13,30 +15,39 @@ NOISE_PER_EVENT = 0.5
 MAX_LINES_RATIO = 1.2  # The same calls and timers may execute this much more code in the older cluster.
 
 # The census lowers these limits, so that its few events reach them.
+BUFFER_BYTES = 8000
 LOWERED_LIMITS = [
-    (change_buffer, "MAX_BUFFER_BYTES", 8000),
+    (change_buffer, "MAX_BUFFER_BYTES", BUFFER_BYTES),
     (deduplication, "MAX_TOMBSTONES", 8),
     (deduplication, "MAX_FINAL_TOMBSTONES", 4),
     (heat, "MAX_COLUMNS", 8),
     (key_survival, "MAX_WITNESSES", 4),
     (reservations, "MAX_HOT_KEYS", 4),
 ]
-
-MAX_LOG_ENTRIES = 1300
+LOG_AGING = AgingOptions(interval_seconds=10.0, replay_entries=20, kept_entries=100)
+MAX_LOG_ENTRIES = 2 * LOG_AGING.kept_entries
 
 # These fill up to a limit. For them, the count is the length of the longest one, without its items' contents.
 MAX_LENGTHS = {
     "Log._entries": MAX_LOG_ENTRIES,
     "MembershipHistory._history": MAX_LOG_ENTRIES,  # The changes of members that are in the log.
-    "ChangeBuffer._items": 8000 // change_buffer.CHANGE_OVERHEAD_BYTES,
-    "ChangeBuffer._terms": 8000 // change_buffer.CHANGE_OVERHEAD_BYTES,
+    "ChangeBuffer._items": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
+    "ChangeBuffer._terms": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
+    "LeaderReads.sent_at": MAX_TIMED_BROADCASTS,
     "HeatMap.columns": 8,
     "LoadStatistics.windows": 2,  # Each group has a deque with a maximum length.
     "LoadStatistics.peaks": 104,  # Twice the shards, and 100 more.
 }
-MAX_LOOPS = {"loop in LoadStatistics.migration_partners": 2 * (OPTIONS.max_windows + 2)}
+MAX_COSTS = {
+    "entries to replay": 3 * LOG_AGING.replay_entries,
+    # These read the load reports that are kept, of which a young cluster has fewer.
+    "loop in LoadStatistics.migration_partners": 3 * OPTIONS.max_windows,
+    "loop in ClusterView._detect_slow_groups": OPTIONS.max_windows + 1,
+    "loop in _latencies": OPTIONS.max_windows + 1,
+    "loop in _sustained_latency": OPTIONS.max_windows + 1,
+}
 
-# ---- What is kept for ever, in items for each event. No periodic task reads through any of it.
+# ---- What is kept for ever, in items for each event. The loops over it are listed too.
 
 
 def map_changes(count):
@@ -46,9 +57,6 @@ def map_changes(count):
 
 PER_SHARD = map_changes(4) | {
     "rows of mrow": 2,  # Each group that has had the shard stores its descriptor.
-    # The moves of the hour before the last one are kept, and all of the census's fit into an hour.
-    "BalancerState.operations": 2,
-    "status: loop in Balancer.status": 2,
 }
 
 PER_GROUP = map_changes(3) | {

@@ -64,7 +64,7 @@ def find_growth(name):
 
 
 def _bound(scenario, what, earlier_count):
-    limits = bounds.MAX_LENGTHS | bounds.MAX_LOOPS
+    limits = bounds.MAX_LENGTHS | bounds.MAX_COSTS
     if what in limits:
         return limits[what]
     if what == "lines":
@@ -83,13 +83,16 @@ async def _count_twice(scenario):
             if not scenario.is_quiet:
                 await _outlast_retention(cluster)
             items = count_items(cluster.roots(), bounds.MAX_LENGTHS)
-            counts.append(items + await _count_costs(cluster))
+            items["entries to replay"] = cluster.entries_to_replay()
+            # The lower of two counts leaves out what only happens to fall into a round, such as a flush.
+            costs = await _count_costs(cluster) & await _count_costs(cluster)
+            counts.append(items + costs)
     return counts
 
 
 async def _outlast_retention(cluster):
     """Let all expire that is kept for a limited time: departed groups for a day, and sessions for an hour."""
-    for seconds in [60, 60, 25 * HOUR, *[0.4 * HOUR] * 6]:
+    for seconds in [60, 60, 60, 25 * HOUR, *[0.4 * HOUR] * 6]:
         await skip(seconds)
         await cluster.use()
         await cluster.world.set_auto("dry-run")  # This is a write to the controllers.
@@ -97,10 +100,8 @@ async def _outlast_retention(cluster):
 
 async def _count_costs(cluster):
     """Count the lines of a round of all timers and of some calls, and then the loops of a status."""
-    await cluster.world.config()  # The controllers encode the map once after each of their log entries.
-    await skip(60)
     with counting_lines() as costs:
-        await skip(60, awake_seconds=2)
+        await skip(60)
         await cluster.use()
     with counting_lines("status: ") as status_costs:
         await cluster.world.overview()

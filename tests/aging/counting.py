@@ -7,7 +7,7 @@ from array import array
 from collections import Counter, deque
 from contextlib import contextmanager
 from inspect import CO_COROUTINE
-from types import FunctionType, ModuleType
+from types import FunctionType, ModuleType, TracebackType
 
 from shardkv.storage.memory import MemoryEngine
 
@@ -58,6 +58,8 @@ def _is_outside(thing):
     if asyncio.iscoroutine(thing):
         frame = getattr(thing, "cr_frame", None)
         return frame is None or not is_product(frame.f_globals["__name__"])
+    if isinstance(thing, TracebackType):  # A cancelled task keeps the variables of its last run.
+        return True
     if isinstance(thing, MemoryEngine):
         return False
     module = str(type(thing).__module__)

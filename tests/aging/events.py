@@ -118,6 +118,7 @@ async def short_lived_shard(cluster, n):
         await cluster.use()
     await world.merge(left.id)
     await world.settle()
+    await skip(0.4 * HOUR, awake_seconds=0.1)  # The balancer remembers the moves of an hour.
 
 
 async def short_lived_group(cluster, n):
@@ -173,16 +174,17 @@ async def short_lived_node(cluster, n):
 
 async def idle_hours(cluster, n):
     for _ in range(4):
-        await skip(HOUR)
+        await skip(HOUR, awake_seconds=0.5)
 
 
 async def idle_with_a_ttl(cluster, n):
     """The leader logs ticks all the time."""
     if n == 0:
         await cluster.clerk.put(b"0/expiring", "x", ttl=1e8)
-    await asyncio.sleep(15)
+    await asyncio.sleep(6)
 
 
 async def hourly_job(cluster, n):
     await short_lived_clerk(cluster, n)
-    await skip(HOUR)
+    for _ in range(10):
+        await skip(HOUR / 10, awake_seconds=0.1)

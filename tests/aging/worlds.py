@@ -10,9 +10,11 @@ from shardkv.admin.archiving import ArchiveRunner
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.util.tasks import cancel_and_wait
+from tests.aging.bounds import LOG_AGING
 from tests.backup.in_memory import InMemory
 from tests.neighbours.ways import Grpc, Http, Redis
 from tests.sim.backups.writers import true_ms
+from tests.sim.checks.durability import read_state
 from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.world import Settings, World
@@ -20,8 +22,7 @@ from tests.sim.world import Settings, World
 LOW, HIGH = b"0/key", b"\xf0/key"  # With two groups, each has one of these keys.
 ROUND_SECONDS = 5.0
 HOUR = 3600.0
-COMPACT_BYTES = 1 << 15
-SETTINGS = Settings(controllers=1, replicas=1, shards=2, auto="dry-run", compact_bytes=COMPACT_BYTES)
+SETTINGS = Settings(controllers=1, replicas=1, shards=2, auto="dry-run")
 
 
 class Cluster:
@@ -47,6 +48,11 @@ class Cluster:
             roots += vars(getattr(way, "front", way)).values()
         return roots
 
+    def entries_to_replay(self):
+        """The most log entries that any replica would apply again after a crash."""
+        running = [each for each in self.world.processes.values() if each.server is not None]
+        return max(each.raft.machine.applied.index - read_state(each.disk.files) for each in running)
+
     async def use(self):
         """Write and read in all ways."""
         for key in LOW, HIGH:
@@ -70,9 +76,14 @@ async def skip(seconds, awake_seconds=1.25):
     await asyncio.sleep(awake_seconds)
 
 
+def _configure(world):
+    world.replica_options = replace(world.replica_options, aging=LOG_AGING)
+    # The simulator's checks are costly, and call functions of the product, which would count.
+    world.invariants.watch = world.network.on_messages = _ignore
+
+
 @asynccontextmanager
 async def _running(cluster):
-    cluster.world.network.on_messages = _ignore  # The simulator's check of each message would parse the logs.
     archiving = asyncio.create_task(cluster.runner.run_until_failure())
     try:
         with await cluster.clerk.mirror(""):
@@ -86,7 +97,7 @@ async def _running(cluster):
 @asynccontextmanager
 async def two_groups(**settings):
     world = World(0, replace(SETTINGS, **settings))
-    world.invariants.watch = _ignore  # Other simulations check the logs, which is costly.
+    _configure(world)
     await world.start_all()
     await world.join(1, 2)
     await world.settle()
@@ -99,6 +110,7 @@ async def two_groups(**settings):
 @asynccontextmanager
 async def three_nodes():
     world = NodeWorld(0, replace(SETTINGS, replicas=3))
+    _configure(world)
     for _ in range(3):
         world.add_node()
     await world.init()
