@@ -423,7 +423,7 @@ async def finish_move_without_controllers(world: World, target: int) -> None:
     strike(world, 0, "dead")
     assert leader(world, SOURCE).machine.served_descriptor(b"0/")
     await asyncio.sleep(6)
-    assert leader(world, SOURCE).machine.ownership.descriptors[1].peer is None
+    assert leader(world, SOURCE).machine.ownership.find(1).peer is None
 
 
 @in_world(**SETTINGS)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from shardkv.shardctrler.shard_map import ShardId
 from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.stored_descriptors import StoredDescriptors
 from tests.sim.processes import Process
 from tests.sim.world import World
 
@@ -31,4 +32,5 @@ async def shards_of(world: World, gid: int) -> list[int]:
 
 
 def rows(process: Process) -> Mapping[ShardId, ShardDescriptor]:
-    return process.group.machine.ownership.descriptors
+    machine = process.group.machine
+    return {shard: machine.ownership.find(shard) for shard in StoredDescriptors(machine.engine).shards()}

@@ -48,7 +48,7 @@ def writes_are_not_remembered(patch: pytest.MonkeyPatch) -> None:
     original = ShardMachine._apply_section
 
     def apply(self, section, *rest):  # type: ignore[no-untyped-def]
-        row = self.ownership.descriptors.get(section.shard)
+        row = self.ownership.find(section.shard)
         record = self._sessions.find(row, section.session) if row is not None else None
         if record is not None:
             record.empty_seqs, record.replies = array("Q"), {}

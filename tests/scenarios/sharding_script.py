@@ -11,6 +11,7 @@ from math import inf
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import ShardKVError
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.state.stored_descriptors import StoredDescriptors
 from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.calls import Code, Unreachable
 from shardkv.wire.kv import frames
@@ -106,7 +107,8 @@ class ShardingScript:
         self._observe_participants(gid, machine)
 
     def _observe_shards(self, gid, machine):
-        for shard, descriptor in sorted(machine.ownership.descriptors.items()):
+        for shard in StoredDescriptors(machine.engine).shards():
+            descriptor = machine.ownership.find(shard)
             state = descriptor.state.name
             if state != self._states.get((gid, shard), "ABSENT"):
                 self._states[gid, shard] = state

@@ -228,7 +228,7 @@ class Target:
         await asyncio.sleep(seconds)
 
     def descriptor(self, shard=1):
-        return self.machine.ownership.descriptors[shard]
+        return self.machine.ownership.find(shard)
 
     def status(self, shard=1):
         return self.tasks.status(self.descriptor(shard)).as_json()

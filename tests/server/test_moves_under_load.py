@@ -283,7 +283,7 @@ def test_a_source_does_not_freeze_behind_a_burst_of_writes_in_its_log():
         puts = asyncio.gather(*(large_put(clerk, n, 0) for n, clerk in enumerate(clerks)))
         await eventually(lambda: leader.raft.core.log.last_index > leader.raft.core.commit_index + 1)
         policy._options = SCALED  # The journal is empty, but a freeze would be applied after these writes.
-        descriptor = leader.group.machine.ownership.descriptors[move.shard]
+        descriptor = leader.group.machine.ownership.find(move.shard)
         await eventually(lambda: descriptor.state is State.FROZEN)
         frozen_at = world_time()
         await move.end(timeout=30)

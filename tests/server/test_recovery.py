@@ -48,7 +48,7 @@ class Site:
         return self.world.of(gid)[0].group
 
     def shard_at(self, gid):
-        return self.group(gid).machine.ownership.descriptors[1]
+        return self.group(gid).machine.ownership.find(1)
 
     async def write(self, value, keys=KEYS):
         async with self.clerk.batch() as batch:

@@ -81,7 +81,7 @@ class StepWatcher:
 
 
 def _descriptor(machine: ShardMachine) -> object:
-    found = machine.ownership.descriptors.get(SHARD)
+    found = machine.ownership.find(SHARD)
     return found and (found.state, found.cursor, found.attempt)
 
 

@@ -217,7 +217,7 @@ class Move:
 
     def has_ended(self) -> bool:
         machines = [process.group.machine for process in self.world.of(2) if process.server is not None]
-        descriptors = [machine.ownership.descriptors.get(self.shard) for machine in machines]
+        descriptors = [machine.ownership.find(self.shard) for machine in machines]
         return any(descriptor and descriptor.state is State.SERVING for descriptor in descriptors)
 
     def is_slowing(self) -> bool:
