@@ -37,13 +37,12 @@ A group that loses the end of its log breaks these promises, and `shardkv/server
 from __future__ import annotations
 
 from bisect import bisect_right, insort
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from itertools import pairwise, takewhile
 from typing import Protocol
 
-from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.shard_map import Change, Gid, Group, KeyRange, ShardId, VoidedChain, overlap
 from shardkv.state.floors import Floors, join_floors, split_floors, uniform_floors
 
@@ -240,7 +239,20 @@ class Redirect(KeyRange):
 # ---- Former shards
 
 
-def is_active(descriptor: ShardDescriptor | pb.ShardRow) -> bool:
+class DescriptorFields(Protocol):
+    """Fields that a descriptor and its protobuf message have in common."""
+
+    @property
+    def state(self) -> int: ...
+
+    @property
+    def queue(self) -> Sized: ...
+
+    @property
+    def halted_for(self) -> int: ...
+
+
+def is_active(descriptor: DescriptorFields) -> bool:
     """Whether the group has the shard, or waits for a change of it. Otherwise it is a former shard."""
     return descriptor.state != State.ABSENT or bool(descriptor.queue) or descriptor.halted_for > 0
 
