@@ -2,8 +2,10 @@
 
 import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 from shardkv.client.transport.batcher import NO_SHARD
+from shardkv.client.transport.direct import DirectPath
 from shardkv.client.transport.router import DEPARTED_SECONDS, STALE_SECONDS
 from shardkv.shardctrler.balance.liveness import Liveness
 from shardkv.shardctrler.balance.options import OPTIONS
@@ -70,6 +72,34 @@ def test_the_balancer_forgets_a_departed_group_only_once_it_is_unreachable():
         liveness.forget_departed([1], now_ms)
         excluded = liveness.excluded([1, 2], now_ms)
         assert (excluded.waiting.keys(), excluded.unreachable) == (remembered, unreachable)
+
+
+@in_world(auto="off", **SMALL)
+async def test_departed_groups_are_forgotten_while_balancing_is_off(world):
+    balancer = (await world.leader(0)).controller._balancer
+    await eventually(lambda: balancer._loads and 2 in balancer._loads.windows, 60)
+    await world.leave(2)
+    await eventually(lambda: 2 not in balancer._loads.windows, 60)
+
+
+def test_the_direct_path_drops_only_the_session_ids_of_merged_shards():
+    path = SimpleNamespace(_session_ids={1: b"kept", 2: b"merged"})
+    DirectPath.retain_sessions(path, {1, 3})
+    assert path._session_ids == {1: b"kept"}
+
+
+@in_world(limit=1e6, **SMALL)
+async def test_a_departed_group_is_kept_until_the_search_for_its_shards_has_ended(world):
+    clerk = world.clerk()
+    await clerk.get(LOW)
+    router = clerk._core._router
+    router.learn_addresses(9, ("gone:1",))
+    router._departed_at[9] = -DEPARTED_SECONDS
+    router.search(9, ())
+    router._prune_groups(router.config)
+    assert not router.is_former(9)
+    await let_clerks_prune()
+    assert router.is_former(9)
 
 
 @with_nodes()

@@ -74,6 +74,13 @@ def test_the_highest_id_counts_even_if_lower_ones_are_merged_later():
     assert (list(ownership.descriptors), ownership.last_shard) == ([1], 9)
 
 
+def test_a_group_without_former_shards_looks_none_up(group):
+    group.learn(moves=(Move(2, b"m", b"", TWO, ONE),))
+    group.engine.clear_records()
+    assert group.machine.ownership.find(0) is None
+    assert not group.engine.reads
+
+
 def test_a_halted_shard_is_active_even_without_data():
     assert is_active(ShardDescriptor(1, halted_for=1))
     assert not is_active(ShardDescriptor(1))
