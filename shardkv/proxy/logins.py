@@ -102,6 +102,7 @@ class Logins(Generic[C]):
         self._check_slots = asyncio.Semaphore(OPTIONS.max_checks)
         self._limits = Limits()
         self._limits_learned_at = -inf
+        self._learning_limits = asyncio.Lock()
 
     def __len__(self) -> int:
         return len(self._clerks)
@@ -157,11 +158,15 @@ class Logins(Generic[C]):
 
     async def _share_limits(self, clerk: C, timeout: float) -> None:
         """Transactions need the limits in advance. Learning them takes a connection to every replica."""
-        is_stale = self._loop.time() - self._limits_learned_at > FRESH_SECONDS
-        if is_stale and timeout > 0:
-            with suppress(ShardKVError):
-                self._limits = await clerk.limits(timeout=timeout)
-                self._limits_learned_at = self._loop.time()
+        deadline = self._loop.time() + timeout
+        with suppress(TimeoutError, ShardKVError):
+            # After a restart, all users log in at once, and only the first needs those connections.
+            async with asyncio.timeout_at(deadline) as wait_for_lock, self._learning_limits:
+                remaining = deadline - self._loop.time()
+                if self._loop.time() - self._limits_learned_at > FRESH_SECONDS and remaining > 0:
+                    wait_for_lock.reschedule(None)  # The call has its own timeout.
+                    self._limits = await clerk.limits(timeout=remaining)
+                    self._limits_learned_at = self._loop.time()
         ClerkInternals(clerk).clerk_core.limits.assume(self._limits)
 
     # ---- Checking logins

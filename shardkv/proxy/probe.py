@@ -54,7 +54,7 @@ class ClusterProbe:
         self._map = shard_map
         self._rng = Random()
         self._last_replier = ""
-        self.failure = ""  # Why the last attempt has failed, unless a later one has succeeded.
+        self.failure = ""  # The reason of the last attempt that has failed.
 
     async def ask(self, dialer: Dialer) -> Verdict:
         """Return the first verdict of any server on the dialer's login."""
@@ -102,7 +102,6 @@ class ClusterProbe:
             result = attempt.result()
             if result.code in VERDICTS:
                 self._last_replier = result.address
-                self.failure = ""
                 return VERDICTS[result.code]
             self.failure = result.reason
         return Verdict.UNKNOWN

@@ -4,6 +4,7 @@ import asyncio
 from collections import Counter
 from random import Random
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -95,6 +96,13 @@ async def test_1000_users_keep_their_clerks_until_the_descriptors_run_out(scene)
     assert len(scene.logins) == 1000
     assert await scene.visit(0, 2) == [clerks[0], clerks[2]]
     assert await scene.visit(1) != [clerks[1]]
+
+
+@in_scene()
+async def test_users_who_log_in_at_once_learn_the_limits_only_once(scene):
+    with mock.patch.object(LoginClerk, "limits", autospec=True, side_effect=LoginClerk.limits) as learn:
+        await asyncio.gather(*map(scene.visit, range(10)))
+    assert learn.call_count == 1
 
 
 @in_scene()
