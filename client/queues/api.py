@@ -209,9 +209,14 @@ class AsyncQueue(Generic[ValueT]):
         if self._translator.codec is BYTES and not isinstance(payload, str | bytes | bytearray | memoryview):
             raise TypeError("a payload must be bytes or str, unless the queue has a codec, as in `codec=JSON`")
         data = check_payload(self._translator.encode(payload))
+        delay_seconds = check_duration("delay", delay)
+        if expires is not None and check_duration("expires", expires) <= delay_seconds:
+            raise ValueError(
+                f"expires must exceed the delay of {delay_seconds:g} s, or the job could never run"
+            )
         clock = self._clerk._job_clock
         job_id = clock.new_id()
-        key = self._keys.jobs.key(clock.due_ns(check_duration("delay", delay)), job_id)
+        key = self._keys.jobs.key(clock.due_ns(delay_seconds), job_id)
         if within is None:
             await self._clerk.put(key, data, ttl=expires, timeout=timeout)
         else:

@@ -110,3 +110,12 @@ def test_an_expiring_job_keeps_its_ttl_wherever_it_moves(clerk):
     check(1)
     assert queue.put_back(*queue.buried()) == 1
     assert [clerk.ttl(key) for key in keys(clerk)] == [inf]
+
+
+@pytest.mark.parametrize("delay", [0, 60])
+def test_a_job_that_would_expire_before_it_is_due_is_rejected(clerk, delay):
+    queue = clerk.queue("celery/q")
+    with pytest.raises(ValueError, match=f"expires must exceed the delay of {delay} s"):
+        queue.put("job", delay=delay, expires=delay)
+    assert not keys(clerk)
+    assert queue.put("job", delay=delay, expires=delay + 1)
