@@ -268,6 +268,7 @@ MAY_SLEEP = (
     "shardkv/celery/",
     "shardkv/cli/",
     "shardkv/load/",
+    "shardkv/observe/exporting/log_output.py",  # It sleeps in a thread of its own.
     "shardkv/process/",
     "shardkv/storage/tables.py",
 )

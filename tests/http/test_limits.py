@@ -252,6 +252,7 @@ def test_a_closed_connection_frees_its_response_at_once(http, stepped, callers, 
     until(lambda: allocated_bytes() < 6 * MIB)
 
 
+@pytest.mark.versions
 def test_pipelined_requests_count_until_they_are_served(http, stepped, callers):
     memory = stepped.proxy._acceptor._memory
     caller = callers(stepped).log_in()
