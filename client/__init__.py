@@ -11,7 +11,7 @@ The API. Begin with `clerk.py`:
     snapshots/api.py    read snapshots
     queues/api.py       work queues
     undo/api.py         undo
-    namespace_api.py    typed views of a key prefix
+    namespace_api.py    typed views of a key prefix; `comparison.py` compares their values
     locks.py            the objects that `lock`, `semaphore` and `register` return
     watching.py         the iterators that `watch` returns
     mirror.py           the local cache that `mirror` returns

@@ -64,6 +64,7 @@ from shardkv.client.txn.buffer import (
     check_function,
     conflict_backoff,
 )
+from shardkv.client.txn.functions import SelfT, call_with_transaction
 from shardkv.client.txn.interruptions import WaitGuard
 from shardkv.client.txn.reservations import (
     MAX_KEYS,
@@ -150,6 +151,16 @@ class Transactions(Snapshots):
 
     @overload
     def transactional(
+        self,
+        function: Callable[Concatenate[SelfT, Transaction, P], T],
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> Callable[Concatenate[SelfT, P], T]: ...
+
+    @overload
+    def transactional(
         self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]: ...
 
@@ -164,8 +175,8 @@ class Transactions(Snapshots):
     ) -> Callable[[Callable[Concatenate[Transaction, P], T]], Callable[P, T]]:
         """Make each call of the function run as a transaction, with retries.
 
-        Write `@clerk.transactional`, with parentheses if you pass options. Do not decorate a method, which
-        would get the transaction as `self`. Pass the bound method to `transact` instead.
+        Write `@clerk.transactional`, with parentheses if you pass options. A method gets the transaction after
+        `self` or `cls`, if this is its innermost decorator. For type checkers, omit the parentheses there.
 
         The function gets the transaction as its first argument, and must have no side effects outside it. After
         `attempts` conflicts, the call raises TransactionConflict. `timeout` applies to each call in the
@@ -197,7 +208,9 @@ class Transactions(Snapshots):
 
             @wraps(function)
             def run(*args: P.args, **kwargs: P.kwargs) -> T:
-                return self._retry(lambda tx: function(tx, *args, **kwargs), attempts, timeout)
+                return self._retry(
+                    lambda tx: call_with_transaction(function, tx, args, kwargs), attempts, timeout
+                )
 
             return run
 

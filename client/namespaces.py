@@ -15,6 +15,7 @@ from sys import maxunicode
 from typing import Any, Generic, TypeVar
 
 from shardkv.client.codecs import BYTES, TEXT, Codec
+from shardkv.client.comparison import find_difference
 from shardkv.client.coordination.watches import Change, Reset
 from shardkv.client.entries import Entry
 from shardkv.client.errors import DecodeError, KeyTooLarge
@@ -131,6 +132,17 @@ class Translator(Generic[KeyT, ValueT]):
             raise DecodeError(
                 f"the value of key {quoted(full_key)} cannot be decoded: {error}", full_key
             ) from error
+
+    def is_same_value(self, full_key: bytes, first: bytes, second: bytes) -> bool:
+        """Whether two encodings hold the same data. Raises DecodeError."""
+        one, other = self.decode(full_key, first), self.decode(full_key, second)
+        if find_difference(one, other, with_private=True) is None:
+            return True
+        # They may differ only in a part that the codec does not store, such as the time of decoding.
+        try:
+            return bool(one == other) and self.encode(one) == self.encode(other)
+        except (TypeError, ValueError):
+            return False
 
     def value(self, full_key: bytes, data: bytes | None, default: T) -> ValueT | T:
         return default if data is None else self.decode(full_key, data)
@@ -277,9 +289,9 @@ class AsyncTransactionViewBase(WriterView, Generic[KeyT, ValueT]):
     def _writer(self) -> Writer:
         return self._tx
 
-    def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> None:
+    def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> None:
         """Set `key` to `value` at the commit."""
-        self._tx.put(self._translator.full_key(key), self._translator.encode(value), ttl=ttl)
+        self._tx.put(self._translator.full_key(key), self._translator.encode(value), ttl=ttl, keep_ttl=keep_ttl)
 
     def append(self, key: Key, value: ValueT) -> None:
         """Append to the value of `key` at the commit. The codec must be BYTES or TEXT."""

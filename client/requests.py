@@ -45,6 +45,7 @@ from shardkv.wire.kv.frames import (
     Status,
     after_prefix,
 )
+from shardkv.wire.kv.transactions import PUT_KEEP_TTL
 from shardkv.wire.kv.ttl import (
     MAX_TTL_MS,
     MIN_TTL_MS,
@@ -143,6 +144,15 @@ def check_ttl(ttl: Ttl | None) -> int:
 def with_ttl(kind: int, value: bytes, ttl: Ttl | None) -> tuple[int, bytes]:
     """Return the kind and argument of a write, wrapped with its TTL, if any. Raises TypeError or ValueError."""
     return (kind, value) if ttl is None else (WITH_TTL, pack_with_ttl(check_ttl(ttl), kind, value))
+
+
+def put_with_ttl(value: bytes, ttl: Ttl | None, keep_ttl: bool) -> tuple[int, bytes]:
+    """Like `with_ttl`, for a put that may keep the key's TTL. Only a transaction can carry such a write."""
+    if not keep_ttl:
+        return with_ttl(PUT, value, ttl)
+    if ttl is not None:
+        raise ValueError("pass either `ttl` to set a new TTL, or `keep_ttl` to keep the current one")
+    return PUT_KEEP_TTL, value
 
 
 def decode_ttl(status: int, reply: bytes) -> float | None:

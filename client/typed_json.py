@@ -7,11 +7,10 @@ pydantic is optional, and is imported only when such a codec is created.
 
 from __future__ import annotations
 
-from dataclasses import fields, is_dataclass
-from datetime import datetime
-from math import isnan
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from shardkv.client.comparison import find_difference
 from shardkv.wire.util.extras import install_advice
 
 if TYPE_CHECKING:
@@ -30,11 +29,14 @@ class TypedJson(Generic[V]):
     `list[Item]`. The codec needs the extra `pydantic`.
 
     Reads validate the stored JSON, and raise DecodeError if it does not fit. Unless the type is strict, the
-    string `"7"` fits an `int`. Fields are written under their names, and read by their aliases or names.
-    Computed fields and private attributes are not stored.
+    string `"7"` fits an `int`. Computed fields and private attributes are not stored.
+
+    Fields are read by their aliases or names, and are written under their names. With the model's setting
+    `serialize_by_alias`, they are written under their aliases, unless the model could not read those back.
 
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
-    read back equal. It then sends nothing. These values need a setting in the model:
+    read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting
+    in the model:
 
     - A default of another type than its field's, such as `[]` for a tuple, needs `validate_default=True`.
     - Bytes that are not UTF-8 need `ser_json_bytes="base64"` and `val_json_bytes="base64"`.
@@ -80,9 +82,16 @@ class TypedJson(Generic[V]):
 
     def _encode_without_loss(self, value: V) -> bytes:
         """Raises ValueError, of which pydantic's errors are subclasses."""
+        try:
+            return self._encode_and_check(value, by_alias=None)  # Each model's own setting applies.
+        except ValueError:
+            # A model may be unable to read its aliases for serialization, but `decode` reads every name.
+            return self._encode_and_check(value, by_alias=False)
+
+    def _encode_and_check(self, value: V, by_alias: bool | None) -> bytes:
         # pydantic also warns of harmless values, such as the default 0 of a Decimal, so the comparison decides.
-        data = self._adapter.dump_json(value, by_alias=False, round_trip=True, warnings=False)
-        path = _find_difference(value, self.decode(data), "value")
+        data = self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
+        path = find_difference(value, self.decode(data))
         if path is not None:
             raise ValueError(
                 f"{path} would not read back equal: check that it has exactly the declared type, and that no "
@@ -93,7 +102,8 @@ class TypedJson(Generic[V]):
     def _has_type(self, value: V) -> bool:
         """The serializer accepts any object with the right fields, and the validator any dict, so ask both."""
         try:
-            self._adapter.dump_python(value, warnings="error")
+            with suppress(TypeError):  # pydantic cannot turn a set of models into a set of dicts.
+                self._adapter.dump_python(value, warnings="error")
             self._adapter.validate_python(value)
         except ValueError:
             return False
@@ -110,45 +120,3 @@ def _require_pydantic() -> None:
     major, minor = VERSION.split(".")[:2]
     if (int(major), int(minor)) < MIN_PYDANTIC:
         raise ImportError(f"TypedJson needs a newer pydantic than {VERSION}: {install_advice('pydantic')}")
-
-
-def _find_difference(written: object, read: object, path: str) -> str | None:
-    """Return the path of the first part that differs, such as `value.tags[0]`, or None if there is none."""
-    if _is_same(written, read):
-        return None
-    written_parts, read_parts = _parts(written), _parts(read)
-    if written_parts is None or read_parts is None:
-        return path
-    if type(written) is not type(read) or written_parts.keys() != read_parts.keys():
-        return path
-    for step, part in written_parts.items():
-        if difference := _find_difference(part, read_parts[step], path + step):
-            return difference
-    return None
-
-
-def _is_same(written: object, read: object) -> bool:
-    if written == read:
-        return True
-    if isinstance(written, float) and isinstance(read, float):
-        return isnan(written) and isnan(read)
-    if isinstance(written, datetime) and isinstance(read, datetime):
-        # In the hour that repeats when daylight saving time ends, a time equals none of another zone (PEP 495).
-        return written.isoformat() == read.isoformat()
-    return False
-
-
-def _parts(value: Any) -> dict[str, object] | None:
-    """Return the fields or items of a value by their steps in a path, or None if it is no container."""
-    from pydantic import BaseModel
-
-    if isinstance(value, BaseModel):
-        names = [*type(value).model_fields, *(value.model_extra or ())]
-        return {f".{name}": getattr(value, name) for name in names}
-    if is_dataclass(value):
-        return {f".{field.name}": getattr(value, field.name) for field in fields(value)}
-    if isinstance(value, dict):
-        return {f"[{key!r}]": item for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return {f"[{index}]": item for index, item in enumerate(value)}
-    return None

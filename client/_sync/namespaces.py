@@ -37,6 +37,7 @@ from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
 from shardkv.client.txn.atomic import EXPECTED_NONE
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
+from shardkv.client.txn.functions import SelfT, call_with_transaction
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.client.watching import Watch, translate_watch
 
@@ -166,6 +167,16 @@ class Namespace(Generic[KeyT, ValueT]):
 
     @overload
     def transactional(
+        self,
+        function: Callable[Concatenate[SelfT, NamespaceTransaction[KeyT, ValueT], P], T],
+        /,
+        *,
+        attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> Callable[Concatenate[SelfT, P], T]: ...
+
+    @overload
+    def transactional(
         self, /, *, attempts: int = DEFAULT_ATTEMPTS, timeout: float | None = None
     ) -> Callable[
         [Callable[Concatenate[NamespaceTransaction[KeyT, ValueT], P], T]],
@@ -194,7 +205,7 @@ class Namespace(Generic[KeyT, ValueT]):
             @self._clerk.transactional(attempts=attempts, timeout=timeout)
             @wraps(function)
             def run(tx: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
-                return function(self.within(tx), *args, **kwargs)
+                return call_with_transaction(function, self.within(tx), args, kwargs)
 
             return run
 
@@ -284,7 +295,8 @@ class Namespace(Generic[KeyT, ValueT]):
     ) -> bool:
         """Set `key` to `new` if its decoded value equals `expected`, and return whether it was set.
 
-        If `expected` is None, the key must be absent.
+        All fields must be equal, even those that the value's `==` ignores. If `expected` is None, the key must
+        be absent.
         """
         translator, full_key = self._translator, self.full_key(key)
         before = translator.encode_expected(expected)
@@ -296,7 +308,7 @@ class Namespace(Generic[KeyT, ValueT]):
             # The servers compare bytes, but an equal value may be stored in another encoding, such as JSON with
             # spaces. A loop of `get` and `cas` would then never end.
             stored = self._clerk.get(full_key, timeout=self._remaining(deadline), consistency="leader")
-            if stored is None or translator.decode(full_key, stored) != translator.decode(full_key, before):
+            if stored is None or not translator.is_same_value(full_key, stored, before):
                 return False
             before = stored
         return True
@@ -807,9 +819,10 @@ class NamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
         self._atomic.require(lock)
         return self
 
-    def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> Self:
+    def put(self, key: Key, value: ValueT, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> Self:
         """Set `key` to `value`."""
-        self._atomic.put(self._translator.full_key(key), self._translator.encode(value), ttl=ttl)
+        full_key, data = self._translator.full_key(key), self._translator.encode(value)
+        self._atomic.put(full_key, data, ttl=ttl, keep_ttl=keep_ttl)
         return self
 
     def append(self, key: Key, value: ValueT) -> Self:

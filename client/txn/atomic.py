@@ -24,9 +24,10 @@ from shardkv.client.requests import (
     check_value,
     check_version,
     pack_increment,
+    put_with_ttl,
     with_ttl,
 )
-from shardkv.wire.kv.frames import APPEND, DELETE, EXPIRE, INCR, PUT, Limits, Status
+from shardkv.wire.kv.frames import APPEND, DELETE, EXPIRE, INCR, Limits, Status
 from shardkv.wire.kv.transactions import MAX_KEYS, Body, fingerprint
 from shardkv.wire.kv.ttl import pack_ttl
 from shardkv.wire.kv.versions import fingerprint_of_version
@@ -88,9 +89,12 @@ class AtomicBuilder:
         self._required.add(key)
         return self
 
-    def put(self, key: Key, value: Key, *, ttl: Ttl | None = None) -> Self:
-        """Set `key` to `value`. The key expires after `ttl` seconds, or never if `ttl` is None."""
-        return self._write(*with_ttl(PUT, check_value(value, self._limits), ttl), key)
+    def put(self, key: Key, value: Key, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> Self:
+        """Set `key` to `value`. The key expires after `ttl` seconds, or never if `ttl` is None.
+
+        With `keep_ttl`, an existing key keeps its TTL. Add `expect_version` to leave an expired one absent.
+        """
+        return self._write(*put_with_ttl(check_value(value, self._limits), ttl, keep_ttl), key)
 
     def append(self, key: Key, value: Key) -> Self:
         """Append `value` to the value of `key`. An absent key counts as empty."""

@@ -41,6 +41,7 @@ from shardkv.client.requests import (
     check_ttl,
     check_value,
     pack_increment,
+    put_with_ttl,
     quoted,
     with_ttl,
 )
@@ -100,9 +101,13 @@ class AsyncTransactionBase(Block):
         self._may_have_committed = False
         self._claim: Claim | None = None
 
-    def put(self, key: Key, value: Key, *, ttl: Ttl | None = None) -> None:
-        """Set `key` to `value` at the commit. It lives for at least `ttl` seconds, or forever with None."""
-        self._write(*with_ttl(PUT, check_value(value, self._limits), ttl), key)
+    def put(self, key: Key, value: Key, *, ttl: Ttl | None = None, keep_ttl: bool = False) -> None:
+        """Set `key` to `value` at the commit. It lives for at least `ttl` seconds, or forever with None.
+
+        With `keep_ttl`, an existing key keeps its TTL, and an absent one is created without one. If the
+        transaction has read the key, and it expires before the commit, that is a conflict.
+        """
+        self._write(*put_with_ttl(check_value(value, self._limits), ttl, keep_ttl), key)
 
     def append(self, key: Key, value: Key) -> None:
         """Append `value` to the value of `key` at the commit."""

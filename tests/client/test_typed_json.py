@@ -3,6 +3,7 @@
 import json
 import math
 import sys
+from collections import deque
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -154,11 +155,68 @@ def test_a_value_is_stored_although_python_finds_its_copy_unequal() -> None:
     assert round_trip(repeated_hour) == datetime(2026, 10, 25, 1, 30, tzinfo=UTC)
 
 
-def test_fields_are_written_by_name_and_read_by_name_or_alias() -> None:
+def test_fields_are_written_by_name_if_their_aliases_would_not_be_read_back() -> None:
     codec, ada = TypedJson(Person), Person(firstName="Ada", years=36)
     assert codec.encode(ada) == b'{"first_name":"Ada","age":36}'
     assert codec.decode(b'{"firstName": "Ada", "years": 36}') == ada
     assert "total" not in json.loads(TypedJson(Order).encode(ORDER))
+
+
+class Wallet(BaseModel, alias_generator=to_camel, serialize_by_alias=True):
+    credit_cents: int = 0
+
+
+def test_each_model_decides_whether_its_aliases_are_written() -> None:
+    wallet = Wallet(creditCents=500)
+    assert Wallet.model_validate_json(TypedJson(Wallet).encode(wallet)) == wallet
+    assert TypedJson(list[Wallet]).encode([wallet]) == b'[{"creditCents":500}]'
+    owner = model(Wallet, wallet, Field(alias="Part"), populate_by_name=True)
+    assert TypedJson(type(owner)).encode(owner) == b'{"part":{"creditCents":500}}'
+
+
+@against_one_group
+async def test_a_value_that_was_stored_by_its_names_is_read_and_matches(group, clerk) -> None:
+    wallets = clerk.namespace("wallets/", codec=TypedJson(Wallet))
+    await clerk.put("wallets/ada", '{"credit_cents":500}')
+    assert await wallets.get("ada") == Wallet(creditCents=500)
+    assert not await wallets.cas("ada", Wallet(), Wallet(creditCents=1))
+    assert await wallets.cas("ada", Wallet(creditCents=500), Wallet(creditCents=2))
+    assert await clerk.get("wallets/ada") == b'{"creditCents":2}'
+
+
+class User(BaseModel):
+    id: int
+    name: str = ""
+    api_key: SecretStr | None = None
+
+    def __eq__(self, other):
+        return self.id == other.id
+
+    def __hash__(self):
+        return self.id
+
+
+class Admin(User):
+    rights: list[str] = []
+
+
+@pytest.mark.parametrize("container", [list, set, frozenset, deque])
+def test_a_loss_is_found_although_the_model_compares_only_its_id(container) -> None:
+    codec = TypedJson(container[User])
+    assert codec.encode(container([User(id=1)]))
+    for user in (User(id=1, api_key="hunter2"), Admin(id=1, rights=["all"])):
+        with pytest.raises(ValueError, match="would not read back equal"):
+            codec.encode(container([user]))
+
+
+@pytest.mark.parametrize("change", ['"name": "Ada"', '"api_key": "hunter2"'])
+def test_cas_sees_a_change_that_the_models_equality_ignores(change) -> None:
+    @against_one_group
+    async def scenario(group, clerk) -> None:
+        await clerk.put("users/1", f'{{"id": 1, {change}}}')
+        assert not await clerk.namespace("users/", codec=TypedJson(User)).cas("1", User(id=1), User(id=2))
+
+    scenario()
 
 
 def test_a_row_of_strings_fits_a_type_unless_that_is_strict() -> None:
