@@ -11,8 +11,8 @@
     escaped         a leading apostrophe is not part of the data: it keeps a spreadsheet from running a formula
     escaped-base64  both of these, because base64 can begin with a plus sign
 
-A file may have other separators, a title above its header, capitals in the header, and blank lines. A row that
-could mean two things is an error.
+A file may have other separators, a comment and a title above its header, capitals in the header, and blank
+lines. A row that could mean two things is an error.
 
 Spreadsheets quote cells, but databases write text with tabs or bars between the cells and no quoting. A
 file rarely shows which it is. Unless the user names the dialect, it is read as quoted, with a warning about the
@@ -28,6 +28,14 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Protocol
 
+from shardkv.interchange.csv_header import (
+    MAX_TITLE_LINES,
+    Lines,
+    column_names,
+    positional_name,
+    skip_comment,
+    split_line,
+)
 from shardkv.interchange.records import (
     ROW_KEY_HINT,
     BadRecord,
@@ -38,6 +46,7 @@ from shardkv.interchange.records import (
     from_base64,
     parse_ttl,
     to_base64,
+    warn_of_spaces,
 )
 from shardkv.wire.util.text_files import MAX_BYTES
 
@@ -49,11 +58,11 @@ DIALECT_HINT = (
     "give --dialect plain to load every cell as it is, --dialect backslash for the output of `mysql -B` or "
     "PostgreSQL's COPY, or --dialect quoted for a spreadsheet's file"
 )
+QUOTING_HINT = "quote the whole cell and double each mark in it, or give --dialect plain if no cell is quoted"
 # MySQL writes the last three escapes and \0. PostgreSQL writes all but \0, and \N for NULL.
 BACKSLASH_ESCAPES = {"0": "\0", "b": "\b", "f": "\f", "r": "\r", "v": "\v", "n": "\n", "t": "\t", "\\": "\\"}
 NULL = r"\N"
 LIKELY_ESCAPE = re.compile(r"\\[\\0nrtN]")
-MAX_TITLE_LINES = 20
 ENCODINGS = ("text", "base64", "escaped", "escaped-base64")
 # Spreadsheets evaluate a cell that begins with one of these signs, some also in their full-width forms or after
 # white space. They drop a leading apostrophe.
@@ -64,8 +73,6 @@ ROW_ABOVE_HEADER = "this row is above the header: move it down, or add a blank l
 SECOND_HEADER = (
     "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
 )
-
-Lines = Iterator[tuple[int, str]]
 
 
 class Table(Protocol):
@@ -90,9 +97,12 @@ def read_csv(
 ) -> Iterator[Record]:
     """Read the records of a CSV file. `lines` begins with a line that is not blank. Raises BadRecord."""
     csv.field_size_limit(MAX_BYTES)
+    lines = skip_comment(lines, {columns.key, columns.value}, separators)
     table = _find_header(lines, columns, separators)
     report.ignore(table.ignored)
-    yield from read_below_header(lines, table, report, dialect)
+    records = read_below_header(lines, table, report, dialect)
+    # The keys of a dump come from a cluster, so their spaces are no typing errors.
+    yield from records if table.is_dump else warn_of_spaces(records, report)
 
 
 def read_below_header(lines: Lines, table: Table, report: Report, dialect: str | None) -> Iterator[Record]:
@@ -112,7 +122,7 @@ def read_below_header(lines: Lines, table: Table, report: Report, dialect: str |
         try:
             cells = next(rows, None)
         except csv.Error as error:
-            advice = DIALECT_HINT if is_ambiguous else "quote the whole cell, and double each mark in it"
+            advice = DIALECT_HINT if is_ambiguous else QUOTING_HINT
             reason = f"a quotation mark is wrong, or has no counterpart ({error})"
             raise BadRecord(first_line, f"{reason}: {advice}") from None
         if cells is None:
@@ -150,7 +160,7 @@ def _find_header(lines: Lines, columns: Columns, separators: str) -> _Table:
     for number, line in islice(lines, MAX_TITLE_LINES):
         first = first or number
         for separator in separators:
-            names = column_names(_split(line, separator))
+            names = column_names(split_line(line, separator))
             if columns.key in names and columns.value in names:
                 table = _Table(number, line, names, separator, columns)
                 if table.looks_like_data(previous):
@@ -165,16 +175,6 @@ def _find_header(lines: Lines, columns: Columns, separators: str) -> _Table:
     raise BadRecord(first, f"{reason}{hint}. {ROW_KEY_HINT}")
 
 
-def _split(line: str, separator: str) -> list[str]:
-    return next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
-
-
-def column_names(cells: list[str]) -> list[str]:
-    """The cells of a header in the form in which names are compared."""
-    # Where files were concatenated, a header in the middle may still have its byte order mark.
-    return [cell.removeprefix("\ufeff").strip().strip('"').lower() for cell in cells]
-
-
 class _Table:
     """A header with one column for the keys and one for the values."""
 
@@ -183,10 +183,9 @@ class _Table:
         self.line, self.separator = line, separator
         # In a padded file, spaces follow each separator, and belong to no cell.
         self.is_padded = separator != "\t" and f"{separator} " in header
+        self.is_dump = tuple(names) == COLUMNS
         # A quoted header shows the dialect, and so does the header of our own dumps.
-        self.may_be_unquoted = (
-            separator in UNQUOTED_SEPARATORS and '"' not in header and tuple(names) != COLUMNS
-        )
+        self.may_be_unquoted = separator in UNQUOTED_SEPARATORS and '"' not in header and not self.is_dump
         self._names, self._columns = names, columns
         used = (columns.key, columns.value, "ttl", "encoding")
         self._check_names(used)
@@ -203,7 +202,7 @@ class _Table:
         self._unnamed: list[int] = []
         for at, name in enumerate(names[: self._width]):
             if columns.are_chosen and name not in used:
-                self.ignored.append(name or f"column {at + 1}")
+                self.ignored.append(name or positional_name(at))
             elif not columns.are_chosen and not name:
                 self._unnamed.append(at)
 
@@ -217,7 +216,7 @@ class _Table:
             )
         for name in used:
             if self._names.count(name) > 1:
-                raise BadRecord(self.line, f"two columns have the name {name!r}")
+                raise BadRecord(self.line, f"two columns have the name {name!r}: rename one")
 
     def _optional_column(self, name: str) -> int | None:
         """The position of `ttl` or `encoding`, or None if it is absent, or holds the key or the value."""
@@ -227,7 +226,7 @@ class _Table:
 
     def looks_like_data(self, line: str) -> bool:
         """Whether a line has a key and a value. A separator that is followed by a blank is taken for prose."""
-        cells = _split(line, self.separator)
+        cells = split_line(line, self.separator)
         return (
             max(self._key, self._value) < len(cells)
             and bool(cells[self._key].strip() and cells[self._value].strip())
@@ -252,13 +251,18 @@ class _Table:
         self._check_unnamed(cells)
         if max(self._key, self._value) >= len(cells):
             missing = self._columns.key if self._key >= len(cells) else self._columns.value
-            raise ValueError(f"it has no {missing}")
+            raise ValueError(
+                f"it has no {missing}: add a {self.separator!r} for each empty cell, or delete the line"
+            )
         if self._is_repeated_header(cells):
             return None
         key, value = cells[self._key], cells[self._value]
         encoding = _optional(cells, self._encoding).strip().lower() or "text"
         if encoding not in ENCODINGS:
-            raise ValueError(f"the encoding {encoding[:40]!r} is not one of {', '.join(ENCODINGS)}")
+            raise ValueError(
+                f"the encoding {encoding[:40]!r} is not one of {', '.join(ENCODINGS)}: "
+                "if the column means something else, rename it"
+            )
         if encoding.startswith("escaped"):
             key = key.removeprefix("'")
             value = value.removeprefix("'")

@@ -19,7 +19,7 @@ from typing import BinaryIO, cast
 from shardkv.interchange.csv_records import SEPARATORS, as_csv, csv_header, read_csv
 from shardkv.interchange.csv_rows import read_csv_rows
 from shardkv.interchange.json_records import as_json, read_json
-from shardkv.interchange.records import BadRecord, Columns, Record, Report
+from shardkv.interchange.records import BadRecord, Columns, Record, Report, warn_of_spaces
 from shardkv.wire.util.text_files import UnreadableText, lines_of
 
 FORMATS = ("jsonl", "csv", "tsv")
@@ -89,6 +89,8 @@ def read_records(
         separators = "\t" if file_format == "tsv" else SEPARATORS
         if file_format == "jsonl" or (file_format is None and first[1].lstrip().startswith(("{", "["))):
             records = read_json(first, lines, columns, report)
+            if columns.are_chosen:  # Otherwise the file may be a dump, whose keys come from a cluster.
+                records = warn_of_spaces(records, report)
         elif columns.is_whole_row:
             records = read_csv_rows(chain([first], lines), columns.key, report, separators, dialect)
         else:

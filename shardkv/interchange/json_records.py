@@ -1,4 +1,4 @@
-"""Records as JSON Lines, or as one JSON array.
+"""Records as JSON Lines, or as one JSON array, which may be inside an object (`json_envelope.py`).
 
     {"key": "user/1", "value": "Ada", "ttl": 60}
 
@@ -23,6 +23,7 @@ from typing import Any
 
 from shardkv.interchange import exports
 from shardkv.interchange.exact_json import Number, Object, fields_of, parse, serialize
+from shardkv.interchange.json_envelope import RowArray, fields_outside, is_row, row_arrays
 from shardkv.interchange.records import (
     ROW_KEY_HINT,
     BadRecord,
@@ -38,6 +39,9 @@ from shardkv.wire.util.bounded_json import MAX_BYTES
 from shardkv.wire.util.text import format_mib
 
 MIXED_HINT = "give all records the same fields, or put each format in a file of its own"
+RESHAPE_HINT = (
+    "convert a map of keys to values with `jq -c 'to_entries[]'`, or a map of rows with `jq -c '.[]'`"
+)
 
 Lines = Iterator[tuple[int, str]]
 
@@ -49,54 +53,113 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
     """
     number, line = first
     if line.lstrip().startswith("["):
-        items = _document(first, lines)
-        yield from _records(enumerate(items, 1), "record", _find_store(items, columns), columns, report)
+        yield from _array_records(_document(first, lines), columns, report)
         return
-    try:
-        head = _parse_line(number, line)
-    except BadRecord as error:
-        # The only supported object that spans several lines is a pretty-printed etcd export.
-        try:
-            head = _document(first, lines)
-        except BadRecord:
-            raise error from None
-        if not exports.is_etcd_export(head):
-            reason = (
-                "this is not one JSON object on one line: join the lines of a record with `jq -c .`, "
-                "or convert a map of keys to values with `jq -c 'to_entries[]'`"
-            )
-            raise BadRecord(number, reason) from None
+    head, spans_lines = _first_object(first, lines)
     later_objects = ((at, _parse_line(at, text)) for at, text in lines if text.strip())
     objects = chain([(number, head)], later_objects)
     if exports.is_etcd_export(head) and not columns.is_whole_row:
         yield from exports.etcd_records(_etcd_exports(objects), report)
-    else:
-        yield from _records(objects, "line", _find_store([head], columns), columns, report)
+        return
+    arrays = row_arrays(head, columns.key)
+    if arrays and not is_row(head, columns.key):
+        array = _only_array(number, arrays, later_objects, columns.key)
+        report.note(f"the rows were read from the array {array.name}")
+        report.ignore(fields_outside(head, array))
+        yield from _array_records(array.rows, columns, report)
+        return
+    if spans_lines:
+        raise BadRecord(number, _explain_long_object(head, arrays, columns.key))
+    count = 0
+    for record in _records(objects, "line", _find_store([head], columns), columns, report):
+        count += 1
+        yield record
+    if arrays and count == 1 and columns.is_whole_row:
+        report.note(
+            f"warning: the whole file was loaded as one row, because it has the field {columns.key!r}. "
+            f"To load the rows in {arrays[0].name} instead, extract them with `{arrays[0].command}`"
+        )
+
+
+def _array_records(items: list[Any], columns: Columns, report: Report) -> Iterator[Record]:
+    return _records(enumerate(items, 1), "record", _find_store(items, columns), columns, report)
+
+
+def _only_array(
+    number: int, arrays: list[RowArray], later_objects: Iterator[tuple[int, Any]], key: str
+) -> RowArray:
+    """The array with all rows of the file. Raises BadRecord if there may be rows elsewhere."""
+    array, *others = arrays
+    if others:
+        reason = f"both {array.name} and {others[0].name} have rows: choose one, as with `{array.command}`"
+        raise BadRecord(number, reason)
+    if next(later_objects, None) is not None:
+        advice = f"if each line is a page of rows, extract them with `{array.command}`"
+        raise BadRecord(number, f"it has no field {key!r}: {advice}")
+    return array
+
+
+def _explain_long_object(document: Any, arrays: list[RowArray], key: str) -> str:
+    """Why an object that spans several lines cannot be loaded, and what to do."""
+    if arrays:
+        return (
+            f"both the object and the rows in {arrays[0].name} have the field {key!r}: "
+            f"extract the rows with `{arrays[0].command}`, or make the object one row with `jq -c .`"
+        )
+    reason = "this is not one JSON object on one line: join the lines of a record with `jq -c .`"
+    if is_row(document, key):
+        return reason
+    return f"{reason}, or {RESHAPE_HINT}. No array in it has objects with the field {key!r}"
+
+
+def _first_object(first: tuple[int, str], lines: Lines) -> tuple[Any, bool]:
+    """The first line or else the whole file as JSON, and whether it is the latter. Raises BadRecord."""
+    number, line = first
+    try:
+        return parse(line), False
+    except ValueError as error:
+        is_unfinished = isinstance(error, json.JSONDecodeError) and error.pos == len(line)
+        if not is_unfinished:
+            raise _bad_line(number, error) from None
+    return _document(first, lines), True
+
+
+def _bad_line(number: int, error: ValueError) -> BadRecord:
+    return BadRecord(number, f"this is not one JSON object on one line: {getattr(error, 'msg', error)}")
 
 
 def _parse_line(number: int, line: str) -> Any:
     try:
         return parse(line)
     except ValueError as error:
-        reason = f"this is not one JSON object on one line: {getattr(error, 'msg', error)}"
-        raise BadRecord(number, reason) from None
+        raise _bad_line(number, error) from None
 
 
 def _document(first: tuple[int, str], lines: Lines) -> Any:
     """Parse all lines as one document."""
-    first_number, _ = first
+    first_number, first_line = first
     text = io.StringIO()
     for _, line in chain([first], lines):
         if text.tell() + len(line) > MAX_BYTES:
             limit = format_mib(MAX_BYTES)
-            reason = f"an array may have {limit}: write one object a line instead (`jq -c '.[]'` does)"
+            reason = (
+                f"an array may have {limit}: write one object a line instead, "
+                "with `jq -c '.[]'`, or with `jq -c '.NAME[]'` if the array is in the field NAME"
+            )
             raise BadRecord(first_number, reason)
         text.write(line)
     try:
         return parse(text.getvalue())
     except ValueError as error:
         number = first_number - 1 + getattr(error, "lineno", 1)
-        raise BadRecord(number, f"this is not JSON: {getattr(error, 'msg', error)}") from None
+        reason = f"this is not JSON: {getattr(error, 'msg', error)}"
+        if number == first_number:
+            reason += ". If it is CSV, give --format csv"
+        elif getattr(error, "msg", "") == "Extra data":
+            reason += ". Convert a series of objects with `jq -c .`, or of arrays with `jq -c '.[]'`"
+        elif first_line.strip() not in ("{", "["):
+            reason += f", in the value that begins in line {first_number}"
+        raise BadRecord(number, reason) from None
 
 
 def _etcd_exports(objects: Iterable[tuple[int, Any]]) -> Iterator[Object]:
@@ -191,16 +254,22 @@ def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes
 def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
     """The key of a row, which is empty if it is null, and the whole row as JSON. Raises ValueError."""
     if not isinstance(item, Object):
-        raise ValueError(f"expected an object with the field {key_name!r}")
+        raise ValueError(
+            f"expected an object with the field {key_name!r}: "
+            "if the rows are arrays below a header, convert them with `jq -r '.[] | @csv'`"
+        )
     fields = dict(item.members)
     if len(fields) < len(item.members):
         [(repeated, _)] = Counter(name for name, _ in item.members).most_common(1)
-        raise ValueError(f"two fields have the name {repeated[:40]!r}")
+        raise ValueError(f"two fields have the name {repeated[:40]!r}: rename one")
     names = [name.strip().lower() for name in fields]
     if key_name not in names:
-        raise ValueError(f"it has no field {key_name!r}: check --row-key, and give each row a key")
+        raise ValueError(
+            f"it has no field {key_name!r}: check --row-key, and give each row a key. "
+            "If this is a map of rows, convert it with `jq -c '.[]'`"
+        )
     if names.count(key_name) > 1:
-        raise ValueError(f"two fields have the name {key_name!r}")
+        raise ValueError(f"two fields have the name {key_name!r}: rename one")
     report.note_stored_ttl(names)
     _, key = item.members[names.index(key_name)]
     _check_key_type(key)
@@ -212,8 +281,9 @@ def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
 def _check_key_type(key: Any) -> None:
     if isinstance(key, Object | list) and not _is_base64(key):
         raise ValueError(
-            "the key is an object or an array, so this looks like a table stored by column: "
-            'write one object a line (in pandas, to_json(orient="records", lines=True))'
+            "the key is an object or an array: if the table is stored by column, "
+            'write one object a line (in pandas, to_json(orient="records", lines=True)). '
+            "If the key is wrapped, as by MongoDB, unwrap it as with `jq -c '._id |= .[]'`"
         )
 
 

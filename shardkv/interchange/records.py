@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from math import ceil
 from typing import NamedTuple
 
@@ -113,6 +113,35 @@ class Report:
         self._ignored.clear()
         self._expiries.clear()
         return notes
+
+
+class Occurrences:
+    """Counts the records that share one warning, and remembers where the first one is."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._first = ""
+
+    def add(self, line: int, unit: str = "line") -> None:
+        self._count += 1
+        self._first = self._first or f"{unit} {line}"
+
+    def warn(self, report: Report, text: str) -> None:
+        """Add the warning to the report, unless nothing was counted."""
+        if self._count:
+            more = f" and {self._count - 1:,} more" if self._count > 1 else ""
+            report.note(f"warning: {self._first}{more}: {text}")
+
+
+def warn_of_spaces(records: Iterable[Record], report: Report) -> Iterator[Record]:
+    """Yield the records, and then report the keys that begin or end with white space."""
+    spaced = Occurrences()
+    for record in records:
+        key = record.key.decode(errors="replace")
+        if key != key.strip():
+            spaced.add(record.line, record.unit)
+        yield record
+    spaced.warn(report, "the key has spaces around it, which were kept, so a lookup needs them too")
 
 
 def _format_names(names: set[str]) -> str:

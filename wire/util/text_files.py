@@ -77,7 +77,7 @@ def decode_text(data: bytes, name: str, allow_binary: bool = False) -> str:
 
 
 def lines_of(stream: BinaryIO, name: str, encoding: str | None = None) -> Iterator[str]:
-    """Yield the lines of a file of any size, each ending in a newline. Raises UnreadableText.
+    """Yield the lines of a file of any size. Only the last can lack its newline. Raises UnreadableText.
 
     `encoding` applies to a file without a byte order mark, and defaults to UTF-8.
     """
@@ -106,7 +106,7 @@ def lines_of(stream: BinaryIO, name: str, encoding: str | None = None) -> Iterat
             reason = (
                 f"is longer than {format_mib(MAX_BYTES)}"
                 if len(partial_line) > MAX_BYTES
-                else "has a zero byte, so this is not text"
+                else "has a zero byte, so this is not text. If it is UTF-16, give --encoding utf-16-le"
             )
             raise UnreadableText(f"{name}: a line behind line {count} {reason}")
         for line in complete_lines:
@@ -116,7 +116,7 @@ def lines_of(stream: BinaryIO, name: str, encoding: str | None = None) -> Iterat
             break
         data = stream.read(CHUNK_BYTES)
     if partial_line:
-        yield partial_line + "\n"
+        yield partial_line
 
 
 def read_entries(path: str | os.PathLike[str], max_bytes: int = 16 << 10) -> list[tuple[int, str]]:

@@ -140,17 +140,18 @@ def load(
     seconds, and optional.
 
     With --row-key, any table can be loaded. CSV cells stay text, and `ttl` and `encoding` are ordinary columns.
-    Empty and duplicate keys are rejected. A pipe is copied to a temporary file, so that it is checked too.
+    Empty and duplicate keys are rejected. A row may lack its last empty cells, and an unnamed first column is
+    called `column 1`. A pipe is copied to a temporary file, so that it is checked too.
 
-    CSV may have a title row above its header, columns in any order, `;`, tabs or `|` as separators, blank
-    lines, and quoted line breaks, which become line feeds. JSON may be one array of objects. An array, or an
-    export of etcd or Consul, can have up to 64 MiB.
+    CSV may have `#` comments and a title above its header, columns in any order, `;`, tabs or `|` as
+    separators, blank lines, and quoted line breaks, which become line feeds. JSON may be one array of objects,
+    alone or inside an object. An array, or an export of etcd or Consul, can have up to 64 MiB.
 
-    Ambiguous input is rejected. In CSV, that is an unknown column, a cell in an unnamed column, a row such as
-    `value,key` that could be a second header, and a TTL such as `1.800` or `1,800`, whose meaning depends on
-    the locale. A row directly above the header is rejected if it looks like data: add a blank line below a
-    title. In JSON, a table that is arranged by column is rejected: in pandas, export with
-    `to_json(orient="records", lines=True)`.
+    Ambiguous input is rejected. In CSV, that is an unknown column, a cell after the last named column, a row
+    such as `value,key` that could be a second header, and a TTL such as `1.800` or `1,800`, whose meaning
+    depends on the locale. A row directly above the header is rejected if it looks like data: add a blank line
+    below a title. In JSON, an object with two arrays of rows is rejected, and so is a table that is arranged by
+    column: in pandas, export with `to_json(orient="records", lines=True)`.
 
     Text with tabs or `|` may come from a spreadsheet or from a database. Without --dialect, the command warns
     if that makes a difference, and fails if a quotation mark would join several rows.
