@@ -107,6 +107,7 @@ def test_a_comment_above_the_header_is_skipped(comment):
         '#,"first\nname",id\n1,Ada,7\n',
         '#colour, id, b\n#fff, 7, "x\ny"\n',
         "#code,id,end\nx,7\n",
+        "#code, id, end\nx, 7\n",
     ],
 )
 def test_a_header_and_its_rows_may_begin_like_a_comment(text, comment_lines):
