@@ -29,11 +29,19 @@ class _Differs(Exception):
     """Two values differ as a whole, and not in a part that both have."""
 
 
+def claims_equality(left: object, right: object) -> bool:
+    """Whether `==` finds the values equal. It raises an error for those that contain arrays."""
+    try:
+        return bool(left == right)
+    except (TypeError, ValueError):
+        return False
+
+
 def find_difference(left: object, right: object, *, with_private: bool = False) -> str | None:
     """Return the path of a part that differs, such as `value.tags[0]`, or None if there is none.
 
     Models and dataclasses are compared by their fields, and other objects by their public attributes.
-    `with_private` adds the private attributes of the latter.
+    `with_private` adds all other attributes.
     """
     pending = [("value", left, right)]
     seen: dict[tuple[int, int], object] = {}  # This ends cycles. It keeps the pairs, so that no id is reused.
@@ -58,6 +66,8 @@ def _part_pairs(left: Any, right: Any, with_private: bool) -> Iterator[PartPair]
     left_fields = _fields(left)
     if left_fields is not None and is_same_type:
         yield from _named_pairs(left_fields, _fields(right) or {})
+        if with_private:
+            yield from _named_pairs(_attributes(left, with_private), _attributes(right, with_private))
         return
     if is_same_type and type(left).__eq__ is object.__eq__ and _attributes(left, with_private=True):
         with_private = True  # Without an `==`, only all attributes together can show that they are equal.
@@ -133,6 +143,7 @@ def _attributes(value: object, with_private: bool) -> dict[str, object]:
             found[name] = getattr(value, name)
         elif isinstance(member, cached_property):
             found.pop(name, None)
+    found.pop("__pydantic_fields_set__", None)  # A default is the same data, whether or not it was given.
     return {name: part for name, part in found.items() if with_private or not name.startswith("_")}
 
 

@@ -15,7 +15,7 @@ from sys import maxunicode
 from typing import Any, Generic, TypeVar
 
 from shardkv.client.codecs import BYTES, TEXT, Codec
-from shardkv.client.comparison import find_difference
+from shardkv.client.comparison import claims_equality, find_difference
 from shardkv.client.coordination.watches import Change, Reset
 from shardkv.client.entries import Entry
 from shardkv.client.errors import DecodeError, KeyTooLarge
@@ -136,11 +136,15 @@ class Translator(Generic[KeyT, ValueT]):
     def is_same_value(self, full_key: bytes, first: bytes, second: bytes) -> bool:
         """Whether two encodings hold the same data. Raises DecodeError."""
         one, other = self.decode(full_key, first), self.decode(full_key, second)
-        if find_difference(one, other, with_private=True) is None:
-            return True
+        if not claims_equality(one, other):
+            # The cause may be a NaN or a missing `==`, but also data that only the codec can see.
+            return find_difference(one, other) is None and self._encode_alike(one, other)
         # They may differ only in a part that the codec does not store, such as the time of decoding.
+        return find_difference(one, other, with_private=True) is None or self._encode_alike(one, other)
+
+    def _encode_alike(self, one: ValueT, other: ValueT) -> bool:
         try:
-            return bool(one == other) and self.encode(one) == self.encode(other)
+            return self.encode(one) == self.encode(other)
         except (TypeError, ValueError):
             return False
 

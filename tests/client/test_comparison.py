@@ -1,6 +1,7 @@
 """Values are compared by their data, whatever their `==` says."""
 
 import json
+import pickle
 import threading
 from collections import OrderedDict
 from copy import deepcopy
@@ -12,6 +13,7 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
+from pydantic import BaseModel
 
 from shardkv.client.comparison import find_difference
 from tests.server.four_shards import against_one_group
@@ -138,3 +140,27 @@ async def test_cas_with_any_codec_compares_what_is_stored(group, clerk):
     await clerk.put("accounts/ada", "[ 5 ]")
     assert not await accounts.cas("ada", Entity(_balance=4), Entity(_balance=0))
     assert await accounts.cas("ada", Entity(_balance=5), Entity(_balance=6))
+
+
+class Purse(BaseModel):
+    _balance: int = 0
+
+
+class RefusalError(Exception):
+    def __init__(self, reason):
+        super().__init__(reason)
+        self.code = 400
+
+
+def with_balance(value, balance):
+    value._balance = balance
+    return value
+
+
+@against_one_group
+async def test_cas_sees_a_change_that_the_codec_stores_outside_the_fields(group, clerk):
+    view = clerk.namespace("", codec=SimpleNamespace(encode=pickle.dumps, decode=pickle.loads))
+    for make in (lambda n: with_balance(Purse(), n), lambda n: with_balance(Row(""), n), RefusalError):
+        await clerk.put("k", pickle.dumps(make(5), protocol=3))
+        assert not await view.cas("k", make(4), make(0))
+        assert await view.cas("k", make(5), make(6))
