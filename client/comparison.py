@@ -43,6 +43,11 @@ def find_difference(left: object, right: object, *, with_private: bool = False) 
     Models and dataclasses are compared by their fields, and other objects by their public attributes.
     `with_private` adds all other attributes.
     """
+    return next(differences(left, right, with_private=with_private), None)
+
+
+def differences(left: object, right: object, *, with_private: bool) -> Iterator[str]:
+    """Like `find_difference`, but yield every path."""
     pending = [("value", left, right)]
     seen: dict[tuple[int, int], object] = {}  # This ends cycles. It keeps the pairs, so that no id is reused.
     while pending:
@@ -56,8 +61,7 @@ def find_difference(left: object, right: object, *, with_private: bool = False) 
                 if not is_same_scalar:
                     pending.append((path + step, one, other))
         except _Differs:
-            return path
-    return None
+            yield path
 
 
 def _part_pairs(left: Any, right: Any, with_private: bool) -> Iterator[PartPair]:

@@ -15,7 +15,7 @@ from sys import maxunicode
 from typing import Any, Generic, TypeVar
 
 from shardkv.client.codecs import BYTES, TEXT, Codec
-from shardkv.client.comparison import claims_equality, find_difference
+from shardkv.client.comparison import claims_equality, differences, find_difference
 from shardkv.client.coordination.watches import Change, Reset
 from shardkv.client.entries import Entry
 from shardkv.client.errors import DecodeError, KeyTooLarge
@@ -139,8 +139,12 @@ class Translator(Generic[KeyT, ValueT]):
         if not claims_equality(one, other):
             # The cause may be a NaN or a missing `==`, but also data that only the codec can see.
             return find_difference(one, other) is None and self._encode_alike(one, other)
-        # They may differ only in a part that the codec does not store, such as the time of decoding.
-        return find_difference(one, other, with_private=True) is None or self._encode_alike(one, other)
+        changed = set(differences(one, other, with_private=True))
+        if not changed or self._encode_alike(one, other):
+            return True
+        # A part that differs in each decoding is not stored, such as a missing field whose default is the time.
+        generated = differences(one, self.decode(full_key, first), with_private=True)
+        return changed.issubset(generated)
 
     def _encode_alike(self, one: ValueT, other: ValueT) -> bool:
         try:

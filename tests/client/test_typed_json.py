@@ -219,6 +219,18 @@ def test_cas_sees_a_change_that_the_models_equality_ignores(change) -> None:
     scenario()
 
 
+@against_one_group
+async def test_cas_matches_a_value_that_lacks_a_field_with_a_generated_default(group, clerk) -> None:
+    class Visitor(User):
+        ticket: int = Field(default_factory=iter(range(100)).__next__)
+
+    visitors = clerk.namespace("visitors/", codec=TypedJson(Visitor))
+    await clerk.put("visitors/1", '{"id": 1, "name": "Ada"}')
+    assert not await visitors.cas("1", Visitor(id=1, name="Bob"), Visitor(id=1))
+    assert await visitors.cas("1", await visitors.get("1"), Visitor(id=1))
+    assert not await visitors.cas("1", Visitor(id=1), Visitor(id=2))  # The ticket is stored now.
+
+
 def test_a_row_of_strings_fits_a_type_unless_that_is_strict() -> None:
     assert TypedJson(Item).decode(b'{"id": "1", "name": "007", "stock": "007"}') == Item("007", 7)
     with pytest.raises(ValueError, match="valid integer"):
