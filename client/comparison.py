@@ -12,6 +12,7 @@ from collections import OrderedDict, UserList, deque
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import fields, is_dataclass
 from datetime import datetime
+from enum import Enum
 from functools import cached_property
 from math import isnan
 from types import MemberDescriptorType, SimpleNamespace
@@ -137,6 +138,8 @@ def _fields(value: Any) -> dict[str, object] | None:
 
 def _attributes(value: object, with_private: bool) -> dict[str, object]:
     """What an object stores beyond the standard library's classes, apart from cached properties."""
+    if isinstance(value, Enum) or getattr(value, "__dict__", None) is value:
+        return {}  # The attributes are constants of an enum, or the items of a dict under another spelling.
     kind = type(value)
     own_classes = [each for each in kind.__mro__ if not _is_standard(each)]
     if not own_classes and kind is not SimpleNamespace:

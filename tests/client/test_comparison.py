@@ -99,6 +99,21 @@ def test_equal_data_may_have_another_type_or_filled_caches():
     assert find_difference(written, {3: Slotted(), 2.0: ip_network("10.0.0.0/8"), "small": 1.0}) is None
 
 
+def test_attributes_that_follow_from_the_value_are_no_data():
+    class Labelled(StrEnum):
+        SMALL = "small"
+
+        def __init__(self, value):
+            self.label = value.title()
+
+    class Settings(dict):
+        pass
+
+    settings = Settings(size=Labelled.SMALL)
+    settings.__dict__ = settings
+    assert find_difference(settings, {"size": "small"}) is None
+
+
 @pytest.mark.parametrize(
     ("left", "right"),
     [
