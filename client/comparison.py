@@ -11,14 +11,16 @@ import sys
 from collections import OrderedDict, UserList, deque
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import fields, is_dataclass
-from datetime import datetime
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from math import isnan
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any
+from uuid import UUID
 
-SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+SCALARS = frozenset((type(None), bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta))
 SEQUENCES = (list, tuple, deque, UserList)
 CONTAINERS = (*SEQUENCES, Mapping, Set)
 
@@ -68,6 +70,10 @@ def differences(left: object, right: object, *, with_private: bool) -> Iterator[
 def _part_pairs(left: Any, right: Any, with_private: bool) -> Iterator[PartPair]:
     """Yield the corresponding parts of two values. Raises _Differs."""
     is_same_type = type(left) is type(right)
+    if is_same_type and type(left) in (list, tuple, dict):  # Hot path: these have no attributes.
+        if not (_has_only_scalars(left) and _has_only_scalars(right) and left == right):
+            yield from _item_pairs(left, right)
+        return
     left_fields = _fields(left)
     if left_fields is not None and is_same_type:
         yield from _named_pairs(left_fields, _fields(right) or {})
@@ -81,6 +87,11 @@ def _part_pairs(left: Any, right: Any, with_private: bool) -> Iterator[PartPair]
     yield from _named_pairs(left_fields or {}, _fields(right) or {})
     yield from _named_pairs(_attributes(left, with_private), _attributes(right, with_private))
     yield from _item_pairs(left, right)
+
+
+def _has_only_scalars(container: Any) -> bool:
+    parts = (*container, *container.values()) if isinstance(container, dict) else container
+    return SCALARS.issuperset(map(type, parts))
 
 
 def _named_pairs(left: dict[str, object], right: dict[str, object]) -> Iterator[PartPair]:
@@ -130,8 +141,9 @@ def _fields(value: Any) -> dict[str, object] | None:
     if is_dataclass(type(value)):
         names = [field.name for field in fields(value)]
         return {name: getattr(value, name) for name in names if hasattr(value, name)}
-    if hasattr(type(value), "__pydantic_fields__"):
-        declared = {name: part for name, part in vars(value).items() if name in value.__pydantic_fields__}
+    model_fields = getattr(type(value), "__pydantic_fields__", None)
+    if model_fields is not None:
+        declared = {name: part for name, part in vars(value).items() if name in model_fields}
         return {**declared, **(value.model_extra or {})}
     return None
 
