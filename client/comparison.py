@@ -79,6 +79,7 @@ def _part_pairs(left: Any, right: Any, with_private: bool) -> Iterator[PartPair]
         yield from _named_pairs(left_fields, _fields(right) or {})
         if with_private:
             yield from _named_pairs(_attributes(left, with_private), _attributes(right, with_private))
+        yield from _item_pairs(left, right)  # A dataclass may inherit from a container.
         return
     if is_same_type and type(left).__eq__ is object.__eq__ and _attributes(left, with_private=True):
         with_private = True  # Without an `==`, only all attributes together can show that they are equal.
@@ -139,7 +140,10 @@ def _is_equal(left: Any, right: Any) -> bool:
 def _fields(value: Any) -> dict[str, object] | None:
     """The fields of a dataclass or a pydantic model, or None for any other value."""
     if is_dataclass(type(value)):
-        names = [field.name for field in fields(value)]
+        # A field that is neither passed nor compared is derived, like a cache.
+        names = [field.name for field in fields(value) if field.init or field.compare]
+        if getattr(value, "__pydantic_config__", {}).get("extra") == "allow":
+            names += _attributes(value, with_private=False)
         return {name: getattr(value, name) for name in names if hasattr(value, name)}
     model_fields = getattr(type(value), "__pydantic_fields__", None)
     if model_fields is not None:

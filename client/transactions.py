@@ -173,7 +173,8 @@ class AsyncTransactions(AsyncSnapshots):
         """Make each call of the async function run as a transaction, with retries.
 
         Write `@clerk.transactional`, with parentheses if you pass options. A method gets the transaction after
-        `self` or `cls`, if this is its innermost decorator. For type checkers, omit the parentheses there.
+        `self` or `cls`, if this is its innermost decorator. On a method, type checkers understand only the form
+        without parentheses.
 
         The function gets the transaction as its first argument, and must have no side effects outside it. After
         `attempts` conflicts, the call raises TransactionConflict. `timeout` applies to each call in the

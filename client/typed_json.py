@@ -41,7 +41,9 @@ class TypedJson(Generic[V]):
     - A default of another type than its field's, such as `[]` for a tuple, needs `validate_default=True`.
     - Bytes that are not UTF-8 need `ser_json_bytes="base64"` and `val_json_bytes="base64"`.
     - NaN and infinity need `ser_json_inf_nan="strings"`.
-    - A `SecretStr` needs a `field_serializer` that reveals it. It is then stored as plain text.
+    - A `SecretStr` needs a `field_serializer` that reveals it. It is then stored as plain text. With
+      `hide_input_in_errors=True`, no DecodeError quotes it.
+    - A subclass with further fields needs a union as the declared type.
 
     A datetime keeps its UTC offset, but not the name of its time zone. Equal values can have different JSON,
     for example if they contain sets. A namespace's `cas` allows for that, but `expect` and a batch's `cas`

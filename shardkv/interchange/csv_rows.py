@@ -45,7 +45,8 @@ TITLE_NAMES_KEY = (
     "this row and an earlier one both name the key's column: if that one is a title, delete it. "
     "If this row is data, rename the key's column"
 )
-# A line with only one cell must look like this to be a row, and not a footnote or a row with other separators.
+# A short line that reads as prose must begin with such a cell. Otherwise it may be a footnote, or a row with
+# other separators.
 LONE_KEY = re.compile(r"\w([\w.:/@+-]*\w)?")
 # This gives the same bytes as the client's codec JSON, because the servers compare values by their bytes.
 _encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
@@ -147,6 +148,7 @@ class _RowTable:
         self._lacks_line_break = False  # This describes the line that was read last.
         self._short_rows = Occurrences()
         self._comments = Occurrences()
+        self._rows_like_comments = Occurrences()
         self._first_positional_name = ""
 
     def watch_for_truncation(self, lines: Lines) -> Lines:
@@ -159,6 +161,7 @@ class _RowTable:
         """Report what was assumed about the rows, once all of them are read."""
         self._short_rows.warn(report, "the row has too few cells, so its last columns were left empty")
         self._comments.warn(report, "the line was skipped as a comment")
+        self._rows_like_comments.warn(report, "the line looks like a comment, but was loaded as a row")
         if name := self._first_positional_name:
             report.note(f"cells in a column without a name were stored under its position, as in {name!r}")
 
@@ -193,6 +196,8 @@ class _RowTable:
             return None
         if self._may_be_title and self._key_name in column_names(cells):
             raise ValueError(TITLE_NAMES_KEY)
+        if cells[0].startswith("# "):
+            self._rows_like_comments.add(number)
         # A short row near the top confirms nothing, because it could be another line of a title.
         if not is_short or number > self.line + MAX_TITLE_LINES:
             self._may_be_title = False
@@ -230,7 +235,8 @@ class _RowTable:
             )
         if len(cells) <= self._key:
             raise ValueError(f"{shape}, so it lacks its key: add that, or delete the line if it is no row")
-        is_text = len(cells) == 1 and not LONE_KEY.fullmatch(cells[0].strip())
+        reads_as_prose = all(cell.startswith(" ") for cell in cells[1:])  # A space follows each separator.
+        is_text = reads_as_prose and not LONE_KEY.fullmatch(cells[0].strip())
         if is_text or COMMENT_TEXT.match(cells[0]):
             raise ValueError(
                 f"{shape}: add a {self.separator!r} for each empty cell, or delete the line if it is no row"

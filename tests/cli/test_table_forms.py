@@ -121,6 +121,17 @@ def test_a_comment_below_the_header_is_skipped_with_a_warning(text):
     assert notes_of(text) == ["warning: line 3: the line was skipped as a comment"]
 
 
+def test_a_comment_that_has_all_cells_is_loaded_with_a_warning():
+    warning = "warning: line 3: the line looks like a comment, but was loaded as a row"
+    assert notes_of(TABLE + "# exported Jan 1, 2027\n") == [warning]
+
+
+def test_a_footnote_with_a_comma_is_no_short_row():
+    with pytest.raises(BadRecord, match="delete the line if it is no row"):
+        rows_of("id,name,end\n7,Ada\nSource: census, 2020\n")
+    assert rows_of("id, name, end\n7, Ada\n") == {"7": ADA | {"end": ""}}
+
+
 @pytest.mark.parametrize("indent", [None, 2])
 @pytest.mark.parametrize(
     "document",

@@ -4,7 +4,7 @@ import json
 import math
 import sys
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -194,6 +194,23 @@ class User(BaseModel):
 
     def __hash__(self):
         return self.id
+
+
+def test_a_dataclass_may_lose_a_derived_field_but_no_extra():
+    @dataclass
+    class Visit:
+        serial: Annotated[int, Field(exclude=True)] = field(default=0, init=False, compare=False)
+
+    @pydantic.dataclasses.dataclass(config=ConfigDict(extra="allow"))
+    class Open:
+        id: int
+
+    visit = Visit()
+    visit.serial = 7
+    assert round_trip(visit) == visit
+    assert round_trip(Open(id=1)) == Open(id=1)
+    with pytest.raises(ValueError, match="would not read back equal"):
+        round_trip(Open(id=1, sizes=(1, 2)))
 
 
 class Admin(User):
