@@ -28,7 +28,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), needs_namespaces[
 
 STORE = "/var/lib/shardkv-backups --key-file backup.key"
 # A client that looks at its files just while they are being replaced warns, and keeps the old ones.
-HARMLESS = re.compile("cannot use the changed TLS files|waiting for job")
+# The proxy also audits each reading of its files, and each login, which must have been allowed.
+HARMLESS = re.compile('cannot use the changed TLS files|waiting for job|read the TLS files|"allowed": true')
 
 
 def files_of(name):
