@@ -9,7 +9,7 @@ SEEDS ?= 200
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv pins test test-slow test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions prepare-versions wine clean
+.PHONY: up run venv pins test test-slow test-release test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -73,6 +73,10 @@ test: $(VENV)/.quick
 # PART=1/4 runs only the first of four parts.
 test-slow: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal --tier slow $(if $(PART),--part $(PART))
+
+# Runs the further cases of slow tests for which `.ci/run` has no time. tests/release_tier.py lists them.
+test-release: venv
+	$(BIN)/python -m pytest -n 3 --dist worksteal --tier release
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit

@@ -1,7 +1,8 @@
-"""A pytest plugin that divides the tests into two tiers, and keeps the quick one quick.
+"""A pytest plugin that divides the tests into tiers, and keeps the quick one quick.
 
 `--tier quick` selects the tests of `make test`, and `--tier slow` those of `make test-slow`. Each test is in at
 least one tier. A property test is in both, because the quick tier tries only a fifth of its examples.
+`--tier release` selects the slow tests that `release_tier.py` sets aside.
 """
 
 import re
@@ -13,6 +14,8 @@ from pathlib import Path
 import pytest
 from hypothesis import is_hypothesis_test
 
+from tests.release_tier import RELEASE_TEST
+
 SLOW_MARKS = ("processes", "costly", "more_cases")
 # A quick test is reported if all of its cases together need more CPU time than this. The limit leaves room for
 # the first test that imports a large package.
@@ -22,7 +25,7 @@ SLOW_FILE = re.compile(rf"^pytestmark = \[?\s*pytest\.mark\.({'|'.join(SLOW_MARK
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=["quick", "slow"], help="run only the tests of this tier")
+    parser.addoption("--tier", choices=["quick", "slow", "release"], help="run only the tests of this tier")
     parser.addoption("--part", type=_parse_part, metavar="K/N", help="run only part K of N of the test files")
 
 
@@ -59,7 +62,7 @@ def _select(config: pytest.Config, items: list[pytest.Item], is_wanted: Callable
 
 def _tiers_of(item: pytest.Item) -> set[str]:
     if any(mark.name in SLOW_MARKS for mark in item.iter_markers()):
-        return {"slow"}
+        return {"release"} if RELEASE_TEST.match(item.nodeid) else {"slow"}
     is_property_test = is_hypothesis_test(item.obj)
     return {"quick", "slow"} if is_property_test else {"quick"}
 

@@ -14,6 +14,7 @@ jobs:
           - test-slow PART=2/4
           - test-slow PART=3/4
           - test-slow PART=4/4
+          - test-release
           - sim-soak FIRST_SEED=10 SEEDS=8
           - versions
     runs-on: ubuntu-24.04

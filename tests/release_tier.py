@@ -1,0 +1,30 @@
+"""The slow tests for which `.ci/run` has no time. `make test-release` runs them.
+
+Most are further cases of a test whose other cases stay in the slow tier. The rest check our tools, and not the
+product. Each pattern matches the beginning of a test's id, without "tests/".
+"""
+
+import re
+
+PATTERNS = (
+    # The releases between the oldest one and the latest ones.
+    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.[3-9]",
+    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.[78]",
+    # Further variants of a procedure with real processes.
+    r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow)\]",
+    r"node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
+    # Further seeds.
+    r"server/test_moves_under_load.py::test_every_acknowledged_write_arrives_although_leaders_change\[[12]\]",
+    r"shardctrler/test_lost_map.py::test_the_map_is_rebuilt_from_the_groups\[[3-5]\]",
+    r"sim/suite/test_backups.py::test_restores_match_the_model\[[2-5]\]",
+    r"sim/suite/test_old_machines.py::test_random_histories_with_old_machines_lose_no_write\[[12]\]",
+    r"sim/suite/test_simulation.py::test_a_seed_repeats_itself_byte_for_byte_in_another_process\[3\]",
+    # Checks of the simulations, the benchmarks and the mutation tool.
+    r"mutants/test_liveness.py::test_the_outage_is_found",
+    r"mutants/test_versions.py::test_the_violation_is_found",
+    r"sim/suite/test_versions.py::test_a_few_seeds_have_every_kind_of_event",
+    r"test_tour.py::test_the_simulator_finds_the_planted_bug_and_passes_without_it\[[48]",
+    r"cli/test_bench_commands.py::test_a_migration_benchmark_runs_all_of_its_steps",
+    r"test_mutate.py::test_a_run_reports_the_survivors_and_the_unreached_lines_of_a_change",
+)
+RELEASE_TEST = re.compile(f"tests/({'|'.join(PATTERNS)})")
