@@ -81,7 +81,8 @@ def _part_pairs(left: Any, right: Any, with_private: bool) -> Iterator[PartPair]
             yield from _named_pairs(_attributes(left, with_private), _attributes(right, with_private))
         yield from _item_pairs(left, right)  # A dataclass may inherit from a container.
         return
-    if is_same_type and type(left).__eq__ is object.__eq__ and _attributes(left, with_private=True):
+    has_equality = any("__eq__" in vars(kind) for kind in type(left).__mro__ if kind is not object)
+    if is_same_type and not has_equality and _attributes(left, with_private=True):
         with_private = True  # Without an `==`, only all attributes together can show that they are equal.
     elif not (is_same_type and isinstance(left, CONTAINERS)) and not _is_equal(left, right):
         raise _Differs
@@ -120,7 +121,7 @@ def _item_pairs(left: Any, right: Any) -> Iterator[PartPair]:
         if member not in members:
             raise _Differs
         yield "{…}", member, members[member]
-        if isinstance(left, Mapping):
+        if isinstance(left, Mapping) and isinstance(right, Mapping):
             yield f"[{member!r}]", left[member], right[member]
 
 

@@ -57,12 +57,12 @@ def test_the_workflow_has_the_history_and_root():
     assert "fetch-depth: 0" in job and "sudo" in job.splitlines()[-1]
 
 
-def test_the_jobs_of_the_workflow_add_up_to_the_ci_script():
+def test_the_jobs_of_the_workflow_add_up_to_the_ci_script_and_the_release_tier():
     workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
     jobs = workflow["jobs"]["linux"]["strategy"]["matrix"]["targets"]
     script = (ROOT / ".ci/run").read_text()
     targets = set(re.findall(r"(?m)^(?:in_idle_time )?make (?!prepare-)([\w-]+(?: \w+=\w+)*)", script))
-    assert {job.partition(" PART=")[0] for job in jobs} == targets
+    assert {job.partition(" PART=")[0] for job in jobs} == targets | {"test-release"}
     parts = [job.partition(" PART=")[2] for job in jobs if " PART=" in job]
     assert parts == [f"{number + 1}/{len(parts)}" for number in range(len(parts))]
 
