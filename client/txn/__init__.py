@@ -1,1 +1,12 @@
-"""The client side of transactions: the write buffer and the coordinator of two-phase commit."""
+"""The client side of transactions: the write buffer and the coordinator of two-phase commit.
+
+Begin with `buffer.py`. An interactive transaction passes these files in order:
+
+    functions.py        passes it to the caller's function, and `blocks.py` detects a nested one
+    buffer.py           records its reads and writes; `atomic.py` builds a one-shot transaction instead
+    coordinator.py      commits it across groups, in the parts that `participants.py` makes
+    reservations.py     queues for its keys after a conflict, in the ranges of `covers.py`
+
+`idempotent.py` runs a transaction under its caller's identity, and `interruptions.py` handles the exceptions of
+signal handlers.
+"""

@@ -255,6 +255,7 @@ USE_CLERK_INTERNALS = ("shardkv/gateway/", "shardkv/proxy/clerk.py", "shardkv/re
 DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
 # These files format errors for people, so they may use class names. Between processes, an error is a code.
 MAY_NAME_CLASSES = (
+    "client/txn/functions.py",  # It finds the class in which a method was defined.
     *("client/codecs.py", "client/namespaces.py", "client/typed_json.py"),
     "client/endpoint.py",
     *("client/errors.py", "client/requests.py"),
