@@ -127,6 +127,10 @@ def test_values_that_python_finds_unequal_differ(left, right):
     assert find_difference(left, right)
 
 
+def test_a_scalar_on_one_side_does_not_make_the_other_sides_equality_count():
+    assert find_difference([Caseless("a")], ["A"]) == find_difference(["A"], [Caseless("a")]) == "value[0]"
+
+
 def test_plain_data_is_compared_as_python_does():
     rng = Random(1)
 
