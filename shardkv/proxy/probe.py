@@ -22,6 +22,7 @@ from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
+# Released versions log failed checks under the Redis proxy's names, which applications may have configured.
 log = logger_with_aliases("shardkv.resp.proxy", "shardkv.resp.door")
 
 CALL_SECONDS = 3.0  # The time for one server's reply, including the handshake.
