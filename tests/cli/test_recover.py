@@ -1,6 +1,7 @@
 """`recover` on directories without processes. tests/node/test_recover.py has a real node."""
 
 import asyncio
+import itertools
 import os
 import socket
 from contextlib import ExitStack, closing
@@ -12,7 +13,7 @@ from click.testing import CliRunner
 
 from shardkv.admin import ownership, recovery
 from shardkv.admin.ownership import as_owner_of
-from shardkv.admin.stored_members import UnlockedDirectory, read_membership
+from shardkv.admin.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_membership
 from shardkv.cli.main import main
 from shardkv.process.directory.identity import Identity, claim_directory, read_identity
 from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
@@ -25,6 +26,7 @@ from shardkv.raft.replica import STAMP
 from shardkv.raft.wal import open_wal, read_log
 from shardkv.shardctrler.shardctrler_pb2 import AdminRequest
 from shardkv.state import commands
+from shardkv.storage import tables
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv.features import Feature
 from tests.refusals import assert_refused
@@ -171,6 +173,26 @@ def test_a_corrupt_file_of_one_database_changes_no_directory(replica, tmp_path, 
     done = recover(good, bad)
     assert done.exit_code == 1 and "SUMS" in done.stderr, done.output
     assert not is_recovered(good) and not is_pause_requested(good)
+
+
+@pytest.mark.parametrize("restarts", [1, READ_ATTEMPTS - 1, READ_ATTEMPTS])
+def test_a_replica_may_replace_its_files_while_they_are_checked(
+    replica, tmp_path, stack, monkeypatch, restarts
+):
+    data = replica(1)
+    RocksEngine(data / ROCKS).close()
+    run_node(stack, tmp_path)
+    open_database, attempts = tables.open_database, itertools.count(1)
+
+    def open_after_a_restart(*arguments, **options):
+        if next(attempts) <= restarts:
+            RocksEngine(data / ROCKS).close()
+        return open_database(*arguments, **options)
+
+    monkeypatch.setattr(tables, "open_database", open_after_a_restart)
+    done = recover(data)
+    assert is_recovered(data) == (restarts < READ_ATTEMPTS), done.output
+    assert ("repeat the command" in done.stderr) == (restarts == READ_ATTEMPTS)
 
 
 def last_entry(data):
