@@ -5,6 +5,7 @@ Without extras, the package is only the client library.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 
@@ -43,8 +44,10 @@ def main() -> None:
         if status is not None:
             sys.exit(status)
     try:
+        gc.disable()
         from shardkv.cli.main import main as run
 
+        run.on_imported = resume_garbage_collection
         signal.signal(signal.SIGINT, before)
         run()
     except ModuleNotFoundError as error:
@@ -69,6 +72,16 @@ def main() -> None:
         sys.exit(130)
     finally:
         signal.signal(signal.SIGINT, outside)
+
+
+def resume_garbage_collection() -> None:
+    """Collect only the objects that are created from now on.
+
+    Those of the imports live for as long as the process. Scanning them, during the imports and again at the
+    exit, would take a large share of a short command's CPU time.
+    """
+    gc.freeze()
+    gc.enable()
 
 
 def trim_environment() -> None:

@@ -1,8 +1,8 @@
 """The `shardkv` command line, built on click.
 
-Begin with `main.py`, which has the table of commands and reports all errors. It imports a module of `commands/`
-only when one of its commands runs. A command parses its arguments, calls the client or `shardkv.admin`, and
-prints the result. No module imports a command, so what commands share is in this package:
+Begin with `main.py`, which finds a command in `command_table.py` and reports all errors. It imports a module of
+`commands/` only when one of its commands runs. A command parses its arguments, calls the client or
+`shardkv.admin`, and prints the result. No module imports a command, so what commands share is in this package:
 
     Parsing     `common.py` has the building blocks of all commands, and `options.py` the connection options.
                 `keys.py`, `key_ranges.py`, `times.py`, `timeouts.py` and `ttl_options.py` each read one kind of

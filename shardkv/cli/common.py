@@ -82,6 +82,8 @@ def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
     def run(*arguments: Any, **options: Any) -> T:
         try:
             return command(*arguments, **options)
+        except (Failed, click.ClickException):
+            raise  # These need no explanation, whose imports are slow.
         except Exception as error:
             explained = explain_error(error, _is_on_this_machine(options.get("controllers")))
             if explained is None:
@@ -265,7 +267,7 @@ timeout_option = click.option(
 # ---- Lazy loading of commands
 #
 # `shardkv get` must not import the server, the backups and the load generator, which would cost several times
-# the CPU of the request itself. Only the group's `--help` imports all commands.
+# the CPU of the request itself. Only the `--help` of a group below the root imports all of its commands.
 #
 # An installation has only the packages of its extras. A command whose packages are missing is still listed, and
 # fails when it is used.

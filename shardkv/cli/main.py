@@ -1,4 +1,4 @@
-"""The root command `shardkv`: the table of commands, and the reporting of all errors."""
+"""The root command `shardkv`: it finds the command to run, and reports all errors."""
 
 from __future__ import annotations
 
@@ -6,74 +6,19 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Sequence
-from typing import Any, cast
+from collections.abc import Callable, Sequence
+from importlib.util import find_spec
+from typing import Any
 
 import click
 
+from shardkv.__main__ import SERVER_PACKAGES
 from shardkv.admin.errors import INTERRUPTED, USAGE, Failed, explain_error
+from shardkv.cli.command_table import COMMANDS, POSIX_COMMANDS, SECTIONS
 from shardkv.cli.common import TRACEBACK_VARIABLE, LazyGroup, report_failure, sanitize_error, wants_json
 from shardkv.cli.output import begin_output
 from shardkv.cli.umask import make_files_private
 from shardkv.wire.util.platform import IS_POSIX, is_closed_pipe
-
-# The commands by task, as `--help` lists them, each with its location as "module:attribute".
-SECTIONS = {
-    "Read and write keys": {
-        "get": "data:get",
-        "put": "data:put",
-        "put-if-absent": "data:put_if_absent",
-        "cas": "data:cas",
-        "append": "data:append",
-        "incr": "data:incr",
-        "delete": "data:delete",
-        "expire": "data:expire",
-        "ttl": "data:ttl",
-        "tx": "transactions:tx",
-    },
-    "Work with ranges of keys": {
-        "ls": "data:ls",
-        "scan": "data:scan",
-        "count": "data:count",
-        "delete-range": "data:delete_range",
-        "load": "load_dump:load",
-        "dump": "load_dump:dump",
-    },
-    "Coordinate programs": {
-        "watch": "watch:watch",
-        "history": "history:history",
-        "undo": "undo:undo",
-        "lock": "lock:lock",
-        "holder": "lock:holder",
-        "queue": "queue:queue",
-    },
-    "Run a cluster": {
-        "up": "up:up",
-        "down": "up:down",
-        "node": "node:node",
-        "init": "init:init",
-        "certs": "certs:certs",
-        "serve": "serve:serve",
-    },
-    "Observe and administer": {
-        "status": "status:status",
-        "top": "top:top",
-        "health": "health:health",
-        "monitoring": "monitoring:monitoring",
-        "admin": "admin:admin",
-        "bench": "bench:bench",
-    },
-    "Back up and recover": {
-        "backup": "backup:backup",
-        "restore": "restore:restore",
-        "recover": "recover:recover",
-        "upgrade": "restore:upgrade",
-    },
-}
-COMMANDS = {name: where for section in SECTIONS.values() for name, where in section.items()}
-# The commands that start servers or open their files, which Windows cannot do.
-POSIX_COMMANDS = {"up", "down", "serve", "node", "backup", "restore", "upgrade", "recover", "bench"}
-
 
 # Command names of other key-value stores, each with our equivalent, which is suggested in the error.
 FOREIGN_COMMANDS = {
@@ -129,18 +74,22 @@ SHARED_OPTIONS = {
 class RootGroup(LazyGroup):
     """The root command group. It reports every failure as one line, without a traceback."""
 
+    # This runs once the command's modules are imported. The entry point of the process replaces it.
+    on_imported: Callable[[], None] = staticmethod(lambda: None)
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        return super().parse_args(ctx, self._move_shared_options(ctx, args))
+        arguments = self._move_shared_options(ctx, args)  # This imports the command.
+        self.on_imported()
+        return super().parse_args(ctx, arguments)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, COMMANDS))
-        for title, names in SECTIONS.items():
-            commands = {name: cast(click.Command, self.get_command(ctx, name)) for name in names}
-            limit = formatter.width - width - 6
+        missing = next((package for package in sorted(SERVER_PACKAGES) if find_spec(package) is None), None)
+        notes = dict.fromkeys(POSIX_COMMANDS, f"(Needs the package {missing}.)") if missing else {}
+        for title, entries in SECTIONS.items():
+            rows = [(name.ljust(width), notes.get(name, entry.summary)) for name, entry in entries.items()]
             with formatter.section(title):
-                formatter.write_dl(
-                    [(name.ljust(width), each.get_short_help_str(limit)) for name, each in commands.items()]
-                )
+                formatter.write_dl(rows)
 
     def _move_shared_options(self, ctx: click.Context, arguments: list[str]) -> list[str]:
         """Move shared options that precede the command name behind it, where click parses them."""
@@ -233,11 +182,13 @@ def _format_usage_error(error: click.ClickException) -> str:
     )
     if isinstance(error, click.NoSuchOption):
         text = problem
+    unknown = re.match(r"No such command '([\w-]+)'", error.message)
     similar = getattr(error, "possibilities", None)
+    if unknown and context is not None and error.message == f"{unknown[0]}.":
+        similar = _similar_commands(context, unknown[1])
     if similar:
         text = f"{problem} Did you mean {' or '.join(map(repr, sorted(similar)))}?"
     text = text if text.endswith("?") else text.rstrip(".") + "."
-    unknown = re.match(r"No such command '([\w-]+)'", error.message)
     # The command exists, but was mistyped as in `shardkv GET` or `shardkv backup restore`.
     if unknown and unknown[1].lower() in COMMANDS:
         return f"{unknown[0]}. Use `shardkv {unknown[1].lower()}`. See `{path} --help`"
@@ -250,6 +201,19 @@ def _format_usage_error(error: click.ClickException) -> str:
     if isinstance(error, click.NoSuchOption) and not error.option_name.startswith("--"):
         text += " Write -- before arguments that begin with a dash."
     return f"{text} See `{path} --help`"
+
+
+def _similar_commands(context: click.Context, typed: str) -> list[str]:
+    """The subcommands that `typed` may stand for. click's own suggestions omit those that load lazily."""
+    from difflib import get_close_matches
+
+    group = context.command
+    assert isinstance(group, click.Group)
+    commands = {name: name for name in group.list_commands(context)}
+    admin = group.get_command(context, "admin")
+    if isinstance(admin, click.Group):
+        commands = {name: f"admin {name}" for name in admin.list_commands(context)} | commands
+    return [commands[name] for name in get_close_matches(typed.lower(), commands)]
 
 
 @click.group(
@@ -268,7 +232,7 @@ def main() -> None:
       shardkv get greeting
       shardkv status
 
-    Options that commands share, like --controllers, --timeout and -o, may also stand before the command.
+    If a command has --controllers, --timeout or -o, these options may also stand before it.
 
     Exit status: 0 success, 1 refused or failed, 2 wrong usage, 3 no reply in time.
     """

@@ -9,6 +9,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from shardkv.cli.command_table import SECTIONS
 from shardkv.cli.main import main
 
 
@@ -44,3 +45,36 @@ def test_the_root_help_lists_every_command_once_under_a_task() -> None:
     text = CliRunner().invoke(main, ["--help"]).output.partition("Read and write keys:\n")[2]
     assert sorted(re.findall(r"(?m)^  ([\w-]+)  ", text)) == main.list_commands(click.Context(main))
     assert "Back up and recover:" in text
+
+
+def test_the_root_help_has_the_first_sentence_of_each_command() -> None:
+    for entries in SECTIONS.values():
+        for name, entry in entries.items():
+            assert entry.summary == main.get_command(click.Context(main), name).get_short_help_str(60)
+
+
+def test_the_root_help_marks_the_commands_whose_packages_are_missing(monkeypatch) -> None:
+    assert "Needs the package" not in CliRunner().invoke(main, ["--help"]).output
+    monkeypatch.setattr("shardkv.cli.main.SERVER_PACKAGES", {"click", "absent"})
+    marked = re.findall(r"(\w+) +\(Needs the package absent", CliRunner().invoke(main, ["--help"]).output)
+    assert "up" in marked and "get" not in marked
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("stauts", "status"),
+        ("admin mvoe", "move"),
+        ("admin MOVE", "move"),
+        ("rebalanse", "admin rebalance"),
+        ("backup archve", "archive"),
+        ("admin user lsit", "list"),
+        ("xyzzy", None),
+        ("set", None),
+    ],
+)
+def test_a_mistyped_command_gets_a_suggestion(typed, meant) -> None:
+    result = CliRunner().invoke(main, typed.split())
+    suggestion = result.stderr.partition("Did you mean")[2]
+    assert result.exit_code == 2
+    assert repr(meant) in suggestion if meant else not suggestion

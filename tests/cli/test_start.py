@@ -51,6 +51,20 @@ def test_a_call_imports_nothing_of_the_server(command: str) -> None:
     assert not imported_by(command, "--help") & HEAVY
 
 
+def test_the_root_help_imports_no_command() -> None:
+    assert not imported_by("--help") & {*HEAVY, "shardkv.cli.commands", "shardkv.client"}
+
+
+def test_a_command_collects_garbage_but_spares_its_modules() -> None:
+    code = (
+        "import gc, sys; from shardkv.__main__ import main; sys.argv[1:] = ['get']\n"
+        "try: main()\n"
+        "finally: print(gc.isenabled(), gc.get_freeze_count() > len(gc.get_objects()))"
+    )
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert run.stdout == "True True\n"
+
+
 def test_a_call_does_not_import_the_map_planner() -> None:
     assert not imported_by("get", "--help") & {
         "shardkv.shardctrler.access.accounts",

@@ -2,8 +2,8 @@
 
 Begin with `data.py`, whose `put` shows the three steps of a command: click parses the arguments, the client or
 `shardkv.admin` does the work, and the command prints the result. The docstring of a command is its help, from
-which docs/command-reference.md is generated. `shardkv/cli/main.py` lists the commands, and `admin.py` those
-below `admin`.
+which docs/command-reference.md is generated. `shardkv/cli/command_table.py` lists the commands, and `admin.py`
+those below `admin`.
 
     Keys            `data.py`, `transactions.py`, `watch.py`, `lock.py`, `queue.py` and `load_dump.py`
     Past changes    `history.py` and `undo.py`
