@@ -7,7 +7,7 @@ Begin with `main.py`, which finds a command in `command_table.py` and reports al
     Parsing     `common.py` has the building blocks of all commands, and `options.py` the connection options.
                 `keys.py`, `key_ranges.py`, `times.py`, `timeouts.py` and `ttl_options.py` each read one kind of
                 argument. `server_options.py`, `backup_options.py` and `restore_options.py` have the options of
-                related commands.
+                related commands. `ignored_options.py` warns of options that have no effect.
     Connecting  `clerk.py` creates a clerk from the options, and `session.py` an admin's session.
                 `node_login.py` logs in with a node's certificate.
     Printing    `output.py` formats tables and JSON, and `layout.py` wraps them for a terminal. `progress.py`

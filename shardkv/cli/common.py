@@ -18,6 +18,7 @@ from typing import Any, TypeVar, cast
 import click
 
 from shardkv.admin.errors import MAX_ARGUMENT_CHARACTERS, REJECTED, Failed, convert_errors, explain_error
+from shardkv.cli.ignored_options import warn_of_ignored
 from shardkv.cli.output import escaped, print_json, printed_json
 from shardkv.wire.util.address import bare_host, without_credentials
 
@@ -76,10 +77,14 @@ def report_outcome(output: str, succeeded: bool, reason: str, **fields: object) 
 
 
 def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
-    """Turn a command's expected errors into `Failed`, which `cli/main.py` reports without a traceback."""
+    """Turn a command's expected errors into `Failed`, which `cli/main.py` reports without a traceback.
+
+    Before the command runs, warn of the options that it will ignore.
+    """
 
     @wraps(command)
     def run(*arguments: Any, **options: Any) -> T:
+        warn_of_ignored()
         try:
             return command(*arguments, **options)
         except (Failed, click.ClickException):

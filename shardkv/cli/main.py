@@ -16,6 +16,7 @@ from shardkv.__main__ import SERVER_PACKAGES
 from shardkv.admin.errors import INTERRUPTED, USAGE, Failed, explain_error
 from shardkv.cli.command_table import COMMANDS, POSIX_COMMANDS, SECTIONS
 from shardkv.cli.common import TRACEBACK_VARIABLE, LazyGroup, report_failure, sanitize_error, wants_json
+from shardkv.cli.ignored_options import ARGUMENTS
 from shardkv.cli.output import begin_output
 from shardkv.cli.umask import make_files_private
 from shardkv.wire.util.platform import IS_POSIX, is_closed_pipe
@@ -80,6 +81,7 @@ class RootGroup(LazyGroup):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         arguments = self._move_shared_options(ctx, args)  # This imports the command.
         self.on_imported()
+        ctx.meta[ARGUMENTS] = list(arguments)
         return super().parse_args(ctx, arguments)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -19,8 +19,8 @@ from shardkv.admin.errors import Failed, convert_errors
 from shardkv.cli.common import NonEmptyPath, PrintableText
 from shardkv.cli.output import print_line
 from shardkv.process.secret_file import MANIFEST, SECRET, read_secrets
-from shardkv.wire.security.auth import Login, Operator
-from shardkv.wire.security.tls import Tls
+from shardkv.wire.security.auth import Login, Operator, common_name
+from shardkv.wire.security.tls import BadCertificate, Tls
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text_files import UnreadableText, read_entries, read_text
@@ -36,8 +36,16 @@ CONTROLLERS_VARIABLE = "SHARDKV_CONTROLLERS"
 TLS_FILES = {"cert", "key", "ca", "crl"}
 # The TLS files from the command line or the environment, by their names in `TLS_FILES`.
 _tls_files: dict[str, Path] = {}
-# The login options by parameter name, and two flags that `find_controllers` sets.
+# The login options by parameter name, the flags "elsewhere" and "ignores_options", and the warnings so far.
 _login: dict[str, Any] = {}
+
+
+def _warn_once(text: str) -> None:
+    """A command may look up its settings many times."""
+    printed = _login.setdefault("warnings", set())
+    if text not in printed:
+        printed.add(text)
+        print_line(f"shardkv: {text}", err=True)
 
 
 def _read_manifest() -> dict[str, Any] | None:
@@ -81,12 +89,8 @@ def find_controllers(given: str | None) -> tuple[str, ...]:
     # This happens when a script fills the variable from one that is not set.
     is_empty = os.environ.get(CONTROLLERS_VARIABLE) == ""
     if (manifest := _read_manifest()) is not None:
-        if is_empty and not _login.get("warned_of_empty"):
-            _login["warned_of_empty"] = True
-            print_line(
-                f"shardkv: {CONTROLLERS_VARIABLE} is empty, so this is the cluster in ./{DEFAULT_DATA}",
-                err=True,
-            )
+        if is_empty:
+            _warn_once(f"{CONTROLLERS_VARIABLE} is empty, so this is the cluster in ./{DEFAULT_DATA}")
         return tuple(manifest["controllers"])
     raise click.UsageError(
         f"{f'{CONTROLLERS_VARIABLE} is empty' if is_empty else 'no cluster given'}: use --controllers "
@@ -220,7 +224,7 @@ def login_options(command: Callable[..., T]) -> Callable[..., T]:
 def use_secret(file: Path) -> None:
     """Log in as the operator with this secret, and ignore the login options."""
     _login.clear()
-    _login["secret_file"] = file
+    _login.update(secret_file=file, ignores_options=True)
 
 
 def find_login() -> Login | Operator | None:
@@ -229,8 +233,11 @@ def find_login() -> Login | Operator | None:
     The default is the secret of the cluster in ./data, if it is readable.
     """
     user, file = _login.get("user"), _login.get("token_file")
+    exported_token = os.environ.get("SHARDKV_TOKEN", "").strip()
     if user:
-        token = read_token(file) if file is not None else os.environ.get("SHARDKV_TOKEN", "").strip()
+        token = read_token(file) if file is not None else exported_token
+        if exported_token and exported_token != token:
+            _warn_once(f"SHARDKV_TOKEN is ignored, because the token comes from {file}")
         if not token:
             raise click.UsageError(f"--user {user} needs a token: give --token-file, or set SHARDKV_TOKEN")
         try:
@@ -242,7 +249,27 @@ def find_login() -> Login | Operator | None:
     if file is not None:
         raise click.UsageError("--token-file needs --user")
     found = find_secret_file()
-    return Operator(read_secrets(found)[0], found) if found is not None else None
+    if exported_token and not _login.get("ignores_options"):
+        instead = f", so this command acts as the operator, with {found}" if found else ""
+        _warn_once(f"SHARDKV_TOKEN is ignored without --user or SHARDKV_USER{instead}")
+    if found is None:
+        return None
+    if "secret_file" not in _login and (holder := _user_of_certificate()):
+        _warn_once(
+            f"this command acts as the operator, with {found}, and not as the certificate's user {holder}: "
+            "to act as that user, run it in another directory with --controllers"
+        )
+    return Operator(read_secrets(found)[0], found)
+
+
+def _user_of_certificate() -> str:
+    """The user that the certificate in the options or the environment names, or ""."""
+    tls = given_tls()
+    try:
+        return common_name(tls.shown()) if tls else ""
+    except (ImportError, BadCertificate):
+        # A client's installation cannot parse certificates, and connecting reports an invalid one.
+        return ""
 
 
 def encryption_login() -> Login | Operator | None:

@@ -26,8 +26,9 @@ from shardkv.cli.common import (
     output_option_with,
     parsed_with,
 )
+from shardkv.cli.ignored_options import is_given
 from shardkv.cli.options import controllers_option, find_controllers, find_login, find_tls, run_async
-from shardkv.cli.output import console, print_json, print_line, print_table
+from shardkv.cli.output import console, print_json, print_line, print_table, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.cli.ttl_options import TTL_SECONDS
@@ -41,8 +42,12 @@ from shardkv.load.plot import load_matplotlib, plot
 from shardkv.load.results import INTERVAL_SECONDS, Interval, RunResults
 from shardkv.load.workers import MAX_CALLERS, Job, WorkerFailed, delete_keys, run, run_at_multiple
 from shardkv.load.workload import (
+    COUNT,
     DISTRIBUTIONS,
     KINDS,
+    READ,
+    REVERSE_SCAN,
+    SCAN,
     SHAPES,
     WORKLOADS,
     Workload,
@@ -331,6 +336,12 @@ def bench(
     if read_ratio is not None:
         shares = mix_of_reads(read_ratio)
     shares = mix or shares
+    if is_given("workload") and (mix or read_ratio is not None):
+        winner = "--mix" if mix else "--read-ratio"
+        remainder = "" if distribution else f", except for its {default_distribution} distribution"
+        warn(f"shardkv: --workload is ignored with {winner}{remainder}")
+    if consistency != "leader" and not any(shares[kind] for kind in (READ, SCAN, REVERSE_SCAN, COUNT)):
+        warn("shardkv: --consistency is ignored, because this workload has no plain reads")
     if keys > MAX_SKEWED_KEYS and (distribution or default_distribution) != "uniform":
         raise click.UsageError(
             f"--keys {keys} is too much where some are more popular: the limit is {MAX_SKEWED_KEYS}, or add "

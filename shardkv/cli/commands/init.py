@@ -12,6 +12,7 @@ from shardkv.admin.founding import FoundingRequest, FoundingRun
 from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
 from shardkv.cli.common import AmbiguousSeconds, PrintableText, Seconds, handle_errors, output_option_with
+from shardkv.cli.ignored_options import is_given
 from shardkv.cli.node_login import node_login
 from shardkv.cli.options import controllers_option, encryption_login, find_controllers, find_tls
 from shardkv.cli.output import print_json, print_line, warn
@@ -101,6 +102,8 @@ def init(
                 founding, is_new = await work.recover(progress.show)
             else:
                 founding, is_new = await work.found(request, rng, progress.show)
+        if not is_new and not recover and is_given("replace_after"):
+            warn("shardkv: --replace-after is ignored, because the cluster was founded earlier")
         shown = token if is_new and admin else None
         if output != "json":
             for line in _describe(founding, is_new, recover, shown):

@@ -23,6 +23,7 @@ from shardkv.cli.common import (
     parsed_with,
 )
 from shardkv.cli.options import find_controllers, find_tls, tls_options
+from shardkv.cli.output import warn
 from shardkv.cli.server_options import (
     CACHE_MB,
     config_option,
@@ -39,7 +40,7 @@ from shardkv.cli.server_options import (
 )
 from shardkv.process.child import abandoned_from_node, founding_from_node, handoff_from_node
 from shardkv.process.options import ProcessOptions
-from shardkv.process.secret_file import local_cluster_secret_file
+from shardkv.process.secret_file import SECRET, local_cluster_secret_file
 from shardkv.process.serving.run import CannotServe, run
 from shardkv.raft.replica import ReplicaOptions, keeping_slow_leaders, with_leases
 from shardkv.resp import PREFIX
@@ -161,8 +162,8 @@ def _replica_options(command: Callable[..., Any]) -> Callable[..., Any]:
             type=NonEmptyPath(path_type=Path, exists=True, dir_okay=False),
             help=(
                 "File with the cluster's secret, by which processes without certificates recognize each "
-                "other. The default is `secret` beside --data, where `shardkv up` writes it. Otherwise a "
-                "group uses SHARDKV_SECRET_FILE."
+                "other. If --data is in the directory of a cluster of `shardkv up`, the default is that "
+                "cluster's secret. Otherwise a group uses SHARDKV_SECRET_FILE."
             ),
         ),
         tls_options,
@@ -193,10 +194,23 @@ def _run(options: ProcessOptions) -> None:
         raise click.UsageError(
             f"--id is {options.replica}, but the number of addresses in --peers is {len(options.peers)}"
         )
+    tls = find_tls()
+    if tls is None and options.secret_file is None:
+        _warn_of_unused_secret(options.data)
     try:
-        run(replace(options, tls=find_tls()))
+        run(replace(options, tls=tls))
     except CannotServe as error:
         raise Failed(str(error), kind=error.kind) from None
+
+
+def _warn_of_unused_secret(data: Path) -> None:
+    """Using such a secret unasked would cut a restarted replica off from peers that run without it."""
+    advice = "so this process has no secret: give --secret-file"
+    beside = data.resolve().parent / SECRET
+    if os.environ.get("SHARDKV_SECRET_FILE"):
+        warn(f"shardkv: SHARDKV_SECRET_FILE is ignored by a controller, {advice}")
+    elif os.path.exists(beside):
+        warn(f"shardkv: {beside} is ignored outside a cluster of `shardkv up`, {advice}")
 
 
 @serve.command()
