@@ -12,12 +12,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Literal
 
 from shardkv.__main__ import SERVER_PACKAGES
 from shardkv.admin.errors import Failed
 from shardkv.admin.startup import check_versions
 from shardkv.process.file_names import IDENTITY
-from shardkv.process.local_cluster import Cluster, find_restarted
+from shardkv.process.local_cluster import Cluster, Process, find_restarted, find_serve_processes
 from shardkv.process.secret_file import MANIFEST
 from shardkv.process.supervision import extend_plan
 from shardkv.wire.security.auth import node_names_in
@@ -26,6 +27,7 @@ from shardkv.wire.util.address import split_address
 from shardkv.wire.util.extras import install_advice
 
 MAX_PROCESSES = 500  # The largest cluster on one machine.
+Listener = Literal["web", "metrics"]  # Each is both a field of `Process` and an option of `shardkv serve`.
 
 
 class TooManyProcesses(Exception):
@@ -89,7 +91,33 @@ def prepare_plan(data: Path, options: PlanOptions, tls: TlsOptions, notify: Call
         http_port=options.http_port,
     )
     cluster.save()
+    _check_listeners(cluster, "web", options.web_port, notify)
+    _check_listeners(cluster, "metrics", options.metrics_port, notify)
     return cluster
+
+
+def lacks_listener(process: Process, listener: Listener) -> bool:
+    """Whether the process was started before the plan gave it this listener, and still runs."""
+    return process.running and any(not each.option(listener) for each in find_serve_processes([process.pid]))
+
+
+def _check_listeners(
+    cluster: Cluster, listener: Listener, port: int | None, notify: Callable[[str], None]
+) -> None:
+    """Warn if --web-port or --metrics-port has no effect, or none yet."""
+    planned = [process for process in cluster.processes if getattr(process, listener)]
+    if port is None or not planned:
+        return
+    ports = [split_address(getattr(process, listener))[1] for process in planned]
+    if port not in ports:
+        notify(
+            f"shardkv: --{listener}-port {port} is ignored: the cluster keeps its ports from {min(ports)} on"
+        )
+    if any(lacks_listener(process, listener) for process in planned):
+        notify(
+            f"shardkv: --{listener}-port has no effect on running processes until they restart: stop the "
+            "cluster, and run `shardkv up` again"
+        )
 
 
 def _check_packages(options: PlanOptions) -> None:

@@ -123,9 +123,9 @@ async def _wait_for_map(
         check()
         try:
             return await session.controller.query(None, 1.0)
-        except ControllerUnavailable:
+        except ControllerUnavailable as error:
             if time.monotonic() > deadline:
-                raise
+                raise error.after(f"the start has taken {READY_TIMEOUT_SECONDS:g} s") from None
             known = await fetch_controller_statuses(session.dialer, cluster.addresses("controller", 0))
             if has_lost_quorum(cluster, known):
                 raise Failed(str(no_leader_problem("the controller", 0, known))) from None

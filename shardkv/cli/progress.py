@@ -11,8 +11,10 @@ from rich.table import Column
 
 from shardkv.cli.output import console, escaped, print_line
 from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.availability import count_available
 from shardkv.observe.diagnosing.diagnosis import unserved_reasons
 from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
+from shardkv.shardctrler.shard_map import Shard
 
 CHANGED_SECONDS = 2.0  # The minimum time between two lines with different texts.
 REPEAT_SECONDS = 10.0  # An unchanged line is repeated at this interval.
@@ -60,7 +62,7 @@ class ProgressLine:
 def show_waiting(
     progress: ProgressLine, overview: Overview, is_starting: bool = False, moves: MoveProgress | None = None
 ) -> None:
-    """Show how many shards are served, and what the others wait for. Shows nothing if all are served.
+    """Show how many shards clients can use, and what is awaited. Shows nothing once all have arrived.
 
     `is_starting` means that the command has just started the processes, so their silence needs no advice.
     `moves` has followed the migrations up to this overview.
@@ -70,8 +72,16 @@ def show_waiting(
         return
     migrations = describe_migrations(overview, moves.copies if moves else None)
     reasons = ([] if is_starting else unserved_reasons(overview)) + migrations
-    reasons = reasons or [f"group {shard.gid} does not serve shard {shard.id} yet" for shard in unserved]
-    serving, total = overview.served_counts()
+    reasons = reasons or list(dict.fromkeys(_describe_delay(overview, shard) for shard in unserved))
+    # Clients can use a shard that has yet to arrive, but only arrivals advance the bar.
+    arrived, total = overview.served_counts()
     summary = moves.describe() if moves else ""
-    served = f"{serving} of {total} shards serve" + (f" ({summary})" if summary else "")
-    progress.show(f"waiting: {served}: {'; '.join(reasons[:MAX_REASONS])}", serving, total)
+    served = f"{count_available(overview)} of {total} shards serve" + (f" ({summary})" if summary else "")
+    progress.show(f"waiting: {served}: {'; '.join(reasons[:MAX_REASONS])}", arrived, total)
+
+
+def _describe_delay(overview: Overview, shard: Shard) -> str:
+    leader = overview.leader(shard.gid)
+    if leader is not None and leader.config_num < overview.config.num:
+        return f"group {shard.gid} has yet to learn configuration {overview.config.num}"
+    return f"group {shard.gid} does not serve shard {shard.id} yet"

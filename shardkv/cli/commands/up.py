@@ -18,7 +18,14 @@ from click.core import ParameterSource
 
 from shardkv.admin.errors import REJECTED, Failed, convert_errors
 from shardkv.admin.local_lifecycle import Lifecycle, NeedsRepair, update_members
-from shardkv.admin.local_plan import MAX_PROCESSES, PlanOptions, TlsOptions, TooManyProcesses, prepare_plan
+from shardkv.admin.local_plan import (
+    MAX_PROCESSES,
+    PlanOptions,
+    TlsOptions,
+    TooManyProcesses,
+    lacks_listener,
+    prepare_plan,
+)
 from shardkv.admin.session import Session
 from shardkv.admin.spread import spread_shards
 from shardkv.admin.startup import READY_TIMEOUT_SECONDS, SMOKE_TEST_VALUE, run_smoke_test, wait_ready
@@ -272,6 +279,7 @@ def _wait_and_verify(
     overview, changes = _wait_ready(cluster, started, interrupted, admitted, output)
     update_members(cluster, overview, warn)
     cluster.save()  # The manifest now records which directories have data.
+    wait_listening([process for process in started if process.role in PROXIES])  # Their URLs must work.
     if output != "json":
         _print_cluster(cluster, overview)
     try:
@@ -391,7 +399,8 @@ def _cluster_json(
 
 def _web_urls(cluster: Cluster) -> list[str]:
     scheme = "https" if cluster.tls else "http"
-    return [f"{scheme}://{process.web}/" for process in cluster.processes if process.web]
+    running = [process for process in cluster.processes if process.web and process.running]
+    return [f"{scheme}://{process.web}/" for process in running if not lacks_listener(process, "web")]
 
 
 def _proxy_urls(cluster: Cluster) -> dict[str, list[str]]:
