@@ -36,7 +36,7 @@ from shardkv.wire.util.text import plural
 
 BY_HAND = (
     "this cluster was started by hand, and cannot have nodes: found a new cluster with `shardkv init`, and "
-    "move the data with `shardkv backup create` and `shardkv backup restore`"
+    "move the data with `shardkv backup create` and `shardkv restore`"
 )
 OLD_MACHINE_TEXTS = {
     pb.OldMachine.STOPPED: (
