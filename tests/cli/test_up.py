@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from bench.live import attempt
+from bench.live import attempt, free_port_base
 from shardkv.admin.errors import Failed
 from shardkv.cli.commands.up import _wait_ready
 from shardkv.cli.main import main
@@ -729,3 +729,29 @@ def test_half_of_the_disks_are_no_majority(
     status = ReplicaStatus.parse({"role": "follower", "members": {"voters": voters}})
     statuses = {each: None if each in addresses[:lost] else status for each in addresses}
     assert has_lost_quorum(None, statuses) is is_dead
+
+
+@pytest.mark.parametrize("listener", ["web", "metrics"])
+def test_a_port_without_effect_gets_a_warning(tmp_path, monkeypatch, listener):
+    directory, option = existing_cluster(tmp_path / "data").directory, f"--{listener}-port"
+    for _ in range(2):
+        assert option not in plan_only(directory, monkeypatch, option, "7700").stderr
+    assert option not in plan_only(directory, monkeypatch).stderr
+    ignored = f"{option} 7800 is ignored: the cluster keeps its ports from 7700 on"
+    assert ignored in plan_only(directory, monkeypatch, option, "7800").stderr
+
+
+@pytest.mark.processes
+def test_a_running_cluster_gets_its_web_page_only_with_a_restart():
+    with ThrowawayCluster(ephemeral=False) as cluster:
+        port = str(free_port_base(1))
+        options = ("--detach", "--web-port", port, "-o", "json")
+        for _ in range(2):
+            result = up(cluster.directory, *options)
+            assert result.exit_code == 0 and json.loads(result.stdout)["web"] == []
+            assert "--web-port has no effect on running processes" in result.stderr
+        cluster.cluster().stop(cluster.cluster().replicas("controller", 0))
+        cluster.run("up", "--detach", "--data", str(cluster.directory))
+        result = up(cluster.directory, *options)
+        assert json.loads(result.stdout)["web"] == [f"http://127.0.0.1:{port}/"]
+        assert "--web-port" not in result.stderr

@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.observe.diagnosing.availability import count_available, unavailable_shards
 from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
 from shardkv.shardctrler.shard_map import Config, Group, Shard
@@ -88,3 +89,16 @@ def test_undoing_a_move_to_a_dead_group_is_advised_only_for_unchanged_boundaries
     advice = str(blocked_migrations(overview)[2])
     assert "group 1 serves it meanwhile. Start group 2" in advice
     assert (UNDO in advice) == can_undo
+
+
+@pytest.mark.parametrize(
+    ("second", "line"),
+    [
+        (leader({2: row("SERVING", b"m")}, config_num=1), "2 of 2 shards serve: group 2 has yet to learn"),
+        (leader({}), "1 of 2 shards serve: group 2 does not serve shard 2 yet"),
+        (None, "1 of 2 shards serve: "),
+    ],
+)
+def test_a_wait_counts_the_shards_that_clients_can_use(second, line, capsys):
+    show_waiting(ProgressLine("json"), cluster(leader({1: row("SERVING", b"", b"m")}), second))
+    assert capsys.readouterr().err.startswith(f"waiting: {line}")
