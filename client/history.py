@@ -29,6 +29,7 @@ from shardkv.client.errors import (
     PermissionDenied,
     Unavailable,
     with_certificate_reason,
+    with_reason,
 )
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.history_plan import HistoryPlanner, Plan
@@ -222,7 +223,7 @@ async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline:
     try:
         config = await controller.query(None, deadline - calls.now(), is_firm=True)
     except AccessDenied as error:
-        raise PermissionDenied(str(error)) from None
+        raise with_reason(PermissionDenied(str(error)), error.reason) from None
     except (BadQuery, ControllerUnavailable) as error:
         raise with_certificate_reason(Unavailable(f"the shard map was not loaded: {error}"), error) from None
     if not config.groups:

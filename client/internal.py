@@ -15,12 +15,18 @@ from shardkv.client.core import ClerkCore
 from shardkv.client.requests import Request
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.snapshots.handle import SnapshotHandle
+from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
 
 
 def dialer_of(clerk: ShardClerk) -> Dialer | None:
     """The dialer of a blocking clerk. Use it only on the clerks' event loop."""
     return clerk._dialer
+
+
+def controller_of(clerk: ShardClerk) -> ControllerClient:
+    """A blocking clerk's client of the controllers. Configure it only before the clerk's first call."""
+    return clerk._core._controller
 
 
 class ClerkInternals:

@@ -283,6 +283,8 @@ class ControllerClient:
         # The addresses of the processes that have not confirmed the last change of the accounts.
         self.unconfirmed: Sequence[str] = ()
         self.current_failure: ControllerUnavailable | None = None  # Why the current call has no reply yet.
+        self.before_first_reply: Callable[[str, Exception], None] | None = None
+        """This gets the address and the error of each failed attempt, and may end the call by raising."""
         self.member: Callable[[], pb.Claim | None] = lambda: None
         """A group sets this callback, which returns its last join. The join is sent with its polls, so that
         controllers with another history than the group's reject them (`recovery/foreign_groups.py`).
@@ -740,7 +742,10 @@ class ControllerClient:
             except (Unreachable, ValueError) as error:
                 failures.record_no_reply(address, error, had_full_time=left >= attempt)
                 self._leader.on_failure(address, self._candidates(tried))
+                if self.before_first_reply is not None:
+                    self.before_first_reply(address, error)
             else:
+                self.before_first_reply = None
                 text = "" if code is Code.OK else body.decode(errors="replace")
                 rejection = Rejection.parse(code, text)
                 is_group = rejection.reason is Reason.NOT_A_CONTROLLER

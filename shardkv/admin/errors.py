@@ -41,18 +41,31 @@ def convert_errors(
         raise target(f"{prefix}{error}") from None
 
 
+def kind_of(error: Exception) -> str:
+    """The `error.kind` of an expected error. A rejected certificate has the same one as after a timeout."""
+    from shardkv.client.errors import PermissionDenied, reason_of
+    from shardkv.wire.calls import Reason
+
+    if isinstance(error, PermissionDenied) and reason_of(error) is Reason.CERTIFICATE_REJECTED:
+        return "Unavailable"
+    return getattr(error, "kind", "") or type(error).__name__
+
+
 def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] | None:
     """Return the message and the exit status for an expected error, or None for any other, such as a bug.
 
     `is_local` means that the cluster is on this machine. Only then can `shardkv up` start it.
     """
-    # These imports are deferred, so that commands that succeed do not pay for them.
+    if isinstance(error, Failed):
+        return None  # It explains itself.
+    # These imports are deferred, so that most commands do not pay for them.
     from shardkv.backup.manifest import BackupError
     from shardkv.client.errors import (
         Busy,
         DeadlineExceeded,
         LockTimeout,
         PartlyDeleted,
+        PermissionDenied,
         ShardKVError,
         Unavailable,
         reason_of,
@@ -91,6 +104,8 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
                 "on this machine",
                 UNREACHABLE,
             )
+        case PermissionDenied() if reason_of(error) is Reason.CERTIFICATE_REJECTED:
+            return str(error), UNREACHABLE
         case AccessDenied():
             return f"PermissionDenied: {error}", REJECTED
         case AdminRefused():

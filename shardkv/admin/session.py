@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from random import Random
 
 from shardkv.observe.collecting.outage import overview_or_outage
 from shardkv.observe.collecting.overview import Overview, fetch_controller_statuses, fetch_overview
 from shardkv.observe.diagnosing.departed import DepartedGroup, find_departed
-from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.client import NO_CHANGES, AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
+from shardkv.wire.calls import Reason
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
 from shardkv.wire.status import Statuses, leader_among
 
 # The delay before tracking the controllers' addresses. Most commands end sooner, and so make no extra call.
 FOLLOW_AFTER_SECONDS = 1.0
+
+
+@contextmanager
+def rejected_certificate_as_outage() -> Iterator[None]:
+    """Report a certificate that `cli/first_contact.py` has found rejected as a timeout would report it."""
+    try:
+        yield
+    except AccessDenied as error:
+        if error.reason is not Reason.CERTIFICATE_REJECTED:
+            raise
+        raise ControllerUnavailable(str(error), reason=error.reason) from None
 
 
 class Session:
@@ -57,7 +70,14 @@ class Session:
         """Like `overview`, but if the controllers fail, returns what the other processes report."""
         status_timeout = min(timeout, INTERACTIVE_TIMEOUT_SECONDS)
         fetching = self.overview(timeout, may_be_brief=may_be_brief)
-        return await overview_or_outage(fetching, self.controller, self.dialer, timeout, status_timeout)
+        try:
+            with rejected_certificate_as_outage():
+                return await overview_or_outage(fetching, self.controller, self.dialer, timeout, status_timeout)
+        except ControllerUnavailable as error:
+            # The rest of the timeout would change nothing, so ask the other processes at once.
+            failed: asyncio.Future[Overview] = asyncio.get_running_loop().create_future()
+            failed.set_exception(error)
+            return await overview_or_outage(failed, self.controller, self.dialer, 0.0, status_timeout)
 
     async def departed(self, gids: Collection[int], timeout: float) -> list[DepartedGroup]:
         """Return those of these groups that have left the map, and are running or still needed."""

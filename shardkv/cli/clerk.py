@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
+from shardkv.cli.first_contact import fail_on_rejected_certificate
 from shardkv.cli.options import find_controllers, find_login, find_tls, run_async
 from shardkv.cli.timeouts import is_timeout_default, wait_for_first_lookup
 from shardkv.client import ShardClerk
-from shardkv.client.internal import dialer_of
+from shardkv.client.internal import controller_of, dialer_of
 
 
 def open_clerk(controllers: str | None, timeout: float) -> ShardClerk:
@@ -17,6 +18,7 @@ def open_clerk(controllers: str | None, timeout: float) -> ShardClerk:
         clerk = on_error.enter_context(
             ShardClerk(addresses, timeout=timeout, tls=find_tls(), login=find_login())
         )
+        fail_on_rejected_certificate(controller_of(clerk), find_tls())
         if is_timeout_default():
             lookup_seconds = run_async(lambda: wait_for_first_lookup(dialer_of(clerk), addresses, timeout))
             # The first call may need two more lookups. A lookup that takes less than a second adds nothing.

@@ -17,7 +17,14 @@ from typing import Any, TypeVar, cast
 
 import click
 
-from shardkv.admin.errors import MAX_ARGUMENT_CHARACTERS, REJECTED, Failed, convert_errors, explain_error
+from shardkv.admin.errors import (
+    MAX_ARGUMENT_CHARACTERS,
+    REJECTED,
+    Failed,
+    convert_errors,
+    explain_error,
+    kind_of,
+)
 from shardkv.cli.ignored_options import warn_of_ignored
 from shardkv.cli.output import escaped, print_json, printed_json
 from shardkv.wire.util.address import bare_host, without_credentials
@@ -87,15 +94,12 @@ def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
         warn_of_ignored()
         try:
             return command(*arguments, **options)
-        except (Failed, click.ClickException):
-            raise  # These need no explanation, whose imports are slow.
         except Exception as error:
             explained = explain_error(error, _is_on_this_machine(options.get("controllers")))
             if explained is None:
                 raise
             text, status = explained
-            kind = getattr(error, "kind", "") or type(error).__name__
-            raise Failed(text, status, kind) from error
+            raise Failed(text, status, kind_of(error)) from error
 
     return run
 

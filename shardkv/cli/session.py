@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from shardkv.admin.session import Session
+from shardkv.admin.session import Session, rejected_certificate_as_outage
 from shardkv.admin.unconfirmed import unconfirmed_warning
+from shardkv.cli.first_contact import fail_on_rejected_certificate
 from shardkv.cli.options import find_controllers, find_login, find_tls, run_async
 from shardkv.cli.output import print_line
 from shardkv.cli.timeouts import is_timeout_default, timeout_of_command, wait_for_first_lookup
@@ -37,7 +38,9 @@ def with_session(
     async def run(session: Session) -> T:
         if is_default:
             await wait_for_first_lookup(session.dialer, session.addresses, timeout)
-        return await work(session)
+        fail_on_rejected_certificate(session.controller, find_tls())
+        with rejected_certificate_as_outage():
+            return await work(session)
 
     return run_async(lambda: in_session(controllers, run, login, lookup_seconds=timeout))
 
