@@ -71,6 +71,7 @@ def main() -> None:
     except KeyboardInterrupt:  # A second Ctrl-C arrived while the command was reporting the first.
         sys.exit(130)
     finally:
+        gc.enable()  # The imports may not have finished.
         signal.signal(signal.SIGINT, outside)
 
 

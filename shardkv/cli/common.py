@@ -99,7 +99,8 @@ def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
             if explained is None:
                 raise
             text, status = explained
-            raise Failed(text, status, kind_of(error)) from error
+            kind = kind_of(error)
+            raise Failed(text, status, kind) from error
 
     return run
 

@@ -56,8 +56,8 @@ def serve() -> None:
     """Run one process in the foreground, until SIGTERM.
 
     Every option can also be set in a TOML file (--config) or in the environment: --log-format of
-    `serve group` as SHARDKV_GROUP_LOG_FORMAT. The command exits if the file has an unknown option, or if the
-    data directory belongs to another replica.
+    `serve group` as SHARDKV_GROUP_LOG_FORMAT. If an option's variable has another name, a warning gives it. The
+    command exits if the file has an unknown option, or if the data directory belongs to another replica.
 
     A group's replica does not start if `ulimit -v` is below 512 MiB or `ulimit -d` is below 200 MiB. For a
     controller, these minimums are 256 MiB and 80 MiB.
