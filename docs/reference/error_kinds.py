@@ -34,7 +34,7 @@ COMPUTED_KINDS = {
     "cli/commands/lock.py": {"type(error).__name__"},
     "cli/commands/node.py": {"CannotStart.__name__", "type(error).__name__"},
     "cli/commands/serve.py": {"error.kind"},
-    "cli/common.py": {"getattr(error, 'kind', '') or type(error).__name__"},
+    "cli/common.py": {"kind_of(error)"},
     "cli/main.py": {"error.kind", "type(error).__name__"},
     "process/serving/run.py": {"type(error).__name__"},
 }
