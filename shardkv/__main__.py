@@ -10,13 +10,6 @@ import os
 import sys
 
 UNREACHABLE = 3  # The exit status of a command that timed out.
-CLI_PACKAGES = {"click", "psutil", "rich"}
-SERVER_PACKAGES = {
-    *("cryptography", "google_crc32c", "grpc", "grpc_health", "grpc_reflection", "prometheus_client"),
-    *("rocksdict", "uvloop"),
-}
-# The extra that installs each package.
-EXTRAS = dict.fromkeys(CLI_PACKAGES, "cli") | dict.fromkeys(SERVER_PACKAGES, "server") | {"redis": "redis"}
 
 
 def main() -> None:
@@ -51,6 +44,8 @@ def main() -> None:
         signal.signal(signal.SIGINT, before)
         run()
     except ModuleNotFoundError as error:
+        from shardkv.wire.util.extras import EXTRAS, install_advice
+
         missing = (error.name or "").split(".")[0]
         if missing not in EXTRAS:
             raise
@@ -59,8 +54,6 @@ def main() -> None:
             extra = "server"  # It includes `cli`, which alone would only lead to the next missing package.
         if extra == "server" and sys.argv[1:3] == ["serve", "http"]:
             extra = "web"  # Likewise, it includes `server`.
-        from shardkv.wire.util.extras import install_advice
-
         sys.exit(f"shardkv: this command needs the package {missing}: {install_advice(extra)}")
     except SystemExit as ended:
         if ended.code == UNREACHABLE:

@@ -14,7 +14,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Literal
 
-from shardkv.__main__ import SERVER_PACKAGES
 from shardkv.admin.errors import Failed
 from shardkv.admin.startup import check_versions
 from shardkv.process.file_names import IDENTITY
@@ -24,7 +23,7 @@ from shardkv.process.supervision import extend_plan
 from shardkv.wire.security.auth import node_names_in
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.address import split_address
-from shardkv.wire.util.extras import install_advice
+from shardkv.wire.util.extras import SERVER_PACKAGES, install_advice
 
 MAX_PROCESSES = 500  # The largest cluster on one machine.
 Listener = Literal["web", "metrics"]  # Each is both a field of `Process` and an option of `shardkv serve`.

@@ -12,13 +12,13 @@ from typing import Any
 
 import click
 
-from shardkv.__main__ import SERVER_PACKAGES
 from shardkv.admin.errors import INTERRUPTED, USAGE, Failed, explain_error
 from shardkv.cli.command_table import COMMANDS, POSIX_COMMANDS, SECTIONS
 from shardkv.cli.common import TRACEBACK_VARIABLE, LazyGroup, report_failure, sanitize_error, wants_json
 from shardkv.cli.ignored_options import ARGUMENTS
 from shardkv.cli.output import begin_output
 from shardkv.cli.umask import make_files_private
+from shardkv.wire.util.extras import SERVER_PACKAGES
 from shardkv.wire.util.platform import IS_POSIX, is_closed_pipe
 
 # Command names of other key-value stores, each with our equivalent, which is suggested in the error.

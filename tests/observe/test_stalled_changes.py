@@ -100,7 +100,5 @@ def test_undoing_a_move_to_a_dead_group_is_advised_only_for_unchanged_boundaries
     ],
 )
 def test_a_wait_counts_the_shards_that_clients_can_use(second, line, capsys):
-    show_waiting(
-        ProgressLine("json"), cluster(leader({1: row("SERVING", b"", b"m", epoch=1)}), second)
-    )
+    show_waiting(ProgressLine("json"), cluster(leader({1: row("SERVING", b"", b"m", epoch=1)}), second))
     assert capsys.readouterr().err.startswith(f"waiting: {line}")

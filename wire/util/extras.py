@@ -7,6 +7,14 @@ import sys
 
 from shardkv.wire.util.platform import IS_POSIX
 
+CLI_PACKAGES = {"click", "psutil", "rich"}
+SERVER_PACKAGES = {
+    *("cryptography", "google_crc32c", "grpc", "grpc_health", "grpc_reflection", "prometheus_client"),
+    *("rocksdict", "uvloop"),
+}
+# The extra that installs each package.
+EXTRAS = dict.fromkeys(CLI_PACKAGES, "cli") | dict.fromkeys(SERVER_PACKAGES, "server") | {"redis": "redis"}
+
 
 def install_advice(extra: str) -> str:
     """Return a clause with the command of docs/install.md that installs an extra for this interpreter.
