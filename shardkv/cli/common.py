@@ -2,6 +2,7 @@
 
 A failure is reported as one line on stderr; `shardkv.admin.errors` lists the exit statuses. With `-o json`,
 stdout always has one document: the command's result, or {"ok": false, "error": {"kind", "message", "status"}}.
+A command that fails after it has a result prints both in one document (`output.py::defer_json`).
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Any, TypeVar, cast
 import click
 
 from shardkv.admin.errors import (
+    INTERRUPTED,
     MAX_ARGUMENT_CHARACTERS,
     REJECTED,
     Failed,
@@ -26,7 +28,7 @@ from shardkv.admin.errors import (
     kind_of,
 )
 from shardkv.cli.ignored_options import warn_of_ignored
-from shardkv.cli.output import escaped, print_json, printed_json
+from shardkv.cli.output import escaped, is_streaming_json, print_deferred_json, print_json, printed_json
 from shardkv.wire.util.address import bare_host, without_credentials
 
 T = TypeVar("T")
@@ -64,10 +66,12 @@ def report_failure(text: str, status: int, kind: str, as_json: bool) -> None:
     """
     # Keep line breaks, but escape other control characters: text from other processes must not move the cursor.
     click.echo("shardkv: " + "\n".join(map(escaped, text.split("\n"))), err=True)
-    if as_json and not printed_json():
+    # Ctrl-C is the normal end of a series of updates, so its readers expect no document for that.
+    breaks_off_updates = is_streaming_json() and status != INTERRUPTED
+    if as_json and (breaks_off_updates or not printed_json()):
         # The failure may be that stdout is not writable. The error is on stderr already.
         with suppress(OSError):
-            print_json({"ok": False, "error": {"kind": kind, "message": text, "status": status}})
+            print_deferred_json(ok=False, error={"kind": kind, "message": text, "status": status})
 
 
 def report_outcome(output: str, succeeded: bool, reason: str, **fields: object) -> None:
@@ -93,7 +97,9 @@ def handle_errors(command: Callable[..., T]) -> Callable[..., T]:
     def run(*arguments: Any, **options: Any) -> T:
         warn_of_ignored()
         try:
-            return command(*arguments, **options)
+            result = command(*arguments, **options)
+            print_deferred_json()
+            return result
         except Exception as error:
             explained = explain_error(error, _is_on_this_machine(options.get("controllers")))
             if explained is None:

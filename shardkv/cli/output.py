@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from io import TextIOWrapper
@@ -32,6 +32,8 @@ def console() -> Console:
 
 
 _documents = 0  # The number of JSON documents that this command has printed.
+_is_streaming = False  # Whether those documents are updates, of which a reader expects any number.
+_deferred: dict[str, object] = {}  # The fields of the document that the command prints when it ends.
 
 
 def print_json(value: object) -> None:
@@ -41,6 +43,33 @@ def print_json(value: object) -> None:
     click.echo(json.dumps(value, allow_nan=False))
 
 
+def print_json_update(value: object) -> None:
+    """Print one of a series of documents. If the command fails later, its error ends the series."""
+    global _is_streaming
+    _is_streaming = True
+    print_json(value)
+
+
+def is_streaming_json() -> bool:
+    return _is_streaming
+
+
+def defer_json(fields: Mapping[str, object]) -> None:
+    """Add fields to the result of a command that may still fail, so that one document has them and the error.
+
+    `handle_errors` prints that document after a success, and `report_failure` after a failure.
+    """
+    _deferred.update(fields)
+
+
+def print_deferred_json(**more: object) -> None:
+    """Print the deferred fields and `more` as one document, unless there are none."""
+    document = _deferred | more
+    _deferred.clear()
+    if document:
+        print_json(document)
+
+
 def printed_json() -> bool:
     """Whether this command has printed a document."""
     return _documents > 0
@@ -48,8 +77,9 @@ def printed_json() -> bool:
 
 def begin_output() -> None:
     """Reset the output state at the start of a command. Tests run several commands in one process."""
-    global _documents
-    _documents = 0
+    global _documents, _is_streaming
+    _documents, _is_streaming = 0, False
+    _deferred.clear()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             with suppress(OSError):  # Some devices cannot report their position.

@@ -15,7 +15,7 @@ from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.cli.common import FiniteRange, Number, handle_errors, output_option_with, timeout_option
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import console, json_bytes, print_json, print_line, print_table
+from shardkv.cli.output import console, defer_json, json_bytes, print_line, print_table
 from shardkv.cli.session import with_session
 from shardkv.observe.collecting.consistency_check import (
     STALL_TIMEOUT_SECONDS,
@@ -100,7 +100,7 @@ def check(gids: tuple[int, ...], patience: float, controllers: str | None, timeo
     agree = all(group.agrees for group in found)
     if output == "json":
         groups = [_group_json(group) for group in found]
-        print_json({"ok": agree and not failed, "groups": groups, "not_reachable": failed})
+        defer_json({"ok": agree and not failed, "groups": groups, "not_reachable": failed})
     else:
         rows = [(_group_name(group.gid), *row) for group in found for row in _rows(group)]
         print_table(("group", "replica", "index", "keys", "digest", "verdict"), rows)

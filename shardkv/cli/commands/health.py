@@ -12,7 +12,7 @@ from shardkv.admin.errors import REJECTED, UNREACHABLE, Failed, convert_errors
 from shardkv.cli import probe
 from shardkv.cli.common import Seconds, handle_errors, output_option_with
 from shardkv.cli.options import find_tls, tls_options
-from shardkv.cli.output import print_json
+from shardkv.cli.output import defer_json
 from shardkv.wire.util.address import single_address
 
 
@@ -52,7 +52,7 @@ def health(address: str, alive: bool, ready: bool, timeout: float, output: str) 
     except probe.NoReply as error:
         raise Failed(str(error), UNREACHABLE) from None
     if output == "json":
-        print_json({"ok": not failure, "status": status})
+        defer_json({"ok": not failure, "status": status})
     if failure:
         raise Failed(failure, REJECTED)
     if output != "json":

@@ -23,7 +23,7 @@ from shardkv.cli.common import AmbiguousSeconds, Duration, handle_errors, output
 from shardkv.cli.key_ranges import warn_about_wildcard
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import format_bytes, json_bytes, print_json, print_line, warn
+from shardkv.cli.output import format_bytes, json_bytes, print_json, print_json_update, print_line, warn
 from shardkv.cli.session import with_session
 from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
 from shardkv.client.errors import ChangesLost
@@ -195,7 +195,7 @@ def _print_change(change: PastChange, output: str) -> None:
     when = format_time(to_wall_ms(change.time))
     value, previous = change.value, change.previous
     if output == "json":
-        print_json(
+        print_json_update(
             {
                 "key": json_bytes(change.key),
                 "time": when,

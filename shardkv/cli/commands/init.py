@@ -15,7 +15,7 @@ from shardkv.cli.common import AmbiguousSeconds, PrintableText, Seconds, handle_
 from shardkv.cli.ignored_options import is_given
 from shardkv.cli.node_login import node_login
 from shardkv.cli.options import controllers_option, encryption_login, find_controllers, find_tls
-from shardkv.cli.output import print_json, print_line, warn
+from shardkv.cli.output import defer_json, print_line, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -112,7 +112,7 @@ def init(
         if is_new or recover:
             is_ready = await work.wait_until_ready(is_recovery=recover)
         if output == "json":
-            print_json({"ok": is_ready, "cluster": founding.cluster, "is_new": is_new, "token": shown})
+            defer_json({"ok": is_ready, "cluster": founding.cluster, "is_new": is_new, "token": shown})
         if not is_ready:
             text = (
                 f"the cluster is founded, but is not ready after {timeout:g} s: see `shardkv admin node list`"

@@ -12,7 +12,13 @@ from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import format_bytes, json_bytes, print_fields, print_json, print_result
+from shardkv.cli.output import (
+    format_bytes,
+    json_bytes,
+    print_fields,
+    print_json_update,
+    print_result,
+)
 from shardkv.client import BuriedJob, Queue
 from shardkv.wire.util.text import plural
 
@@ -100,7 +106,7 @@ def _show_stats(work_queue: Queue[bytes], output: str) -> None:
 def _list_buried(work_queue: Queue[bytes], output: str) -> None:
     for job in work_queue.buried():
         if output == "json":
-            print_json({"id": job.id, "payload": json_bytes(job.payload)})
+            print_json_update({"id": job.id, "payload": json_bytes(job.payload)})
         else:
             print_fields(job.id, format_bytes(job.payload))
 

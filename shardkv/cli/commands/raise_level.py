@@ -9,7 +9,7 @@ from shardkv.admin.levels import newest_level, raise_levels
 from shardkv.admin.replicas import group_name
 from shardkv.cli.common import Number, handle_errors, output_option_with, timeout_option
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import print_json, print_line
+from shardkv.cli.output import defer_json, print_line
 from shardkv.cli.session import with_session
 
 
@@ -47,7 +47,7 @@ def raise_level(gids: tuple[int, ...], controllers: str | None, timeout: float, 
             {"gid": gid, "level": max(level, newest_level(gid)), "changed": level < newest_level(gid)}
             for gid, level in sorted(former.items())
         ]
-        print_json({"ok": not failed, "groups": groups, "failed": reasons})
+        defer_json({"ok": not failed, "groups": groups, "failed": reasons})
     else:
         for gid, level in sorted(former.items()):
             name, newest = group_name(gid), newest_level(gid)

@@ -23,7 +23,7 @@ from shardkv.cli.common import MAX_NUMBER, Seconds, handle_errors, output_option
 from shardkv.cli.keyboard import keyboard, run_until_quit
 from shardkv.cli.layout import lay_out_table, wrap_advice
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import console, escaped, print_json
+from shardkv.cli.output import console, escaped, print_json_update
 from shardkv.cli.session import with_session
 from shardkv.observe.collecting.double_owners import add_double_owners
 from shardkv.observe.collecting.group_load import Load, LoadTracker
@@ -279,7 +279,7 @@ def top(interval: float, max_updates: int | None, controllers: str | None, timeo
         try:
             for update in count(1):
                 if output == "json":
-                    print_json(status_json(await session.overview(timeout)))
+                    print_json_update(status_json(await session.overview(timeout)))
                 else:
                     drawn = await _draw(screen, session, timeout, is_first=update == 1)
                     if live is not None:

@@ -16,7 +16,7 @@ from shardkv.admin.undecided import Participant, group_by_transaction, query_und
 from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import handle_errors, output_option_with, parse_seconds, timeout_option
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import print_json, print_line, print_table
+from shardkv.cli.output import defer_json, print_json, print_line, print_table
 from shardkv.cli.session import with_session
 from shardkv.client.requests import quoted
 from shardkv.client.txn.atomic import AtomicBuilder
@@ -234,7 +234,7 @@ def resolve(transaction: str, controllers: str | None, timeout: float, output: s
     decisions = {decision for reply in replies.values() for decision in reply["decided"]}
     outcome = "done" if "COMMIT" in decisions else "undone" if decisions else None
     if output == "json":
-        print_json({"ok": not waiting, "outcome": outcome, "waiting": waiting, "no_answer": unreachable})
+        defer_json({"ok": not waiting, "outcome": outcome, "waiting": waiting, "no_answer": unreachable})
     if waiting:
         participant = waiting[0]
         held = (

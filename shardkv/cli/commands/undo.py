@@ -11,7 +11,7 @@ from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import handle_errors, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import json_bytes, print_json, print_line, warn
+from shardkv.cli.output import defer_json, json_bytes, print_line, warn
 from shardkv.cli.times import TIME_HELP, TimeOption, parse_time
 from shardkv.client.history import to_wall_ms
 from shardkv.client.undo.checks import CONFLICTS
@@ -130,7 +130,7 @@ def undo(
     if "*" in prefix and not any(result.counts.values()):
         warn("shardkv: a star is an ordinary character in PREFIX, so give only what precedes it")
     if output == "json":
-        print_json({"dry_run": not yes, "since": since_text, **_document(result)})
+        defer_json({"dry_run": not yes, "since": since_text, **_document(result)})
     else:
         _print_totals(result, labels)
         has_writes = result.counts[UndoOutcome.RESTORED] or result.counts[UndoOutcome.DELETED]
@@ -140,8 +140,7 @@ def undo(
         warn(f"shardkv: {warning}")
     has_conflict = any(result.counts[outcome] for outcome in CONFLICTS)
     if has_conflict and strict:
-        warn("shardkv: keys changed after the check of --strict, and are skipped: stop their writers")
-        raise SystemExit(1)
+        raise Failed("keys changed after the check of --strict, and are skipped: stop their writers")
     if has_conflict and result.warnings and not yes:
         warn("shardkv: with --strict, nothing is written if any key would be skipped as written later")
 

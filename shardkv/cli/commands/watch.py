@@ -10,7 +10,7 @@ from shardkv.cli.common import MAX_NUMBER, handle_errors, output_option_with, ti
 from shardkv.cli.key_ranges import warn_about_wildcard
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import format_bytes, json_bytes, print_json
+from shardkv.cli.output import format_bytes, json_bytes, print_json_update
 from shardkv.client.coordination.watches import Change, Reset
 
 WATCH_ALL = "'' stands for all keys"
@@ -97,7 +97,7 @@ def _print_event(event: Change | Reset, output: str) -> None:
             fields["version"] = event.version
             if event.is_previous_known:
                 fields["previous"] = None if event.previous is None else json_bytes(event.previous)
-        print_json(fields)
+        print_json_update(fields)
     elif isinstance(event, Reset):
         click.echo(f"reset\t{format_key(event.start)}\t{format_key(event.end)}")
     elif event.value is None:
