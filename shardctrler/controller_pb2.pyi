@@ -291,12 +291,14 @@ class SplitShard(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., key: _Optional[bytes] = ..., force: bool = ...) -> None: ...
 
 class MergeShard(_message.Message):
-    __slots__ = ("shard", "force")
+    __slots__ = ("shard", "force", "right")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
+    RIGHT_FIELD_NUMBER: _ClassVar[int]
     shard: int
     force: bool
-    def __init__(self, shard: _Optional[int] = ..., force: bool = ...) -> None: ...
+    right: int
+    def __init__(self, shard: _Optional[int] = ..., force: bool = ..., right: _Optional[int] = ...) -> None: ...
 
 class Rebalance(_message.Message):
     __slots__ = ()

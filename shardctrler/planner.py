@@ -182,6 +182,20 @@ def merge(config: Config, shard_id: ShardId) -> Change:
     return Change(config.num + 1, merge=Merge(shard_id, right.id, shard.holder))
 
 
+def check_neighbours(config: Config, shard_id: ShardId, right_id: ShardId) -> None:
+    """Check the shards of a merge that names both.
+
+    The state machine must not call this, because older controllers ignore the second shard.
+    """
+    shard, right = require_shard(config, shard_id), require_shard(config, right_id)
+    if config.right_neighbour(shard) != right:
+        raise AdminRejection(
+            RejectionCode.NO_NEIGHBOUR,
+            f"shard {right_id} is not the right neighbour of shard {shard_id}; `shardkv admin query` lists the "
+            "shards in order",
+        )
+
+
 def require_shard(config: Config, shard_id: ShardId) -> Shard:
     if shard_id not in config.by_id:
         raise unknown_shard(shard_id, config.num)

@@ -11,6 +11,9 @@ needs seconds to find the keys (`client/transport/reported_shards.py`), and one 
 The balancer's operations need not wait either: the load reports show that their shards have arrived
 (`balance/view.py`), and they are rejected if the map has changed since. But splits and merges wait for them, as
 for any change.
+
+The same wait makes a merge that names both shards exact: no other change can come between its check and its
+log entry. So an interrupted request that is still waiting here, and its repetition, merge only once.
 """
 
 from __future__ import annotations
@@ -54,6 +57,14 @@ class SplitMergeGate:
         """
         if request.WhichOneof("op") in ("split", "merge") and self._replica.is_leader:
             await self._wait_until_safe(request, timeout)
+        if request.merge.right and self._machine.will_execute(request, self._replica.now_ms()):
+            self._replica.check_leader()
+            config = self._machine.config
+            try:
+                planner.check_neighbours(config, request.merge.shard, request.merge.right)
+            except AdminRejection as rejected:
+                reply = pb.AdminReply(num=config.num, refusal=rejected.kind, message=str(rejected))
+                return bytes(reply.SerializeToString())
         self._proposals_in_flight += 1
         try:
             return await self._replica.propose(request.SerializeToString())
@@ -68,9 +79,9 @@ class SplitMergeGate:
             config = self._machine.config
             num = config.num  # The configuration is changed in place, so this tells whether it has changed.
             shards = _affected_shards(config, request)
-            if not shards:
+            if not shards and not request.merge.right:
                 return
-            reason = await self._blocking_reason(config, shards)
+            reason = await self._blocking_reason(config, shards) if shards else ""
             if not reason and config.num == num and not self._proposals_in_flight:
                 return
             if loop.time() + delay >= deadline:

@@ -30,12 +30,13 @@ KIND_ARGUMENTS = {"Failed": (2, 1), "report_failure": (2, 1), "CannotServe": (0,
 # The arguments that compute a kind, by file. `find_kinds` covers all their values.
 COMPUTED_KINDS = {
     "admin/load_dump.py": {"error.kind", "type(cause).__name__"},
-    "cli/commands/change_map.py": {"error.kind"},
+    "admin/map_changes.py": {"rejection.kind"},
     "cli/commands/lock.py": {"type(error).__name__"},
     "cli/commands/node.py": {"CannotStart.__name__", "type(error).__name__"},
     "cli/commands/serve.py": {"error.kind"},
     "cli/common.py": {"kind_of(error)"},
     "cli/main.py": {"error.kind", "type(error).__name__"},
+    "cli/map_rebuild.py": {"reply.get('kind', '')"},
     "process/serving/run.py": {"type(error).__name__"},
 }
 # `serve` and `node` report these errors and their subclasses by name, without `explain_error`.
@@ -74,7 +75,7 @@ MEANINGS = {
     "KeyOutsideShard": "The key at which the shard should split is not inside that shard.",
     "LastGroup": "The groups cannot leave, because no group would be left to serve the shards.",
     "NoAdmin": "The change would leave the cluster without an admin who can log in.",
-    "NoNeighbour": "The shard is the last one, so it has no right neighbour to merge with.",
+    "NoNeighbour": "The shard has no right neighbour to merge with, or another one than the command names.",
     "OtherIncarnation": "Another group with different data has the same group number.",
     "Outdated": "The map or the nodes changed while the command ran, so repeat it.",
     "Pinned": "An automatic change of the map was rejected, because the shard is pinned.",

@@ -134,7 +134,7 @@ class ForeignGroups:
         """Plan a map from the groups' holdings, and propose it if `request.confirmed` is the plan's digest.
 
         Returns JSON with "lines" for the operator, the "lost" ranges in hexadecimal, and one of "refused",
-        "plan" and "done". Raises RaftError.
+        "plan" and "done". A refusal may have its code in "kind". Raises RaftError.
         """
         await self._replica.read_barrier()
         self._replica.check_leader()
@@ -142,7 +142,7 @@ class ForeignGroups:
             return as_json([], refused=NOTHING_TO_REBUILD)
         if not self._machine.in_doubt and (reason := self._discovery_reason()):
             # A group without shards leaves no gap in the map, so its absence would go unnoticed.
-            return as_json([], refused=reason)
+            return as_json([], refused=reason, kind=RejectionCode.OUTDATED)
         known = {group.gid: tuple(group.addresses) for group in self._recent()}
         if self._machine.in_doubt:
             known = {gid: group.addresses for gid, group in self._machine.known_groups.items()} | known
@@ -185,7 +185,7 @@ class ForeignGroups:
                 self._check_all_replied(message, request.data_is_lost)
         except AdminRejection as rejected:
             lines = [f"{addresses} {reason}" for addresses, reason in sorted(missing.items())]
-            return as_json(lines, refused=str(rejected))
+            return as_json(lines, refused=str(rejected), kind=rejected.kind)
         lines = describe_rebuild(message, reports, missing) + reassignment.lines
         users, text = self._newest_users(reports)
         lines.append(text)
@@ -206,12 +206,12 @@ class ForeignGroups:
                 await halt_groups(self._dialer, reassignment, has_halted)
                 return await self.rebuild(request, has_halted=True)
         except AdminRejection as rejected:
-            return as_json(lines, refused=str(rejected))
+            return as_json(lines, refused=str(rejected), kind=rejected.kind)
         reply = pb.AdminReply.FromString(
             await self._replica.propose(pb.AdminRequest(rebuild=message, user=request.user).SerializeToString())
         )
         if reply.refusal:
-            return as_json(lines, refused=reply.message)
+            return as_json(lines, refused=reply.message, kind=reply.refusal)
         self._last_seen.clear()
         return as_json(lines, lost, done=reply.num)
 

@@ -46,6 +46,7 @@ from shardkv.shardctrler.recovery.foreign_groups import (
     plan_digest,
 )
 from shardkv.shardctrler.recovery.former_owners import possible_holders
+from shardkv.shardctrler.recovery.intact_map import check_intact, fetch_named
 from shardkv.shardctrler.recovery.reassignment import Reassignment, can_reassign, disputed_keys, with_copies
 from shardkv.shardctrler.recovery.rebuild import PendingMigration, pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
@@ -63,12 +64,13 @@ from shardkv.shardctrler.shard_map import (
 from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.status import request_status
-from shardkv.wire.status import Span
+from shardkv.wire.status import ForeignGroup, Span
 from shardkv.wire.util.key_text import range_arguments
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.steps import run_in_steps
 
 Join = tuple[Gid, int]  # A group's number, and the configuration in which it joined.
+ALREADY_LOST = "the data of these groups is declared lost already, and nobody waits for it"
 NOTHING_IS_LOST = (
     "a replica still has the data, or nobody waits for it: start the group's other replicas, or let that one "
     "continue alone (`shardkv recover`). Without --data-is-lost, a group that runs hands its shards over"
@@ -291,23 +293,30 @@ class GroupLossRecovery:
         dialer: Dialer,
         nodes: NodeService,
         require_level: Callable[[int], Awaitable[object]],
+        foreign_groups: Callable[[], list[ForeignGroup]] = list,
     ) -> None:
         """`require_level` raises the controllers' feature level. It raises AdminRejection and RaftError."""
         self._require_level = require_level
+        self._foreign_groups = foreign_groups
         self._replica, self._machine, self._dialer, self._nodes = replica, machine, dialer, nodes
 
     async def rebuild(self, request: pb.RebuildRequest, has_halted: bool = False) -> bytes:
         """Plan the loss of the groups `request.lost`, and propose it if `request.confirmed` is its digest.
 
-        Returns JSON like `ForeignGroups.rebuild`. Raises RaftError.
+        Returns JSON like `ForeignGroups.rebuild`. A refusal has "is_intact" if the map is known to need no
+        repair, and "is_settling" if the groups need a moment before that can be known. Raises RaftError.
         """
         await self._replica.read_barrier()
         self._replica.check_leader()
         try:
-            loss, reassignment, lines, ranges = await self._plan(set(request.lost))
+            proposal = await self._plan(set(request.lost), request.addresses)
+            if proposal is None:
+                return as_json([], refused=NOTHING_TO_REBUILD, is_intact=True)
+            loss, reassignment, lines, ranges = proposal
             reassignment.check_consent(request.data_is_lost)
         except AdminRejection as rejected:
-            return as_json([], refused=str(rejected))
+            is_settling = not request.lost and rejected.kind == RejectionCode.OUTDATED
+            return as_json([], refused=str(rejected), kind=rejected.kind, is_settling=is_settling)
         digest = plan_digest(loss, reassignment)
         if request.confirmed != digest:
             return as_json(lines, ranges, plan=digest)
@@ -320,11 +329,11 @@ class GroupLossRecovery:
                 await halt_groups(self._dialer, reassignment, has_halted)
                 return await self.rebuild(request, has_halted=True)
         except AdminRejection as rejected:
-            return as_json(lines, refused=str(rejected))
+            return as_json(lines, refused=str(rejected), kind=rejected.kind)
         # Both entries must be proposed, even if the caller disconnects between them.
         reply, note = await shielded(asyncio.ensure_future(self._commit(loss, request.user)))
         if reply.refusal:
-            return as_json(lines, refused=reply.message)
+            return as_json(lines, refused=reply.message, kind=reply.refusal)
         return as_json([*lines, note] if note else lines, ranges, done=reply.num)
 
     async def _commit(self, loss: pb.Loss, user: str) -> tuple[pb.AdminReply, str]:
@@ -333,8 +342,8 @@ class GroupLossRecovery:
         reply = pb.AdminReply.FromString(await self._replica.propose(request.SerializeToString()))
         return reply, "" if reply.refusal else await self._nodes.replace_lost_groups(before)
 
-    async def _plan(self, gids: set[Gid]) -> _Proposal:
-        """Raises AdminRejection."""
+    async def _plan(self, gids: set[Gid], addresses: Sequence[str]) -> _Proposal | None:
+        """Returns None if the map is right, also for the groups at `addresses`. Raises AdminRejection."""
         machine = self._machine
         lost = await self._lost_joins(gids)
         if gids and not lost:
@@ -352,8 +361,13 @@ class GroupLossRecovery:
         disputed = () if plan.has_effect else disputed_keys(config, found)
         reassignment = plan.reassign(found, disputed, machine.next_shard)
         loss, lines = plan.request(), plan.lines() + reassignment.lines
+        if not plan.has_effect and gids:
+            is_repeated = all(claim.lost for claim in machine.claims() if claim.gid in gids)
+            raise AdminRejection(RejectionCode.UNSAFE, ALREADY_LOST if is_repeated else NOTHING_IS_LOST)
         if not plan.has_effect:
-            raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST if gids else NOTHING_TO_REBUILD)
+            found += [await fetch_named(self._dialer, address) for address in addresses]
+            check_intact(machine, found, silent, [group.gid for group in self._foreign_groups()])
+            return None
         ranges = [*plan.lost_ranges.values(), *reassignment.lost]
         holders = await run_in_steps(possible_holders(machine.history, ranges, found, silent))
         if holders:

@@ -1,16 +1,18 @@
-"""Sends a change of the shard map, and tells whether a repeated change still has work to wait for."""
+"""Sends a change of the shard map, and accepts or rejects one that is made already."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
 from shardkv.admin.errors import Failed
+from shardkv.admin.repetition import is_repetition
 from shardkv.admin.retention import warnings_for_leave
 from shardkv.admin.session import Session
-from shardkv.observe.collecting.overview import (
-    Overview,
-)
+from shardkv.observe.collecting.overview import Overview
+from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Shard
 
 
@@ -20,11 +22,12 @@ async def submit_change(
     leaving: Collection[int],
     timeout: float,
     on_warning: Callable[[str], None],
+    may_repeat: bool = False,
 ) -> tuple[int, int]:
     """Send a change, and return the numbers of the configurations before and after it.
 
-    They are equal if `request` is None, or if a rebalance had nothing to do. `leaving` has the groups that the
-    change removes.
+    They are equal if `request` is None, if a rebalance had nothing to do, or if `may_repeat` is set and the
+    change is made already. `leaving` has the groups that the change removes.
     """
     before = 0
     if request is None or request.HasField("rebalance"):  # These may not create a new configuration.
@@ -33,11 +36,59 @@ async def submit_change(
         return before, before
     for line in await warnings_for_leave(session, leaving, timeout):
         on_warning(line)
-    num, warning = await session.controller.change(request, timeout)
+    try:
+        await _check_neighbours(session, request.merge, timeout)
+        num, warning = await session.controller.change(request, timeout)
+    except AdminRefused as rejection:
+        if not await is_repetition(session, request, rejection, timeout):
+            raise
+        if not may_repeat:
+            raise await _explain_repetition(session, request, rejection, timeout) from None
+        num = await _accept_repetition(session, request, timeout, on_warning)
+        return num, num
     if warning:
         on_warning(warning)
         await _check_logins(session, [group.gid for group in request.join.groups], timeout)
     return before or num - 1, num
+
+
+async def _check_neighbours(session: Session, merge: pb.MergeShard, timeout: float) -> None:
+    """Controllers before 0.12 ignore the second shard of a merge, so check it here too. Raises AdminRefused."""
+    if not merge.right:
+        return
+    try:
+        planner.check_neighbours(await session.controller.query(None, timeout), merge.shard, merge.right)
+    except AdminRejection as rejected:
+        raise AdminRefused(rejected.kind, str(rejected)) from None
+
+
+async def _accept_repetition(
+    session: Session, request: pb.AdminRequest, timeout: float, on_warning: Callable[[str], None]
+) -> int:
+    """Report that the map stays as it is, and return its number."""
+    if request.HasField("move"):  # The balancer may have put the shard there, and could take it away again.
+        pin = pb.Pin(shard=request.move.shard, pinned=True)
+        await session.controller.admin(pb.AdminRequest(pin=pin), timeout)
+    still_needed = await describe_still_needed(session, request.leave.gids, timeout)
+    on_warning(still_needed or "the map has this change already")
+    return (await session.controller.query_groups(timeout)).num
+
+
+async def _explain_repetition(
+    session: Session, request: pb.AdminRequest, rejection: AdminRefused, timeout: float
+) -> Exception:
+    """The error for a change that is made already. It must not suggest that a running move has finished."""
+    if still_needed := await describe_still_needed(session, request.leave.gids, timeout):
+        return Failed(still_needed, kind=rejection.kind)
+    text = f"{rejection}. The map has this change already: with --wait, that is no error"
+    if request.HasField("move"):
+        move, overview = request.move, await session.overview(timeout, with_sizes=False)
+        if is_unfinished(overview, lambda shard: shard.id == move.shard):
+            text = (
+                f"shard {move.shard} is already assigned to group {move.gid}, which does not serve it yet: add "
+                "--wait to wait for that"
+            )
+    return AdminRefused(rejection.kind, text, rejection.num)
 
 
 async def _check_logins(session: Session, gids: Collection[int], timeout: float) -> None:
@@ -56,6 +107,8 @@ def is_unfinished(overview: Overview, concerns: Callable[[Shard], bool]) -> bool
 
 async def describe_still_needed(session: Session, gids: Collection[int], timeout: float) -> str:
     """Return a warning if these groups have left but are still needed, or else ""."""
+    if not gids:
+        return ""
     overview = await session.overview(timeout, with_sizes=False)
     known = {gid for gid, _ in await session.controller.incarnations(timeout)}
     if not set(gids) <= known - overview.config.groups.keys():

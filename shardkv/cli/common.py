@@ -268,6 +268,13 @@ def output_option_with(fields: str = "") -> Callable[[Callable[..., Any]], Calla
     )
 
 
+def if_exists_option(noun: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return the option `--if-exists` for a command that removes a `noun`."""
+    return click.option(
+        "--if-exists", is_flag=True, help=f"Succeed if there is no such {noun}, so that a script can run again."
+    )
+
+
 # The option `-o` without a list of keys, for commands that run until they are stopped.
 output_option = output_option_with()
 timeout_option = click.option(

@@ -36,6 +36,12 @@ def _describe(move: Move) -> str:
     return f"{shard} moves from group {move.source.gid} to group {move.target.gid}"
 
 
+def merges_json(changes: Sequence[Change]) -> list[dict[str, int]]:
+    """Return the JSON field `merges`. The shard `right` no longer exists."""
+    merges = [change.merge for change in changes if change.merge is not None]
+    return [{"shard": merge.shard, "right": merge.right} for merge in merges]
+
+
 def changes_json(changes: Sequence[Change]) -> dict[str, object]:
     """Return the JSON fields `splits` and `moves`. Group 0 means no group; an empty key is an open end."""
     return {

@@ -5,17 +5,21 @@ Both `admin rebuild-map` and `admin leave --data-is-lost` work in these two step
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
 from shardkv.cli.options import find_login
-from shardkv.cli.output import json_bytes, print_json, print_line
+from shardkv.cli.output import defer_json, json_bytes, print_line
 from shardkv.cli.session import with_session
+from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.security.auth import Credentials
 from shardkv.wire.util.key_text import range_arguments
+
+SETTLING_POLL_SECONDS = 0.5  # The interval of previews while the groups adopt a map that was just written.
 
 
 def put_back_command(start: bytes, end: bytes) -> str:
@@ -39,26 +43,36 @@ def preview_or_rebuild(
     """
 
     async def run(session: Session) -> dict[str, Any]:
-        preview = await session.controller.rebuild(group_addresses, data_is_lost, "", timeout, lost)
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        while True:
+            preview = await session.controller.rebuild(group_addresses, data_is_lost, "", timeout, lost)
+            if not yes or not preview.get("is_settling") or clock() >= deadline:
+                break
+            await asyncio.sleep(SETTLING_POLL_SECONDS)
         if yes and "plan" in preview:
             reply = await session.controller.rebuild(
                 group_addresses, data_is_lost, preview["plan"], timeout, lost
             )
             if "plan" in reply:
                 reply["refused"] = "the plan has changed meanwhile, so it is not written: repeat the command"
+                reply["kind"] = RejectionCode.OUTDATED
             return reply
         return preview
 
     reply = with_session(controllers, run, login)
+    if yes and reply.get("is_intact"):
+        report_unchanged(output, reply["refused"])
+        return None
     lost_spans = [(bytes.fromhex(start), bytes.fromhex(end)) for start, end in reply.get("lost", ())]
     lost_ranges = KeyRanges.of(lost_spans).spans
     if output == "json":
-        print_json(_reply_json(reply, lost_ranges))
+        defer_json(_reply_json(reply, lost_ranges))
     else:
         for line in reply["lines"]:
             print_line(line)
     if "refused" in reply:
-        raise Failed(reply["refused"])
+        raise Failed(reply["refused"], kind=reply.get("kind", ""))
     if output == "json":
         return None
     if "done" not in reply:
@@ -75,9 +89,18 @@ def preview_or_rebuild(
     return reply.get("done")
 
 
+def report_unchanged(output: str, reason: str) -> None:
+    """Report the success of a command whose work was done already."""
+    if output == "json":
+        defer_json(_reply_json({"lines": [reason]}, ()))
+    else:
+        print_line(reason)
+
+
 def _reply_json(reply: dict[str, Any], lost_ranges: Sequence[tuple[bytes, bytes]]) -> dict[str, object]:
     return {
         "ok": "refused" not in reply,
+        "changed": "done" in reply,
         "found": reply["lines"],
         "configuration": reply.get("done"),
         "refused": reply.get("refused", ""),

@@ -43,7 +43,7 @@ async def test_a_repeated_move_waits_until_the_shard_has_arrived(world):
     assert (await console.type("admin", *move)).exit_code == 0
     assert_refused(await console.type("admin", *move), 1, "does not serve it yet: add --wait")
     await assert_waits_for_the_network(world, *move)
-    assert_refused(await console.type("admin", *move, "--wait"), 1, "is already on group 2")
+    assert_refused(await console.type("admin", *move), 1, "is already on group 2")
 
 
 @pytest.mark.parametrize("options", [(), ("--if-new",)])
@@ -56,7 +56,7 @@ def test_a_repeated_join_waits_until_its_shards_have_arrived(options):
         for other in join, ("join", "2", "elsewhere:1", "--wait"), (*join, "3", "elsewhere:1", "--wait"):
             assert_refused(await console.type("admin", *other), 1, "group 2 has already joined")
         await assert_waits_for_the_network(world, *join, *options)
-        assert_refused(await console.type("admin", *join, "--wait"), 1, "group 2 has already joined")
+        assert_refused(await console.type("admin", *join), 1, "group 2 has already joined")
 
     scenario()
 

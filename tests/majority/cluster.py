@@ -27,9 +27,9 @@ OUTAGE_TIMEOUT_SECONDS = 1  # Without controllers, a command waits for its whole
 
 
 class CommandFailed(Exception):
-    def __init__(self, status: int, message: str) -> None:
+    def __init__(self, status: int, message: str, stdout: str = "") -> None:
         super().__init__(message)
-        self.status = status
+        self.status, self.stdout = status, stdout
 
 
 class ErrorReply(Exception):
@@ -106,7 +106,7 @@ class Cluster:
         arguments = shlex.split(f"{self.expand(line)} {self.option}")
         result = CliRunner().invoke(main, arguments, catch_exceptions=False)
         if result.exit_code:
-            raise CommandFailed(result.exit_code, " ".join(result.output.split()))
+            raise CommandFailed(result.exit_code, " ".join(result.output.split()), result.stdout)
         return result.stdout
 
     def expand(self, line: str) -> str:

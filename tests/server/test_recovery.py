@@ -376,7 +376,7 @@ def test_a_loss_waits_for_a_departed_group_only_if_that_may_have_the_keys(has_fi
 
 @simulated
 async def test_a_range_begins_empty_only_with_consent(site):
-    assert "nothing to rebuild" in await site.admin("rebuild-map --data-is-lost --yes", status=1)
+    assert "nothing to rebuild" in await site.admin("rebuild-map --data-is-lost --yes")
     survivor = Survivor(site.world, 2)
     await site.change("move 1 2")
     await site.recover(survivor)

@@ -10,8 +10,9 @@ import click
 from click.core import ParameterSource
 
 from shardkv.admin.errors import INTERRUPTED, UNREACHABLE, Failed, convert_errors
-from shardkv.admin.map_changes import describe_still_needed, is_unfinished, submit_change
+from shardkv.admin.map_changes import submit_change
 from shardkv.admin.map_wait import MapWait, WaitOutcome, awaited_shards
+from shardkv.admin.repetition import are_declared_lost
 from shardkv.admin.session import Session
 from shardkv.admin.spread import spread_shards
 from shardkv.cli.common import (
@@ -24,22 +25,19 @@ from shardkv.cli.common import (
 )
 from shardkv.cli.departed_groups import print_departed
 from shardkv.cli.keys import escaped_option, key_bytes
-from shardkv.cli.map_changes import changes_json, print_changes
+from shardkv.cli.map_changes import changes_json, merges_json, print_changes
 from shardkv.cli.options import controllers_option, find_local_cluster
 from shardkv.cli.output import (
-    print_json,
+    defer_json,
     print_line,
     warn,
 )
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
-from shardkv.observe.collecting.overview import (
-    Overview,
-)
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Shard
+from shardkv.shardctrler.shard_map import Group, Shard
 from shardkv.wire.util.address import split_addresses
 from shardkv.wire.util.text import plural
 
@@ -47,7 +45,7 @@ wait_option = click.option(
     "--wait",
     is_flag=True,
     help="Wait until every shard serves, except for those that begin to move later, and for unrelated ones "
-    "that a fault holds up.",
+    "that a fault holds up. The command also succeeds if the map has its change already.",
 )
 wait_timeout_option = click.option(
     "--wait-timeout",
@@ -55,7 +53,11 @@ wait_timeout_option = click.option(
     default=600.0,
     help="Timeout of --wait in seconds. By default, --wait gives up only after 600 s without progress.",
 )
-
+if_needed_option = click.option(
+    "--if-needed",
+    is_flag=True,
+    help="Succeed if the map has this change already, so that a script can run again. --wait implies this.",
+)
 force_option = click.option(
     "--force", is_flag=True, help="Change the shard even if it is moving to an unreachable group."
 )
@@ -70,11 +72,15 @@ def _change_map(
     wait_timeout: float,
     leaving: Collection[int] = (),
     concerns: Callable[[Shard], bool] | None = lambda shard: False,
+    if_needed: bool = False,
+    has_changed: bool = False,
 ) -> None:
     """Send a change of the map and print what it caused. With `wait`, then wait until every shard is served.
 
-    If `request` is None, nothing is changed, and the command only waits. The wait includes the snapshots and
-    backups that read from the groups in `leaving`.
+    With `wait` or `if_needed`, a change that is made already is no error, and is waited for like a new one.
+
+    If `request` is None, nothing is changed, and the command only waits. `has_changed` says that it has made
+    its change in another way. The wait includes the snapshots and backups that read from the `leaving` groups.
 
     A fault fails the wait only if it holds up a shard of the command: one that it has changed, one that a
     leaving group still has, or one that `concerns` selects. If `concerns` is None, every shard counts.
@@ -85,22 +91,26 @@ def _change_map(
     operation = request.WhichOneof("op") if request is not None else None
 
     async def run(session: Session) -> None:
-        before, num = await submit_change(session, request, leaving, timeout, _print_warning)
+        before, num = await submit_change(
+            session, request, leaving, timeout, _print_warning, may_repeat=wait or if_needed
+        )
         made.append(num)
         if operation in ("join", "rebalance"):
             num = await _spread(session, num, timeout, wait_timeout if wait else None, output)
         changed = await session.changes_between(before, num, timeout)
-        if output != "json":
+        if output == "json":
+            defer_json({"ok": True, "num": num, "changed": has_changed or num != before})
+            defer_json(changes_json(changed) | {"merges": merges_json(changed)})
+        else:
             print_changes(changed)
         outcome = WaitOutcome()
         if wait:
             map_wait = MapWait(session, awaited_shards(changed, concerns), timeout, wait_timeout, is_limited)
             outcome = await _wait_with_progress(map_wait, leaving, output)
-        if output == "json":
-            waited = _wait_json(outcome, leaving) if wait else {}
-            print_json({"ok": not outcome.failure, "num": num, **waited, **changes_json(changed)})
-        else:
+        if output != "json":
             click.echo(_describe_result(num, outcome))
+        elif wait:
+            defer_json(_wait_json(outcome, leaving))
         if outcome.skipped:
             others = plural(outcome.skipped, "unrelated shard")
             warn(f"shardkv: a fault holds up {others}; `shardkv admin status` shows why")
@@ -169,7 +179,8 @@ def _describe_result(num: int, outcome: WaitOutcome) -> str:
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the options that all commands that change the map take."""
     json_option = output_option_with(
-        "moves, num, ok, splits (num: the new configuration; with --wait also served, and for leave also left)"
+        "changed, merges, moves, num, ok, splits (num: the resulting configuration; with --wait also served, "
+        "and for leave also left)"
     )
     for option in (controllers_option, timeout_option, json_option, wait_option, wait_timeout_option):
         command = option(command)
@@ -179,7 +190,10 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.command()
 @click.argument("groups", nargs=-1, required=True, metavar="GID ADDR,ADDR,… [GID ADDR,…]…")
 @click.option(
-    "--if-new", is_flag=True, help="Skip groups that have joined already, so that a script can run again."
+    "--if-new",
+    is_flag=True,
+    help="Skip groups that have joined already, so that a script can run again. "
+    "Warn if such a group has other addresses.",
 )
 @_change_options
 @handle_errors
@@ -194,7 +208,7 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
     shards that it should get stay where they are.
 
     An empty shard is split in the middle of its range. If a split fails or is interrupted, run `shardkv admin
-    rebalance`. If you repeat the command with --wait while the shards are still moving, it waits for them.
+    rebalance`.
 
     \b
     Example:
@@ -205,8 +219,8 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
             "give each group its number and its addresses, as in `shardkv admin join 3 10.0.0.7:7400`"
         )
     request = pb.AdminRequest(join=pb.Join())
-    named: dict[int, set[str]] = {}  # The addresses of each group on the command line.
-    joined: Collection[int] = ()
+    named: set[int] = set()
+    joined: Mapping[int, Group] = {}
     if if_new:
         config = with_session(
             options["controllers"], lambda session: session.controller.query(None, options["timeout"])
@@ -219,24 +233,22 @@ def join(groups: tuple[str, ...], if_new: bool, **options: Any) -> None:
             )
         with convert_errors(ValueError, click.UsageError, f"group {gid}: "):
             parsed = split_addresses(addresses)
-        named[int(gid)] = set(parsed)
+        named.add(int(gid))
         if int(gid) not in joined:
             request.join.groups.add(gid=int(gid), addresses=parsed)
+        else:
+            _warn_of_other_addresses(joined[int(gid)], parsed)
     _start_departed(request.join, options["controllers"])
+    remaining = request if request.join.groups else None
+    _change_map(remaining, **options, concerns=lambda shard: shard.gid in named, if_needed=if_new)
 
-    def concerns(shard: Shard) -> bool:
-        return shard.gid in named
 
-    try:
-        _change_map(request if request.join.groups else None, **options, concerns=concerns)
-    except AdminRefused as error:
-        if error.kind != RejectionCode.DUPLICATE_GROUP or not options["wait"]:
-            raise
-        overview = _fetch_overview(options)
-        in_map = {gid: set(group.addresses) for gid, group in overview.config.groups.items() if gid in named}
-        if in_map != named or not is_unfinished(overview, concerns):
-            raise
-        _change_map(None, **options, concerns=concerns)
+def _warn_of_other_addresses(group: Group, given: Collection[str]) -> None:
+    if set(given) != set(group.addresses):
+        _print_warning(
+            f"group {group.gid} has already joined with the addresses {','.join(group.addresses)}, so "
+            f"{','.join(given)} is ignored: `shardkv admin member replace` changes a group's replicas"
+        )
 
 
 def _start_departed(join: pb.Join, controllers: str | None) -> None:
@@ -250,12 +262,6 @@ def _start_departed(join: pb.Join, controllers: str | None) -> None:
         if group.gid in cluster.left and set(group.addresses) & set(cluster.addresses("group", group.gid)):
             warn(f"starting the processes of group {group.gid}, which were stopped after it had left")
             wait_listening(cluster.start_left(group.gid))
-
-
-def _fetch_overview(options: Mapping[str, Any]) -> Overview:
-    return with_session(
-        options["controllers"], lambda session: session.overview(options["timeout"], with_sizes=False)
-    )
 
 
 @click.command()
@@ -277,6 +283,7 @@ def _fetch_overview(options: Mapping[str, Any]) -> Overview:
     ),
 )
 @click.option("--yes", is_flag=True, help="Confirm --data-is-lost.")
+@if_needed_option
 @_change_options
 @handle_errors
 def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **options: Any) -> None:
@@ -297,64 +304,46 @@ def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **o
       shardkv admin leave 2 --wait
     """
     if data_is_lost:
-        from shardkv.cli.map_rebuild import preview_or_rebuild
-
-        num = preview_or_rebuild(options["controllers"], yes, options["timeout"], options["output"], lost=gids)
-        if num is not None:
-            print_line(f"configuration {num} goes on without these groups")
-        if num is not None and options["wait"]:
-            _change_map(None, **options, concerns=None)
-        return
-    if yes:
+        _leave_without_data(gids, yes, options)
+    elif yes:
         raise click.UsageError("--yes is only for --data-is-lost")
-    try:
+    else:
         _change_map(pb.AdminRequest(leave=pb.Leave(gids=gids, force=force)), **options, leaving=gids)
-    except AdminRefused as error:
-        warning = _still_needed(gids, options) if error.kind == RejectionCode.UNKNOWN_GROUP else ""
-        if not warning:
-            raise
-        if not options["wait"]:
-            raise Failed(warning, kind=error.kind) from None
-        print_line(warning, err=True)
-        _change_map(None, **options, leaving=gids)
 
 
-def _still_needed(gids: Collection[int], options: Mapping[str, Any]) -> str:
-    return with_session(
-        options["controllers"], lambda session: describe_still_needed(session, gids, options["timeout"])
+def _leave_without_data(gids: tuple[int, ...], yes: bool, options: Mapping[str, Any]) -> None:
+    from shardkv.cli.map_rebuild import preview_or_rebuild, report_unchanged
+
+    controllers, timeout, output = options["controllers"], options["timeout"], options["output"]
+    may_repeat = options["wait"] or options["if_needed"]
+    is_repeated = may_repeat and with_session(
+        controllers, partial(are_declared_lost, gids=gids, timeout=timeout)
     )
+    if is_repeated:
+        report_unchanged(output, "the data of these groups is declared lost already")
+    elif (num := preview_or_rebuild(controllers, yes, timeout, output, lost=gids)) is not None:
+        print_line(f"configuration {num} goes on without these groups")
+    if yes and options["wait"]:
+        _change_map(None, **options, concerns=None, has_changed=not is_repeated)
 
 
 @click.command()
 @click.argument("shard", type=Number(0))
 @click.argument("gid", type=Number(0))
+@if_needed_option
 @_change_options
 @handle_errors
 def move(shard: int, gid: int, **options: Any) -> None:
     """Move a shard to a group, and pin it there.
 
-    If you repeat the command with --wait while the shard is still moving, it waits for that move.
+    With --wait or --if-needed, a shard that is assigned to the group already is only pinned.
 
     \b
     Example:
       shardkv admin move 3 2 --wait
     """
-
-    def concerns(each: Shard) -> bool:
-        return each.id == shard
-
-    try:
-        _change_map(pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid)), **options)
-    except AdminRefused as error:
-        if error.kind != RejectionCode.ALREADY_THERE or not is_unfinished(_fetch_overview(options), concerns):
-            raise
-        if not options["wait"]:
-            error.args = (
-                f"shard {shard} is already assigned to group {gid}, which does not serve it yet: add --wait to "
-                "wait for that",
-            )
-            raise
-        _change_map(None, **options, concerns=concerns)
+    request = pb.AdminRequest(move=pb.MoveShard(shard=shard, gid=gid))
+    _change_map(request, **options, concerns=lambda each: each.id == shard)
 
 
 @click.command()
@@ -362,6 +351,7 @@ def move(shard: int, gid: int, **options: Any) -> None:
 @click.argument("key")
 @escaped_option
 @force_option
+@if_needed_option
 @_change_options
 @handle_errors
 def split(shard: int, key: str, force: bool, **options: Any) -> None:
@@ -373,7 +363,7 @@ def split(shard: int, key: str, force: bool, **options: Any) -> None:
     """
     request = pb.AdminRequest(split=pb.SplitShard(shard=shard, key=key_bytes(key), force=force))
     try:
-        _change_map(request, **options)
+        _change_map(request, **options, concerns=lambda each: request.split.key in (each.start, each.end))
     except AdminRefused as error:
         if error.kind == RejectionCode.KEY_OUTSIDE_SHARD:  # The controller's message shortens long keys.
             error.args = (f"{error}. `shardkv admin query --escaped` shows the exact boundaries",)
@@ -382,17 +372,24 @@ def split(shard: int, key: str, force: bool, **options: Any) -> None:
 
 @click.command()
 @click.argument("shard", type=Number(0))
+@click.argument("right", type=Number(), required=False)
 @force_option
+@if_needed_option
 @_change_options
 @handle_errors
-def merge(shard: int, force: bool, **options: Any) -> None:
+def merge(shard: int, right: int | None, force: bool, **options: Any) -> None:
     """Merge a shard with its right neighbour, and pin it. Both must belong to the same group.
+
+    In a script, name that neighbour as RIGHT. Without it, a repeated command merges the next neighbour too.
 
     \b
     Example:
-      shardkv admin merge 3 --wait
+      shardkv admin merge 3 4 --wait
     """
-    _change_map(pb.AdminRequest(merge=pb.MergeShard(shard=shard, force=force)), **options)
+    if options["if_needed"] and right is None:
+        raise click.UsageError("--if-needed requires both shards, as in `shardkv admin merge 3 4 --if-needed`")
+    request = pb.AdminRequest(merge=pb.MergeShard(shard=shard, right=right, force=force))
+    _change_map(request, **options, concerns=lambda each: each.id == shard)
 
 
 @click.command()

@@ -18,6 +18,7 @@ from shardkv.cli.common import (
     MAX_NUMBER,
     NonEmptyPath,
     handle_errors,
+    if_exists_option,
     output_option_with,
     report_outcome,
     timeout_option,
@@ -204,6 +205,7 @@ DELETE_ALL = "`shardkv delete-range '' ''` deletes all keys"
 @click.argument("key", required=False)
 @click.option("--prefix", help="Delete all keys with this prefix instead, and print their number.")
 @if_version_option
+@if_exists_option("key")
 @escaped_option
 @controllers_option
 @timeout_option
@@ -213,6 +215,7 @@ def delete(
     key: str | None,
     prefix: str | None,
     if_version: int | None,
+    if_exists: bool,
     controllers: str | None,
     timeout: float,
     output: str,
@@ -231,6 +234,8 @@ def delete(
     if if_version is not None:
         if key is None:
             raise click.UsageError("--if-version needs KEY, and cannot be combined with --prefix")
+        if if_exists:
+            raise click.UsageError("give either --if-version or --if-exists")
         with open_clerk(controllers, timeout) as clerk:
             done = clerk.delete_if(key_bytes(key), if_version)
         reason = f"{key}: not deleted: the key is absent, or does not have version {if_version}"
@@ -251,7 +256,8 @@ def delete(
         if not existed:
             warn_about_escapes(key)
             warn_about_wildcard(clerk, key, DELETE_ALL)
-    report_outcome(output, existed, f"{key}: no such key", ok=existed, existed=existed)
+    succeeded = existed or if_exists
+    report_outcome(output, succeeded, f"{key}: no such key", ok=succeeded, existed=existed)
 
 
 @click.command()

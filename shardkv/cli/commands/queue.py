@@ -9,7 +9,7 @@ import click
 
 from shardkv.admin.errors import Failed
 from shardkv.cli.clerk import open_clerk
-from shardkv.cli.common import handle_errors, output_option_with, timeout_option
+from shardkv.cli.common import handle_errors, if_exists_option, output_option_with, timeout_option
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import (
@@ -43,6 +43,7 @@ ALL_JOBS = "all"
     help=f"Delete this buried job. Repeat the option for several, or give `{ALL_JOBS}`.",
 )
 @click.option("--yes", is_flag=True, help="Confirm --discard. Without it, the command only counts the jobs.")
+@if_exists_option("buried job")
 @escaped_option
 @controllers_option
 @timeout_option
@@ -57,6 +58,7 @@ def queue(
     put_back_ids: tuple[str, ...],
     discard_ids: tuple[str, ...],
     yes: bool,
+    if_exists: bool,
     controllers: str | None,
     timeout: float,
     output: str,
@@ -79,17 +81,19 @@ def queue(
         raise click.UsageError("--discard cannot be combined with --buried or --put-back")
     if yes and not discard_ids:
         raise click.UsageError("--yes is only for --discard")
+    if if_exists and not (put_back_ids or discard_ids):
+        raise click.UsageError("--if-exists is only for --put-back and --discard")
     queue_name = key_bytes(name)
     with open_clerk(controllers, timeout) as clerk:
         work_queue = clerk.queue(queue_name)
         if buried:
             _list_buried(work_queue, output)
         elif put_back_ids:
-            jobs = _select(work_queue, name, set(put_back_ids), action="put back")
+            jobs = _select(work_queue, name, set(put_back_ids), if_exists, action="put back")
             moved = sum(work_queue.put_back(job) for job in jobs)
             print_result(output, {"put_back": moved}, f"{plural(moved, 'job')} put back")
         elif discard_ids:
-            jobs = _select(work_queue, name, set(discard_ids), action="discarded")
+            jobs = _select(work_queue, name, set(discard_ids), if_exists, action="discarded")
             _discard(work_queue, jobs, yes, output)
         else:
             _show_stats(work_queue, output)
@@ -121,13 +125,15 @@ def _discard(work_queue: Queue[bytes], jobs: Iterable[BuriedJob[bytes]], yes: bo
     print_result(output, {"discarded": count, "dry_run": not yes}, line)
 
 
-def _select(work_queue: Queue[bytes], name: str, ids: set[str], action: str) -> Iterable[BuriedJob[bytes]]:
-    """Return the buried jobs that `ids` names. Raises Failed if one of them is not buried."""
+def _select(
+    work_queue: Queue[bytes], name: str, ids: set[str], if_exists: bool, action: str
+) -> Iterable[BuriedJob[bytes]]:
+    """Return the buried jobs that `ids` names. Raises Failed for any other id, unless `if_exists`."""
     if ALL_JOBS in ids:
         return _each_buried_once(work_queue)
     jobs = [job for job in work_queue.buried() if job.id in ids]
     unknown = ids - {job.id for job in jobs}
-    if unknown:
+    if unknown and not if_exists:
         raise Failed(
             f"the queue {format_key(key_bytes(name))} has no buried job {min(unknown)!r}, so nothing was "
             f"{action}: --buried lists the ids"

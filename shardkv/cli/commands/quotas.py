@@ -5,7 +5,13 @@ from __future__ import annotations
 import click
 
 from shardkv.admin.session import Session
-from shardkv.cli.common import PrintableText, handle_errors, output_option_with, timeout_option
+from shardkv.cli.common import (
+    PrintableText,
+    handle_errors,
+    if_exists_option,
+    output_option_with,
+    timeout_option,
+)
 from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import print_fields, print_json, print_line, print_result, print_table
@@ -13,6 +19,8 @@ from shardkv.cli.session import warn_of_unconfirmed, with_session
 from shardkv.observe.diagnosing.throttling import describe_throttling, throttled_users
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.quotas import MAX_CONNECTIONS, MAX_RATE
+from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.status import Throttling
 from shardkv.wire.util.document import Json
 
@@ -40,14 +48,14 @@ def _quota_for(name: str | None, prefix: str | None) -> pb.Quota:
 
 
 def _send_request(
-    request: pb.AdminRequest, controllers: str | None, timeout: float, output: str, text: str
+    request: pb.AdminRequest, controllers: str | None, timeout: float, output: str, text: str, **fields: object
 ) -> None:
     async def send(session: Session) -> None:
         await session.controller.admin(request, timeout)
         warn_of_unconfirmed(session)
 
     with_session(controllers, send)
-    print_result(output, {"ok": True}, text)
+    print_result(output, {"ok": True, **fields}, text)
 
 
 @quota.command("set")
@@ -101,11 +109,14 @@ def set_quota(
 @user_option
 @prefix_option
 @escaped_option
+@if_exists_option("quota")
 @controllers_option
 @timeout_option
-@output_option_with("ok")
+@output_option_with("ok (with --if-exists also changed)")
 @handle_errors
-def remove(name: str | None, prefix: str | None, controllers: str | None, timeout: float, output: str) -> None:
+def remove(
+    name: str | None, prefix: str | None, if_exists: bool, controllers: str | None, timeout: float, output: str
+) -> None:
     """Remove the quota of a user or a prefix.
 
     \b
@@ -113,7 +124,13 @@ def remove(name: str | None, prefix: str | None, controllers: str | None, timeou
       shardkv admin quota remove --for-user app
     """
     request = pb.AdminRequest(remove_quota=_quota_for(name, prefix))
-    _send_request(request, controllers, timeout, output, "the quota is removed")
+    fields = {"changed": True} if if_exists else {}
+    try:
+        _send_request(request, controllers, timeout, output, "the quota is removed", **fields)
+    except AdminRefused as error:
+        if not if_exists or error.kind != RejectionCode.UNKNOWN_QUOTA:
+            raise
+        print_result(output, {"ok": True, "changed": False}, error)
 
 
 @quota.command("list")

@@ -40,8 +40,8 @@ def _login() -> Login | Operator | NodeLogin | None:
 @controllers_option
 @timeout_option
 @output_option_with(
-    "configuration, found, lost, ok, refused (configuration is null if nothing was written; lost: a list "
-    "of command, end, start)"
+    "changed, configuration, found, lost, ok, refused (configuration is null if nothing was written; lost: "
+    "a list of command, end, start)"
 )
 @handle_errors
 def rebuild_map(
@@ -61,6 +61,8 @@ def rebuild_map(
     Also run this after `shardkv recover` of a controller, and when `shardkv status` reports keys that are lost
     or that two groups serve. Keys on which the groups disagree go to the group with their newest copy. That
     raises feature levels, which rules out a rollback to 0.11.
+
+    With --yes, the command also succeeds if every group that may have keys confirms that the map is right.
 
     \b
     Examples:

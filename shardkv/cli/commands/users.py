@@ -7,13 +7,22 @@ import click
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
-from shardkv.cli.common import PrintableText, handle_errors, output_option_with, timeout_option
+from shardkv.cli.common import (
+    PrintableText,
+    handle_errors,
+    if_exists_option,
+    output_option_with,
+    timeout_option,
+)
 from shardkv.cli.keys import escaped_option, is_escaped, key_bytes
 from shardkv.cli.options import controllers_option, encryption_login
-from shardkv.cli.output import print_fields, print_json, print_result, print_table
+from shardkv.cli.output import print_fields, print_json, print_result, print_table, warn
 from shardkv.cli.session import warn_of_unconfirmed, with_session
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Role
+from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.rejections import RejectionCode
+from shardkv.wire.util.key_text import escape_key
 
 role_choice = click.Choice([role.value for role in Role])
 prefix_option = click.option(
@@ -60,15 +69,22 @@ def _report_success(output: str, text: str, **fields: object) -> None:
     is_flag=True,
     help="Create no token: the user logs in with a certificate of that name.",
 )
+@click.option(
+    "--if-new",
+    is_flag=True,
+    help="Succeed if the user exists, so that a script can run again. Such a user stays as it is, and no token "
+    "is printed. Warn if its settings differ.",
+)
 @controllers_option
 @timeout_option
-@output_option_with("ok, token (shown only here)")
+@output_option_with("ok, token (shown only here; with --if-new also changed)")
 @handle_errors
 def add(
     name: str,
     role: str,
     prefixes: tuple[str, ...],
     certificate_only: bool,
+    if_new: bool,
     controllers: str | None,
     timeout: float,
     output: str,
@@ -82,8 +98,47 @@ def add(
     token = "" if certificate_only else new_token()
     change = pb.SetUser(name=name, create=True, role=role, prefixes=map(key_bytes, prefixes))
     change.verifier = verifier_of(token, encryption_login()) if token else b""
-    _send_request(pb.AdminRequest(set_user=change), controllers, timeout)
-    _report_success(output, token or f"{name} logs in by certificate", **({"token": token} if token else {}))
+    try:
+        _send_request(pb.AdminRequest(set_user=change), controllers, timeout)
+    except AdminRefused as error:
+        if not if_new or error.kind != RejectionCode.USER_EXISTS:
+            raise
+        _report_existing(change, controllers, timeout, output)
+        return
+    fields = {"changed": True} if if_new else {}
+    if token:
+        _report_token(output, name, token, **fields)
+    else:
+        _report_success(output, f"{name} logs in by certificate", **fields)
+
+
+def _report_existing(wanted: pb.SetUser, controllers: str | None, timeout: float, output: str) -> None:
+    """The text goes to stderr, because a script would take anything on stdout for the token."""
+    accounts = with_session(controllers, lambda session: session.controller.users(timeout))
+    account = next((each for each in accounts["users"] if each["name"] == wanted.name), None)
+    if account is None:
+        raise Failed(f"user {wanted.name} was deleted meanwhile: repeat the command", kind="Outdated")
+    warn(f"shardkv: user {wanted.name} exists already, and gets no new token")
+    prefixes = set(account.get("escaped_prefixes", account["prefixes"]))
+    if account["role"] != wanted.role or prefixes != set(map(escape_key, wanted.prefixes)):
+        warn("shardkv: it keeps another role or other prefixes: `shardkv admin user set` changes them")
+    if account["token"] and not wanted.verifier:
+        warn("shardkv: it keeps its token, despite --certificate-only")
+    elif wanted.verifier and not account["token"]:
+        warn("shardkv: it has no token: `shardkv admin user token` creates one")
+    if output == "json":
+        print_json({"ok": True, "changed": False})
+
+
+def _report_token(output: str, name: str, token: str, **fields: object) -> None:
+    try:
+        _report_success(output, token, token=token, **fields)
+    except OSError:
+        warn(
+            f"shardkv: the new token of user {name} could not be printed, and no older one works: create "
+            "another with `shardkv admin user token`"
+        )
+        raise
 
 
 @user.command("set")
@@ -141,16 +196,17 @@ def token(name: str, controllers: str | None, timeout: float, output: str) -> No
     fresh = new_token()
     change = pb.SetUser(name=name, verifier=verifier_of(fresh, encryption_login()))
     _send_request(pb.AdminRequest(set_user=change), controllers, timeout)
-    _report_success(output, fresh, token=fresh)
+    _report_token(output, name, fresh)
 
 
 @user.command()
 @click.argument("name", type=PrintableText())
+@if_exists_option("user")
 @controllers_option
 @timeout_option
-@output_option_with("ok")
+@output_option_with("ok (with --if-exists also changed)")
 @handle_errors
-def remove(name: str, controllers: str | None, timeout: float, output: str) -> None:
+def remove(name: str, if_exists: bool, controllers: str | None, timeout: float, output: str) -> None:
     """Delete the user NAME.
 
     \b
@@ -158,8 +214,15 @@ def remove(name: str, controllers: str | None, timeout: float, output: str) -> N
       shardkv admin user remove app
     """
     request = pb.AdminRequest(remove_user=pb.RemoveUser(name=name))
-    _send_request(request, controllers, timeout, f"user {name} is deleted")
-    _report_success(output, f"user {name} deleted")
+    try:
+        _send_request(request, controllers, timeout, f"user {name} is deleted")
+    except AdminRefused as error:
+        if not if_exists or error.kind != RejectionCode.UNKNOWN_USER:
+            raise
+        _report_success(output, str(error), changed=False)
+        return
+    fields = {"changed": True} if if_exists else {}
+    _report_success(output, f"user {name} deleted", **fields)
 
 
 @user.command("list")

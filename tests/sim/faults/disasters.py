@@ -117,7 +117,7 @@ class Operator(Console):
         self.transcript.append(f"$ {shlex.join(words)}\n{done.output}")
         self.world.note(self.transcript[-1])
         if not done.exit_code:
-            self.counts[f"repairs by {words[1]}"] += 1
+            self.counts[f"repairs by {words[1]}"] += "nothing to rebuild" not in done.output
             return []
         if words[1] == "rebuild-map" and "--data-is-lost" in done.output and self._all_survivors_run():
             return [*NAMED.findall(done.output), "admin rebuild-map --data-is-lost"]
