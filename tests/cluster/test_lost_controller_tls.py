@@ -109,4 +109,5 @@ def test_an_admin_replaces_one_controller_and_rebuilds_the_map_from_the_group(si
     rejected = site.run("admin", "rebuild-map", "--yes")
     assert rejected.returncode == 1 and "PermissionDenied" in rejected.stderr, rejected
     site.until("admin", "rebuild-map", "--yes", who="node")
+    assert "nothing to rebuild" in site.until("admin", "rebuild-map", "--yes", who="node")
     assert site.until("get", "k", **ada) == "v"

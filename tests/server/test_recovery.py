@@ -326,8 +326,10 @@ async def test_a_silent_group_without_shards_stays_in_a_rebuilt_map(site):
     world.kill(world.of(2)[0])
     await site.recover(Survivor(world, CONTROLLER))
     await site.admin("rebuild-map --yes")
+    assert "group 2 may still have" in await site.admin("rebuild-map --yes", status=1)
     await world.start_all()
     await asyncio.sleep(2)
+    assert "nothing to rebuild" in await site.admin("rebuild-map --yes")
     await site.change("move 1 2")
     await site.assert_one_owner()
 
