@@ -96,14 +96,14 @@ BY_HAND = [
     Row("admin member promote 1 {newcomer}"),
     Row("admin member remove 1 {newcomer}"),
     Row("admin member replace 1 1 {newcomer}={newcomer_address}", before=start_newcomer),
-    Row("backup key backup.key", "BackupError"),
+    Row("backup key backup.key", "BackupError", ("--if-new",)),
     Row("backup create ./later"),
     Row("backup archive ./later --once"),
     Row("backup put-back ./earlier"),
     Row("delete-range '' ''"),
     Row("restore ./earlier", "BackupError"),
     Row("admin abort-restore"),
-    Row("backup delete ./earlier {backup}", "BackupError", before=find_earlier_backup),
+    Row("backup delete ./earlier {backup}", "BackupError", ("--if-exists",), find_earlier_backup),
     Row("delete-range '' ''"),
     Row("upgrade {first_release}", "BackupError", before=unpack_first_release),
     Row("admin leave 2 --data-is-lost --yes --wait", before=lose_second_group),
@@ -187,7 +187,7 @@ def run_twice(cluster, rows):
         for line, expected in repetitions.items():
             kind, document = attempt(cluster, line)
             assert kind == expected and not document.get("changed"), f"{line}: {document}"
-            if line.startswith("admin") and row.options and not kind:
+            if line.startswith(("admin", "backup")) and row.options and not kind:
                 assert document["ok"] and document["changed"] is False, line
 
 

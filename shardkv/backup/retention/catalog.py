@@ -77,15 +77,19 @@ async def find(store: Store, id: str) -> Manifest:
     return await _read_manifest(store, await _existing_manifest_name(store, id))
 
 
-async def _existing_manifest_name(store: Store, id: str) -> str:
-    """The name of a backup's manifest. Raises BackupError if there is none."""
+async def has_backup(store: Store, id: str) -> bool:
+    """Raises BackupError if the key is wrong, or `id` cannot be that of a backup."""
     await check_store_key(store, writing=False)
     if not id.replace("-", "").isalnum():
         raise BackupError(f"{id!r} is not the id of a backup: `shardkv backup list` shows the ids")
-    name = manifest_name(id)
-    if name not in await _manifest_names(store):
+    return manifest_name(id) in await _manifest_names(store)
+
+
+async def _existing_manifest_name(store: Store, id: str) -> str:
+    """The name of a backup's manifest. Raises BackupError if there is none."""
+    if not await has_backup(store, id):
         raise BackupError(f"{store.url}: there is no backup {id}")
-    return name
+    return manifest_name(id)
 
 
 async def _read_manifest(store: Store, name: str) -> Manifest:

@@ -23,7 +23,7 @@ from shardkv.cli.backup_options import (
 )
 from shardkv.cli.common import AmbiguousSeconds, Seconds, handle_errors, output_option_with
 from shardkv.cli.options import controllers_option, encryption_login, find_controllers, run_async
-from shardkv.cli.output import print_json, print_result, warn
+from shardkv.cli.output import print_json_update, print_result, warn
 from shardkv.cli.server_options import config_option
 from shardkv.cli.session import in_session, load_tls, with_session
 from shardkv.node.systemd import notify_ready
@@ -185,7 +185,7 @@ def _print_round(output: str, archived: list[RoundResult]) -> None:
             log_line(f"group {done.gid}: the archive misses entries after {done.gap_after}: make a new backup")
         if output == "json":  # Print one document for each group and round.
             fields = {"gid": done.gid, "entries": done.entries, "last": done.last}
-            print_json({"ok": True, **fields, "gap_after": done.gap_after or None})
+            print_json_update({"ok": True, **fields, "gap_after": done.gap_after or None})
         elif done.entries:
             log_line(
                 f"group {done.gid}: {plural(done.entries, 'entry', 'entries')}, up to {done.last}", err=False

@@ -26,7 +26,7 @@ from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime
 from shardkv.backup.retention import catalog
 from shardkv.backup.retention.incident_holds import Hold, active_holds
 from shardkv.backup.stores.clusters import cluster_labels
-from shardkv.backup.stores.encryption import make_key_file
+from shardkv.backup.stores.encryption import make_key_file, read_key_file
 from shardkv.backup.stores.store import Store
 from shardkv.cli.backup_options import (
     MEGABYTE,
@@ -37,7 +37,7 @@ from shardkv.cli.backup_options import (
     transfer_bar,
     url_argument,
 )
-from shardkv.cli.common import LazyGroup, NonEmptyPath, handle_errors, output_option_with
+from shardkv.cli.common import LazyGroup, NonEmptyPath, handle_errors, if_exists_option, output_option_with
 from shardkv.cli.key_ranges import parse_range
 from shardkv.cli.keys import escaped_option, is_escaped, warn_about_escapes
 from shardkv.cli.options import (
@@ -188,9 +188,10 @@ async def _report_progress(work: Backup) -> None:
 
 @backup.command()
 @click.argument("file", type=NonEmptyPath(path_type=Path, dir_okay=False))
-@output_option_with("key, ok")
+@click.option("--if-new", is_flag=True, help="Succeed if FILE has a key, so that a script can run again.")
+@output_option_with("changed, key, ok")
 @handle_errors
-def key(file: Path, output: str) -> None:
+def key(file: Path, if_new: bool, output: str) -> None:
     """Create an encryption key in FILE for --key-file. Keep a copy: without the key no backup can be read.
 
     \b
@@ -198,11 +199,12 @@ def key(file: Path, output: str) -> None:
       shardkv backup key backup.key
       shardkv backup create ./backups --key-file backup.key
     """
-    created = make_key_file(file)
+    is_kept = if_new and file.exists()
+    backup_key = read_key_file(file) if is_kept else make_key_file(file)
     print_result(
         output,
-        {"ok": True, "key": created.id},
-        f"{file} has key {created.id}. Keep a copy in a safe place: without the key no backup can be read",
+        {"ok": True, "changed": not is_kept, "key": backup_key.id},
+        f"{file} has key {backup_key.id}. Keep a copy in a safe place: without the key no backup can be read",
     )
 
 
@@ -386,9 +388,12 @@ def verify(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
 @url_argument
 @click.argument("id")
 @store_options
-@output_option_with("chunks, ok, postponed, segments")
+@if_exists_option("backup")
+@output_option_with("changed, chunks, ok, postponed, segments")
 @handle_errors
-def delete(url: str, id: str, endpoint: str, region: str, key_file: Path | None, output: str) -> None:
+def delete(
+    url: str, id: str, if_exists: bool, endpoint: str, region: str, key_file: Path | None, output: str
+) -> None:
     """Delete a backup. Chunks and archived logs that no other backup needs are deleted too.
 
     \b
@@ -396,10 +401,16 @@ def delete(url: str, id: str, endpoint: str, region: str, key_file: Path | None,
       shardkv backup delete ./backups 20260314T020000Z-5f3a9c
     """
     store = open_given_store(url, endpoint, region, key_file)
+    if if_exists and not run_async(partial(catalog.has_backup, store, id)):
+        document = {"ok": True, "changed": False, "chunks": 0, "segments": 0, "postponed": False}
+        print_result(output, document, f"there is no backup {id}")
+        return
     deleted = run_async(partial(catalog.delete, store, id))
     chunks, segments = deleted or (0, 0)
     if output == "json":
-        print_json({"ok": True, "chunks": chunks, "segments": segments, "postponed": deleted is None})
+        print_json(
+            {"ok": True, "changed": True, "chunks": chunks, "segments": segments, "postponed": deleted is None}
+        )
     elif deleted is None:
         print_line(
             f"backup {id} is deleted. Another backup is running, was interrupted less than a day ago, or has "

@@ -28,7 +28,7 @@ from shardkv.cli.common import (
 )
 from shardkv.cli.ignored_options import is_given
 from shardkv.cli.options import controllers_option, find_controllers, find_login, find_tls, run_async
-from shardkv.cli.output import console, print_json, print_line, print_table, warn
+from shardkv.cli.output import console, defer_json, print_line, print_table, warn
 from shardkv.cli.progress import ProgressLine
 from shardkv.cli.session import with_session
 from shardkv.cli.ttl_options import TTL_SECONDS
@@ -475,7 +475,7 @@ def _describe(shares: tuple[float, ...]) -> str:
 def _print_results(results: RunResults, name: str, clients: int, output: str, capacity: float | None) -> None:
     """Print the results. `capacity` is in operations per second, or None if it was not measured."""
     if output == "json":
-        print_json(results.as_json() | ({} if capacity is None else {"capacity_per_s": round(capacity, 1)}))
+        defer_json(results.as_json() | ({} if capacity is None else {"capacity_per_s": round(capacity, 1)}))
         return
     total = results.total()
     if capacity:

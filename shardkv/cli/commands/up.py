@@ -41,7 +41,7 @@ from shardkv.cli.options import (
     use_secret,
     use_tls,
 )
-from shardkv.cli.output import print_json, print_result, print_table, warn
+from shardkv.cli.output import defer_json, print_deferred_json, print_result, print_table, warn
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
 from shardkv.client import ShardClerk, ShardKVError
@@ -189,6 +189,7 @@ def up(data: Path, detach: bool, output: str, **plan_options: Any) -> None:
         else:
             if detach:
                 return _check_started(cluster, started)
+        print_deferred_json()
         # Release the directory's lock, so that another `up` can restart processes that exit.
         directory_lock.close()
         click.echo("Ctrl-C stops the cluster.", err=output == "json")
@@ -249,12 +250,12 @@ def _attach_to(cluster: Cluster) -> Lifecycle:
 
 
 def _check_started(cluster: Cluster, started: list[Process]) -> None:
-    """Exit with an error if a started process has ended, or if a replica has lost its data."""
+    """Raise Failed if a started process has ended, or if a replica has lost its data."""
     ended = wait_listening(started)
     for line in describe_exits(cluster, ended):
         warn(f"! {line}")
     if ended or lost_replicas(cluster):
-        sys.exit(REJECTED)
+        raise Failed("the cluster serves, but not all of its processes run: see `shardkv status`")
 
 
 def _print_started(cluster: Cluster, output: str, started: int, already_running: int) -> None:
@@ -290,7 +291,7 @@ def _wait_and_verify(
         lines = [f"the first put and get failed: {error}", *problems(overview), *ended]
         raise Failed("\n! ".join(lines)) from None
     if output == "json":
-        print_json(_cluster_json(cluster, overview, started, took_ms) | changes_json(changes))
+        defer_json(_cluster_json(cluster, overview, started, took_ms) | changes_json(changes))
     else:
         click.echo(f"first put and get: {SMOKE_TEST_VALUE.decode()!r} in {took_ms:.1f} ms")
         if cluster.directory.resolve() != Path(DEFAULT_DATA).resolve():
