@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
-from shardkv.wire.status import ReplicaStatus, Statuses, leader_among
+from shardkv.wire.calls import Rejection
+from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
 from shardkv.wire.util.tasks import cancel
 
 # A silent follower gets as long again as the other replicas have taken, and this much more.
@@ -42,6 +43,45 @@ async def gather_statuses(
         return replies()
     finally:
         cancel(*calls.values())
+
+
+async def gather_members(
+    addresses: Iterable[str], fetch: FetchStatus, rejections: dict[str, Rejection]
+) -> Statuses:
+    """Like `gather_statuses`, but corrects the addresses by the group's own list of its voters.
+
+    The controllers learn of a replacement only after the group has committed it. The addresses stay as they are
+    if no replica knows a leader, because the list of such a replica may be outdated.
+    """
+    replicas = await gather_statuses(addresses, fetch)
+    statuses = reachable(replicas).values()
+    informed = leader_among(statuses) or next((status for status in statuses if status.leader), None)
+    if informed is None:
+        return replicas
+    numbers = {str(status.replica) for status in statuses}  # A replica may have two host names.
+    missing = [
+        address
+        for number, address in informed.members.voters.items()
+        if address and address not in replicas and number not in numbers
+    ]
+    replicas |= await gather_statuses(missing, fetch, statuses)
+    if leader_among(replicas.values()):
+        drop_non_members(replicas, rejections)
+    return replicas
+
+
+def drop_non_members(replicas: Statuses, rejections: dict[str, Rejection]) -> None:
+    """Drop the addresses that belong to no current member, as in a user's list from before `member replace`."""
+    statuses = reachable(replicas).values()
+    newest = leader_among(statuses) or max(statuses, key=lambda status: status.log_position, default=None)
+    members = dict(newest.members.everyone()) if newest else {}
+    if not members or not all(members.values()):
+        return  # Without the address of every member, any address may be that of one.
+    for address, status in list(replicas.items()):
+        is_member_by_number = status and str(status.replica) in members  # It may have two host names.
+        if address not in members.values() and not is_member_by_number:
+            del replicas[address]
+            rejections.pop(address, None)
 
 
 def silent_addresses(leader: ReplicaStatus) -> set[str]:

@@ -18,11 +18,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
 from shardkv.observe.collecting.fan_out import FanOut
+from shardkv.observe.collecting.group_statuses import drop_non_members
 from shardkv.observe.collecting.node_reports import fetch_node_report
 from shardkv.observe.collecting.overview import (
     Overview,
     add_lookup_failures,
-    drop_non_members,
     subtract_median_clock,
 )
 from shardkv.shardctrler.client import ATTEMPT_SECONDS, ControllerClient, ControllerUnavailable

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from shardkv.observe.collecting.fan_out import FanOut
-from shardkv.observe.collecting.group_statuses import gather_statuses
+from shardkv.observe.collecting.group_statuses import drop_non_members, gather_members, gather_statuses
 from shardkv.observe.collecting.node_reports import NodeReports, fetch_node_report
 from shardkv.observe.symptoms.login_problems import (
     describe_rejection,
@@ -265,7 +265,7 @@ async def fetch_overview(
 
     async def fetch_group(addresses: Sequence[str]) -> Statuses:
         async with fan_out.admit(addresses):
-            return await gather_statuses(addresses, fetch_replica)
+            return await gather_members(addresses, fetch_replica, overview.rejections)
 
     groups = overview.config.groups
     overview.controllers, *replicas = await asyncio.gather(
@@ -343,20 +343,6 @@ async def _controllers_named_by(dialer: Dialer, addresses: Sequence[str], timeou
     statuses = reachable(await _fetch_controllers(dialer, addresses, timeout, None, redirects)).values()
     members = {address for status in statuses for _, address in status.members.everyone()}
     return {*members, *redirects.values()} - {""}
-
-
-def drop_non_members(replicas: Statuses, rejections: dict[str, Rejection]) -> None:
-    """Drop the addresses that belong to no current member, as in a user's list from before `member replace`."""
-    statuses = reachable(replicas).values()
-    newest = leader_among(statuses) or max(statuses, key=lambda status: status.log_position, default=None)
-    members = dict(newest.members.everyone()) if newest else {}
-    if not members or not all(members.values()):
-        return  # Without the address of every member, any address may be that of one.
-    for address, status in list(replicas.items()):
-        is_member_by_number = status and str(status.replica) in members  # It may have two host names.
-        if address not in members.values() and not is_member_by_number:
-            del replicas[address]
-            rejections.pop(address, None)
 
 
 async def _add_node_reports(overview: Overview, dialer: Dialer, fan_out: FanOut, timeout: float) -> None:
