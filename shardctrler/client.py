@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError, Message
 from shardkv.raft.protocol.clock import EstimatedClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
-from shardkv.shardctrler.codec import decode_change, decode_config, groups_from_pb
+from shardkv.shardctrler.codec import decode_change, decode_config, group_from_pb, groups_from_pb
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, Config, Gid, Group, Incarnation
 from shardkv.wire.calls import (
@@ -461,6 +461,19 @@ class ControllerClient:
         changes = [await run_in_steps(decode_change(change)) for change in page]
         self.prefetch(group for change in changes for group in (*change.joined, *change.readdressed))
         return changes
+
+    async def locate(self, gids: Iterable[Gid]) -> dict[Gid, Group]:
+        """The last addresses of those of these groups that have left the map.
+
+        The addresses in a move or a redirect are outdated if replicas were replaced after the leave. The result
+        is only a hint, and is empty if the controllers do not reply soon.
+        """
+        request = pb.ChangesRequest(since=NO_CHANGES, locate=gids)
+        try:
+            body = await self.call("ctl.changes", request, CALL_SECONDS + self._network_delay)
+        except (AccessDenied, BadQuery, ControllerUnavailable):
+            return {}
+        return {group.gid: group_from_pb(group) for group in pb.ChangesReply.FromString(body).located}
 
     async def history(self, since: int, timeout: float) -> list[pb.Change]:
         """A page of the changes after configuration `since`, with their times. Admins also get the users.

@@ -68,10 +68,11 @@ POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule.
 PLACEMENT_LEVEL = 8  # The leader can choose the moves of a redistribution, and a loss can void migrations.
 WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.py`).
 REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can be reassigned.
+RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
 # An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
 # LEVEL right after its first entry.
 AUTOMATIC_LEVEL = LOSS_LEVEL
-LEVEL = REASSIGNMENT_LEVEL  # The highest level that this release supports.
+LEVEL = RELOCATION_LEVEL  # The highest level that this release supports.
 
 
 class ControllerMachine(InMemoryMachine):
@@ -125,6 +126,10 @@ class ControllerMachine(InMemoryMachine):
     def lost_groups(self) -> set[Gid]:
         """The groups whose data an admin has declared lost."""
         return set(self._claims.lost_groups)
+
+    def departed_group(self, gid: Gid) -> Group | None:
+        """The group with its last addresses, if it has left the map."""
+        return None if gid in self.config.groups else self._last_addresses.get(gid)
 
     def replay(self, num: int) -> Iterator[Config]:
         """See `MapHistory.replay`."""
@@ -330,6 +335,10 @@ class ControllerMachine(InMemoryMachine):
             elif op == "set_move_rate":
                 self._check_level(MOVE_RATE_LEVEL)
                 self.auto.set_move_rate(request.set_move_rate.bytes_per_second)
+            elif op == "relocate":
+                self._check_level(RELOCATION_LEVEL)
+                if group := self.plan_relocation(request):
+                    self._last_addresses[group.gid] = group
             elif op == "pin":
                 self.auto.pin(self.config, request.pin.shard, request.pin.pinned)
             else:
@@ -500,6 +509,11 @@ class ControllerMachine(InMemoryMachine):
             return self.accounts.with_revocations(pb.Revoke.FromString(request.revoke), request.user)
         except DecodeError:
             raise AdminRejection(RejectionCode.BAD_REQUEST, "the revocation is malformed") from None
+
+    def plan_relocation(self, request: pb.AdminRequest) -> Group | None:
+        """A departed group with its new addresses, or None if nothing changes. Raises AdminRejection."""
+        self._check_not_in_doubt()
+        return planner.relocate(self.departed_group(request.relocate.gid), group_from_pb(request.relocate))
 
     def _check_rejoin(self, group: Group) -> None:
         """In a cluster of nodes, an admin may only join a departed group that still runs. That group may have

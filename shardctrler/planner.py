@@ -92,6 +92,14 @@ def readdress(config: Config, group: Group) -> Change | None:
     return Change(config.num + 1, readdressed=(replace(current, addresses=group.addresses),))
 
 
+def relocate(departed: Group | None, group: Group) -> Group | None:
+    """Give a departed group new addresses. Returns None if it has them, or if its id has joined again since."""
+    if departed is None or departed.joined != group.joined or set(departed.addresses) == set(group.addresses):
+        return None
+    _check_addresses(group, {})
+    return group
+
+
 def _check_addresses(group: Group, used: dict[str, Gid]) -> None:
     """Add a group's addresses to `used`. Raises AdminRejection if one is malformed or already used."""
     if not group.addresses:

@@ -75,6 +75,19 @@ class PreviousOwners:
                 return
             await run_in_steps(_extend(traces, changes))
 
+    async def locate(self, shards: Sequence[Shard], config: Config) -> None:
+        """Update the addresses of the previous owners that have left, whose later replicas no change names."""
+        traces = [self._trace_of(shard) for shard in shards]
+        departed = {gid for trace in traces for gid in trace.sources} - config.groups.keys()
+        if not departed:
+            return
+        located = await self._controller.locate(sorted(departed))
+        for trace in traces:
+            for gid in trace.sources.keys() & located.keys():
+                source = trace.sources[gid]
+                if located[gid].joined == source.group.joined:
+                    trace.sources[gid] = Source(located[gid], source.epoch)
+
     def drop_outdated(self, config: Config) -> None:
         self._traces = {id: trace for id, trace in self._traces.items() if config.by_id.get(id) == trace.shard}
 

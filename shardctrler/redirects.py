@@ -20,7 +20,7 @@ from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine, is_r
 from shardkv.shardctrler.redistribution import Redistributor
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import NO_GROUP, RETURN_REASON, Gid, ShardId
-from shardkv.shardctrler.whereabouts import Location, locations_in, poll_groups
+from shardkv.shardctrler.whereabouts import Location, locations_in, partners_of, poll_groups
 from shardkv.wire.calls import Dialer
 from shardkv.wire.status import ReplicaStatus
 
@@ -68,14 +68,23 @@ class RedirectGuard:
         return [*moves, *self._redistributor.corrections(self._request).items()]
 
     async def _locate(self, shards: list[ShardId]) -> None:
-        """Poll the owners of these shards. Only if one has not arrived, poll all other groups too."""
+        """Poll the owners of these shards. Only if one has not arrived, poll other groups too."""
         machine = self._machine
         owners = {shard: machine.config.by_id[shard].holder for shard in shards}
         await self._poll(set(owners.values()) - {NO_GROUP})
-        for shard, owner in owners.items():
-            if owner and self._located.get(shard) != Location(owner, NO_GROUP, is_frozen=False):
-                await self._poll(set(machine.known_groups))
-                return
+        moving = [
+            shard
+            for shard, owner in owners.items()
+            if owner and self._located.get(shard) != Location(owner, NO_GROUP, is_frozen=False)
+        ]
+        if not moving:
+            return
+        await self._poll(set(machine.config.groups))
+        while peers := partners_of(self._statuses.values()) - self._polled:
+            await self._poll(peers)
+        # A group that is down or lags behind cannot name a source that has left.
+        if any(shard not in self._located or self._located[shard].is_frozen for shard in moving):
+            await self._poll(set(machine.known_groups))
 
     async def _poll(self, gids: set[Gid]) -> None:
         known = self._machine.known_groups

@@ -355,7 +355,7 @@ class RenewSecret(_message.Message):
     def __init__(self, confirmed: bool = ...) -> None: ...
 
 class ChangesRequest(_message.Message):
-    __slots__ = ("since", "wait_ms", "limit", "for_people", "with_users", "member", "with_node_events", "sight", "known_voters", "known_move_rate")
+    __slots__ = ("since", "wait_ms", "limit", "for_people", "with_users", "member", "with_node_events", "sight", "known_voters", "known_move_rate", "locate")
     SINCE_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
@@ -366,6 +366,7 @@ class ChangesRequest(_message.Message):
     SIGHT_FIELD_NUMBER: _ClassVar[int]
     KNOWN_VOTERS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_MOVE_RATE_FIELD_NUMBER: _ClassVar[int]
+    LOCATE_FIELD_NUMBER: _ClassVar[int]
     since: int
     wait_ms: int
     limit: int
@@ -376,7 +377,8 @@ class ChangesRequest(_message.Message):
     sight: _containers.RepeatedScalarFieldContainer[bytes]
     known_voters: _containers.RepeatedScalarFieldContainer[str]
     known_move_rate: int
-    def __init__(self, since: _Optional[int] = ..., wait_ms: _Optional[int] = ..., limit: _Optional[int] = ..., for_people: bool = ..., with_users: bool = ..., member: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., with_node_events: bool = ..., sight: _Optional[_Iterable[bytes]] = ..., known_voters: _Optional[_Iterable[str]] = ..., known_move_rate: _Optional[int] = ...) -> None: ...
+    locate: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, since: _Optional[int] = ..., wait_ms: _Optional[int] = ..., limit: _Optional[int] = ..., for_people: bool = ..., with_users: bool = ..., member: _Optional[_Union[_controller_pb2.Claim, _Mapping]] = ..., with_node_events: bool = ..., sight: _Optional[_Iterable[bytes]] = ..., known_voters: _Optional[_Iterable[str]] = ..., known_move_rate: _Optional[int] = ..., locate: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ChangeOutline(_message.Message):
     __slots__ = ("joined", "left", "reason", "at_ms", "user", "retention", "wall_ms")
@@ -397,7 +399,7 @@ class ChangeOutline(_message.Message):
     def __init__(self, joined: _Optional[_Iterable[_Union[_controller_pb2.Group, _Mapping]]] = ..., left: _Optional[_Iterable[int]] = ..., reason: _Optional[str] = ..., at_ms: _Optional[int] = ..., user: _Optional[str] = ..., retention: _Optional[_Union[_controller_pb2.Retention, _Mapping]] = ..., wall_ms: _Optional[int] = ...) -> None: ...
 
 class ChangesReply(_message.Message):
-    __slots__ = ("changes", "num", "clock_ms", "cluster", "controllers", "voters", "node_events", "may_be_outdated", "max_move_rate")
+    __slots__ = ("changes", "num", "clock_ms", "cluster", "controllers", "voters", "node_events", "may_be_outdated", "max_move_rate", "located")
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     NUM_FIELD_NUMBER: _ClassVar[int]
     CLOCK_MS_FIELD_NUMBER: _ClassVar[int]
@@ -407,6 +409,7 @@ class ChangesReply(_message.Message):
     NODE_EVENTS_FIELD_NUMBER: _ClassVar[int]
     MAY_BE_OUTDATED_FIELD_NUMBER: _ClassVar[int]
     MAX_MOVE_RATE_FIELD_NUMBER: _ClassVar[int]
+    LOCATED_FIELD_NUMBER: _ClassVar[int]
     changes: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Change]
     num: int
     clock_ms: int
@@ -416,7 +419,8 @@ class ChangesReply(_message.Message):
     node_events: _containers.RepeatedScalarFieldContainer[bytes]
     may_be_outdated: bool
     max_move_rate: int
-    def __init__(self, changes: _Optional[_Iterable[_Union[_controller_pb2.Change, _Mapping]]] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., node_events: _Optional[_Iterable[bytes]] = ..., may_be_outdated: bool = ..., max_move_rate: _Optional[int] = ...) -> None: ...
+    located: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Group]
+    def __init__(self, changes: _Optional[_Iterable[_Union[_controller_pb2.Change, _Mapping]]] = ..., num: _Optional[int] = ..., clock_ms: _Optional[int] = ..., cluster: _Optional[str] = ..., controllers: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., node_events: _Optional[_Iterable[bytes]] = ..., may_be_outdated: bool = ..., max_move_rate: _Optional[int] = ..., located: _Optional[_Iterable[_Union[_controller_pb2.Group, _Mapping]]] = ...) -> None: ...
 
 class State(_message.Message):
     __slots__ = ("changes", "sessions", "clock", "next_shard", "membership", "config", "accounts", "known", "auto", "level", "claims", "in_doubt", "nodes")

@@ -45,6 +45,12 @@ def locations_in(statuses: Mapping[Gid, ReplicaStatus]) -> dict[ShardId, Locatio
     return {id: location for _, _, id, location in sorted(copies)}
 
 
+def partners_of(statuses: Iterable[ReplicaStatus]) -> set[Gid]:
+    """The groups with which the groups of these replicas have running or queued migrations."""
+    shards = (shard for status in statuses for shard in status.shards.values())
+    return {gid for shard in shards for gid in (shard.peer, *(shard.queued_peers or ())) if gid}
+
+
 async def poll_groups(dialer: Dialer, groups: Iterable[Group]) -> dict[Gid, ReplicaStatus]:
     """The status of each group's leader, or else of its most advanced replica. Silent groups are omitted."""
     statuses = await asyncio.gather(*(_poll_group(dialer, group) for group in groups))

@@ -42,6 +42,7 @@ SHARED_MAP_SECONDS = 0.25  # A new router waits this long for the controllers if
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
 # A group that has left the map may serve shards for hours. After this time, the clerk no longer polls it.
 DEPARTED_SECONDS = 24 * 3600.0
+MAX_DEPARTED_ADDRESSES = 32  # The limit for the current and earlier addresses of such a group together.
 
 
 @dataclass(slots=True)
@@ -234,7 +235,9 @@ class Router:
     def on_call_failed(
         self, gid: Gid, address: str, hint: str, rng: Random, shards: Iterable[ShardId] = ()
     ) -> None:
-        """Choose another presumed leader. A `hint` counts only if it names a known replica of the group."""
+        """Choose another presumed leader. For a group in the map, `hint` must name a known replica."""
+        if hint and self.config is not None and gid not in self.config.groups:
+            self._add_addresses(gid, [hint])
         addresses = self.addresses(gid)
         if addresses:
             known_hint = hint if hint in addresses else ""
@@ -247,17 +250,20 @@ class Router:
         self._addresses.setdefault(gid, addresses)
 
     def learn_leader(self, gid: Gid, address: str) -> None:
-        """Add a leader that has joined its group since the last refresh, if no controller can supply the map.
+        """Add a new leader of a group, if the group has left or no controller can supply the map.
 
         Otherwise the map takes precedence, because it may have the only names that work from here.
         """
         group = self.config.groups.get(gid) if self.config is not None else None
-        if (
-            group is not None
-            and address not in group.addresses
-            and isinstance(self.error, ControllerUnavailable)
-        ):
+        if group is None:
+            self._add_addresses(gid, [address])
+        elif address not in group.addresses and isinstance(self.error, ControllerUnavailable):
             self._addresses[gid] = (*group.addresses, address)
+
+    def _add_addresses(self, gid: Gid, addresses: Iterable[str]) -> None:
+        """Add replicas of a group that has left. The known ones stay, because any report may be outdated."""
+        merged = tuple(dict.fromkeys([*self.addresses(gid), *addresses]))
+        self._addresses[gid] = merged[-MAX_DEPARTED_ADDRESSES:]
 
     def on_wrong_group(self, shard: ShardId, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
         """Record that group `gid` does not serve `shard`, and redirects to group `hint` (0 for none)."""
@@ -340,8 +346,7 @@ class Router:
     ) -> None:
         """Start a round of the search for the shards that are routed to `gid`, unless one is running.
 
-        The `wanted` shards come first. A previous owner that has left the shard map is not found if all its
-        members have been replaced since.
+        The `wanted` shards come first.
 
         The search includes the shards that have `failed` at `gid`, even if their redirects have been dropped.
         An owner that has missed changes of the map may give the same outdated redirect for ever.
@@ -362,6 +367,9 @@ class Router:
         self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId], asks_group: bool
     ) -> None:
         assert self.config is not None
+        if gid not in self.config.groups and not isinstance(self.error, ControllerUnavailable):
+            for group in (await self._controller.locate([gid])).values():
+                self._add_addresses(gid, group.addresses)
         shards = [shard for shard in self.config.in_order if self._route_of(shard) == gid or shard.id in failed]
         # The latest migrations are the most likely to be still in progress.
         shards.sort(key=lambda shard: (shard.id not in wanted, -shard.epoch))
@@ -379,9 +387,11 @@ class Router:
         await asyncio.sleep(SEARCH_SECONDS)  # No other round starts until this task has ended.
 
     async def _fetch_previous_owners(self, shards: list[Shard], wanted: Collection[ShardId]) -> None:
+        assert self.config is not None
         if not isinstance(self.error, ControllerUnavailable):
             try:
                 await self._previous_owners.fetch(shards, wanted)
+                await self._previous_owners.locate(shards, self.config)
             except Exception as error:  # As in `_refresh`, operations that time out report this error.
                 self.error = error
 

@@ -457,8 +457,7 @@ class _Round:
                     return
 
     def _drain(self, group: PlacedGroup) -> None:
-        # The map does not follow the addresses of a departed group. If it moved, the groups that take over its
-        # shards would not find it any more.
+        # A departed group is deleted once its shards have left, so moving a working replica would be wasted.
         if self._survey.has_departed(group.gid):
             return
         for number, site in list(group.voters.items()):

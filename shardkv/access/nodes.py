@@ -69,4 +69,4 @@ def _group_in(kind: type[ctl.Claim | ctl.LoadReport], payload: bytes) -> int:
 def _readdressed_group(payload: bytes) -> int:
     """The group whose addresses an admin request changes, or 0 for any other request."""
     request = parse(ctl.AdminRequest, payload) or ctl.AdminRequest()
-    return int(request.readdress.gid) if request.WhichOneof("op") == "readdress" else 0
+    return int(request.readdress.gid or request.relocate.gid)  # At most one operation is set.

@@ -85,7 +85,7 @@ class ParticipantClient:
     ) -> None:
         self._gid, self._replica = gid, replica
         self._controller, self._dialer, self._rng = controller, dialer, rng
-        self._peers = PeerClient(dialer, rng)
+        self._peers = PeerClient(dialer, rng, controller)
         self._map = SharedMap()
         self._previous_owners = PreviousOwners(controller)
         self._searches: dict[Shard, _Search] = {}
@@ -165,6 +165,7 @@ class ParticipantClient:
 
         with suppress(ControllerUnavailable, AccessDenied, BadQuery):
             await self._previous_owners.fetch([shard])
+            await self._previous_owners.locate([shard], config)
         owner = {shard.gid: config.groups[shard.gid].addresses} if shard.gid in config.groups else {}
         await search.rounds.run_round([shard], self._previous_owners.of([shard], config), owner, on_status)
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from random import Random
 
+from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed
 from shardkv.wire.rpc.attempts import is_absent
@@ -17,12 +19,18 @@ log = logger_with_aliases(__name__, "shardkv.server.neighbours", "shardkv.migrat
 
 # The stall timeout of one call to another group or to the controllers.
 CALL_SECONDS = 2.0
+# Whenever the calls to a group have failed for this long, the controllers are asked whether it has moved.
+LOCATE_SECONDS = 5.0
 
 
 class PeerClient:
     """Calls other groups, one attempt at a time. The caller retries."""
 
-    def __init__(self, dialer: Dialer, rng: Random) -> None:
+    def __init__(self, dialer: Dialer, rng: Random, controller: ControllerClient | None = None) -> None:
+        """With a `controller`, it also finds a group whose replicas were replaced after it had left the map."""
+        self._controller = controller
+        self._located: dict[Gid, tuple[str, ...]] = {}
+        self._failing_since: dict[Gid, float] = {}
         self._dialer, self._caller, self._rng = dialer, ReplicaCaller(dialer), rng
         self._leaders: dict[Gid, LeaderTracker] = {}
         # The groups that rejected this process's login in the last call.
@@ -40,6 +48,8 @@ class PeerClient:
         """Call another group, and return the reply's body. After a failure this returns None, and the next call
         goes to another replica, unless this one was only busy.
         """
+        await self._locate_if_due(gid)
+        addresses = self._with_located(gid, addresses)
         leader = self._leader(gid, addresses)
         result = await self._caller.call_leader(leader, addresses, method, payload, CALL_SECONDS)
         confirm_group(self._dialer, [result.address], gid)
@@ -49,11 +59,26 @@ class PeerClient:
             self.rejecting_login.discard(gid)
         if result.code is not Code.OK:
             log.debug("%s of group %d: %s", method, gid, result.reason)
+            self._failing_since.setdefault(gid, asyncio.get_running_loop().time())
             return None
+        self._failing_since.pop(gid, None)
         return result.body
+
+    async def _locate_if_due(self, gid: Gid) -> None:
+        now = asyncio.get_running_loop().time()
+        if self._controller is None or now - self._failing_since.get(gid, now) < LOCATE_SECONDS:
+            return
+        del self._failing_since[gid]
+        for group in (await self._controller.locate([gid])).values():
+            self._located[gid] = group.addresses
+
+    def _with_located(self, gid: Gid, addresses: Sequence[str]) -> Sequence[str]:
+        """The caller's addresses stay, because it may mean an earlier or a later group with this id."""
+        return tuple(dict.fromkeys([*self._located.get(gid, ()), *addresses]))
 
     def try_another(self, gid: Gid, addresses: Sequence[str]) -> None:
         """Send the next call to another replica, because the one that replied may lag behind."""
+        addresses = self._with_located(gid, addresses)
         leader = self._leader(gid, addresses)
         leader.on_failure(leader.address, addresses)
         # A failure at an absent replica would make the status report that the whole group does not answer.

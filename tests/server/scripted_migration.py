@@ -17,7 +17,7 @@ from unittest import mock
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.retention import RetentionLeases
-from shardkv.server.migration import target, tasks
+from shardkv.server.migration import departure, target, tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler.shard_map import Change, Config, Move
 from shardkv.state import commands, layout
@@ -185,6 +185,7 @@ class Target:
         self._patches = [
             mock.patch.object(tasks, "PeerClient", return_value=self.source),
             mock.patch.object(tasks, "committed_voters", return_value=TWO.addresses),
+            mock.patch.object(departure, "committed_voters", return_value=()),
             mock.patch.object(target, "has_space_for", side_effect=lambda *_: self.has_space),
         ]
         for patch in self._patches:

@@ -245,6 +245,8 @@ SCAN_BROKEN = frame(frames.READ, (SCAN_OP, b"app/", b"?"), (GET, b"other", b""))
         (caller("ro"), "ctl.changes", request_for(0), False),
         (node(2), "ctl.report", ctl.LoadReport(gid=2).SerializeToString(), True),
         (node(2), "ctl.report", ctl.LoadReport(gid=1).SerializeToString(), False),
+        (node(2), "ctl.admin", ctl.AdminRequest(relocate=ctl.Group(gid=2)).SerializeToString(), True),
+        (node(2), "ctl.admin", ctl.AdminRequest(relocate=ctl.Group(gid=1)).SerializeToString(), False),
         (node(2), "ctl.admin", ctl.AdminRequest(readdress=ctl.Group(gid=2)).SerializeToString(), True),
         (node(2), "ctl.admin", ctl.AdminRequest(readdress=ctl.Group(gid=1)).SerializeToString(), False),
         (node(2), "ctl.admin", ctl.AdminRequest(leave=ctl.Leave(gids=[2])).SerializeToString(), False),

@@ -23,6 +23,7 @@ from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.backup.manifest import BackupError, first_error
 from shardkv.backup.source import SourceLost, open_view
 from shardkv.backup.stores.store import Store
+from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, Group
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.state.ownership import Ownership
@@ -48,7 +49,9 @@ class CopySet:
         self.unreachable: dict[ArchivedGroup, str] = {}  # Why the last `gather` lacks each of these groups.
         self._losses = Counter[ArchivedGroup]()
 
-    async def gather(self, config: Config, joins: Sequence[Claim]) -> dict[ArchivedGroup, LogTail]:
+    async def gather(
+        self, config: Config, joins: Sequence[Claim], controller: ControllerClient | None = None
+    ) -> dict[ArchivedGroup, LogTail]:
         """Give each needed group a view and a recent tail. Raises NoCut, BackupError, AccessDenied."""
         self.unreachable = {}
         in_map = {group_name(gid, claim): config.groups[gid] for gid, claim in sorted(config.claims.items())}
@@ -59,6 +62,10 @@ class CopySet:
             name, reason = min(self.unreachable.items())
             raise NoCut(reason, name.gid)
         while departed := self._other_peers(tails, config, joins):
+            located = await controller.locate(name.gid for name in departed) if controller else {}
+            for name, peer in departed.items():
+                if name.gid in located and located[name.gid].joined == peer.joined:
+                    departed[name] = located[name.gid]
             tails |= await self._prepare_all(departed)
         return tails
 

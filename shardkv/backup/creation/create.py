@@ -238,7 +238,8 @@ class Backup:
             raise BackupError("the cluster has no group, so there is nothing to back up")
         # This call fetches the cluster's id.
         await self._controller.changes(config.num, 0.0, QUERY_TIMEOUT_SECONDS)
-        tails = await copy_set.gather(config, await self._controller.joins(QUERY_TIMEOUT_SECONDS))
+        joins = await self._controller.joins(QUERY_TIMEOUT_SECONDS)
+        tails = await copy_set.gather(config, joins, self._controller)
         return config, await choose_cut(self._dialer, tails)
 
     async def _explain(self, error: NoCut | ControllerUnavailable, copy_set: CopySet) -> str:

@@ -317,7 +317,9 @@ class RestoreRun:
             unlisted = sources.keys() - {target.gid for target in replies}
             if not unlisted:
                 break
-            departed = [self._target(gid, sources[gid]) for gid in sorted(unlisted)]
+            located = await self._controller.locate(sorted(unlisted))
+            addresses = {**sources, **{gid: group.addresses for gid, group in located.items()}}
+            departed = [self._target(gid, addresses[gid]) for gid in sorted(unlisted)]
             departed_replies = await asyncio.gather(*map(_list_locks_if_reachable, departed))
             replies.update(zip(departed, departed_replies, strict=True))
         return [(target, found) for target, reply in replies.items() for found in reply.fenced]

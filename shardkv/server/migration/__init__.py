@@ -39,6 +39,7 @@ Begin with `target.py`, which drives the copy.
 - `pacing.py` decides how fast, according to the clients' load.
 - `copy_progress.py` estimates how much is left to copy.
 - `tasks.py` starts and stops the leader's tasks according to the shard descriptors.
+- `departure.py` registers the group's addresses after it has left the map.
 - `progress.py` tracks stalled migrations, and logs the start and end of each migration.
 - `ttls.py` adjusts the TTLs of migrating keys.
 - `options.py` has the tuning values.

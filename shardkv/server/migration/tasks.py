@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.replica import Replica, committed_voters
+from shardkv.server.migration.departure import DepartedAddresses
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
 from shardkv.server.migration.progress import MigrationLog, StallReason, StallTracker
@@ -76,7 +77,8 @@ class LeaderTasks:
         self._controller, self._rng, self._levels = controller, rng, levels
         self._tasks: dict[TaskKey, asyncio.Task[None]] = {}
         self._asking_since: float | None = None  # The controllers have not replied to `_learn_forever` since.
-        self._peers = PeerClient(dialer, rng)
+        self._peers = PeerClient(dialer, rng, controller)
+        self._departed_addresses = DepartedAddresses(replica, machine, controller)
         self._log = MigrationLog(asyncio.get_running_loop().time)
         self._tracker = StallTracker(controller, self._peers, options, self._has_learned_map)
         pacer = Pacer(options, lambda: controller.max_move_rate)
@@ -90,6 +92,7 @@ class LeaderTasks:
 
     def reconcile(self) -> None:
         """Start the tasks that the shard descriptors call for, or cancel all if this replica does not lead."""
+        self._departed_addresses.on_state_change()
         if not self._replica.is_leader:
             self._cancel_all()
             self._asking_since = None
@@ -99,6 +102,8 @@ class LeaderTasks:
             self._start(("recover", 0, 0), self.reconciler.run)
         if self._unregistered_addresses():
             self._start(("register", 0, 0), self._register_addresses)
+        if self._departed_addresses.unregistered():
+            self._start(("relocate", 0, 0), self._departed_addresses.register)
         if self._machine.has_versions and self._machine.change_log.ignored_rule is not None:
             self._start(("repeat rule", 0, 0), self._repeat_ignored_rule)
         descriptors = self._machine.ownership.descriptors
