@@ -36,10 +36,12 @@ from shardkv.client.history_plan import HistoryPlanner, Plan
 from shardkv.client.history_survey import NOT_READ, read_page
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.shard_map import Config, Gid, Retention
+from shardkv.shardctrler.shard_map import Config, Gid, Group, Retention
+from shardkv.shardctrler.shard_search import ask_groups
 from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
 from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous
+from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.read_meter import report_read_bytes
 from shardkv.wire.util.text import format_time
 
@@ -179,9 +181,11 @@ class HistoryPager:
             try:
                 config = await _latest_map(controller, calls, deadline)
                 self.retention = config.retention or Retention()
-                joins = [(group.gid, group.joined) for group in config.groups.values()]
-                request = HistoryRequest(self._span, self._since_ms, config.num, joins)
-                return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
+                plan = await self._plan_with(config, calls, deadline)
+                while leaving := await _reachable_groups(controller, calls, plan.leaving):
+                    config.groups |= leaving  # Only this listing uses this copy of the map.
+                    plan = await self._plan_with(config, calls, deadline)
+                return plan
             except Retriable as error:
                 failure = error
             except (DeadlineExceeded, Unavailable):
@@ -190,6 +194,11 @@ class HistoryPager:
                     raise
             if not await retries.pause():
                 raise failure.as_timeout(NOT_READ)
+
+    async def _plan_with(self, config: Config, calls: GroupCalls, deadline: float) -> Plan:
+        joins = [(group.gid, group.joined) for group in config.groups.values()]
+        request = HistoryRequest(self._span, self._since_ms, config.num, joins)
+        return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:
         """Read the next page of a group's log."""
@@ -231,6 +240,25 @@ async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline:
     for group in config.groups.values():
         calls.router.learn_addresses(group.gid, group.addresses)
     return config
+
+
+async def _reachable_groups(
+    controller: ControllerClient, calls: GroupCalls, leaving: frozenset[Gid]
+) -> dict[Gid, Group]:
+    """Those of these leaving groups that have a leader. The log of any other one counts as a gap."""
+    if not leaving:
+        return {}
+    located = await controller.locate(sorted(leaving))
+    reachable: dict[Gid, Group] = {}
+
+    def on_status(gid: Gid, address: str, status: ReplicaStatus) -> None:
+        if status.leader:
+            reachable[gid] = located[gid]
+            calls.router.learn_addresses(gid, located[gid].addresses)
+            calls.router.learn_leader(gid, status.leader)
+
+    await ask_groups(controller.dialer, {gid: group.addresses for gid, group in located.items()}, on_status)
+    return reachable
 
 
 def _time(wall_ms: int) -> datetime:

@@ -47,6 +47,7 @@ SNAPSHOT_SECONDS = 5.0  # A snapshot gets this long, but at most half of the rem
 class Plan(NamedTuple):
     requests: dict[Gid, HistoryRequest]  # The request for the first page of each log.
     gaps: dict[Gid, int]  # See `Trail.gaps`.
+    leaving: frozenset[Gid] = frozenset()  # See `Trail.leaving`.
 
 
 class HistoryPlanner:
@@ -64,7 +65,7 @@ class HistoryPlanner:
             try:
                 trail = await survey.follow_trail()
                 if trail.gaps and not allows_gaps:
-                    return Plan({}, trail.gaps)
+                    return Plan({}, trail.gaps, frozenset(trail.leaving))
                 trail, ends = await self._find_cut(trail)
             except NoSummary:
                 return await self._plan_without_summaries(survey)
@@ -75,7 +76,7 @@ class HistoryPlanner:
             # Beyond a break in the trail, the group may have held the keys once before.
             after = summary.after if trail.is_broken else max(summary.after, trail.held_after[gid])
             requests[gid] = self._request._replace(after=after, through=ends.get(gid, summary.through))
-        return Plan(requests, trail.gaps)
+        return Plan(requests, trail.gaps, frozenset(trail.leaving))
 
     async def _plan_without_summaries(self, survey: Survey) -> Plan:
         """Read the logs of all groups, whose first pages report the gaps."""

@@ -69,6 +69,7 @@ class Trail:
     held_after: dict[Gid, int] = field(default_factory=dict)
     gaps: dict[Gid, int] = field(default_factory=dict)  # The wall time at which each group's last gap ends.
     is_broken: bool = False  # Whether a gap may hide further groups.
+    leaving: set[Gid] = field(default_factory=set)  # These still have some of the keys, but were not asked.
 
 
 class _Reply(NamedTuple):
@@ -142,6 +143,8 @@ class Survey:
                 incomplete = [arrival for arrival in summary.arrivals if not arrival.entry]
                 for arrival in incomplete:
                     expected.add(arrival.source)
+                    if arrival.source not in self._tasks:
+                        self._trail.leaving.add(arrival.source)
                     if self._has_left(arrival):
                         orphans += [(gid, span) for span in self._keys.clip(*arrival.span)]
             served = [span for tenure in tenures for span in tenure.keys]
