@@ -135,6 +135,7 @@ MOVED = {
     "process.users_wait": "process.cluster_wide.users_wait",
     "process.wiring": "process.serving.wiring",
     "resp.tls_files": "proxy.tls_files",
+    "web.verdict": "observe.diagnosing.verdict",
     "wire.auth": "wire.security.auth",
     "wire.frames": "wire.kv.frames",
     "wire.tls": "wire.security.tls",

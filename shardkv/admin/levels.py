@@ -33,7 +33,7 @@ def newest_level(gid: int) -> int:
 async def raise_levels(session: Session, gids: Collection[int], timeout: float) -> RaisedLevels:
     """Raise these groups, or without any, all but the controllers. Raises Failed if a group does not exist."""
     overview = await session.overview(timeout, with_sizes=False)
-    unknown = set(gids) - {CONTROLLERS, *overview.config.groups}
+    unknown = set(gids) - {CONTROLLERS, *overview.groups}
     if unknown:
         raise Failed(f"there is no group {min(unknown)}; `shardkv admin query` lists the groups")
     levels = RaisedLevels()
@@ -44,7 +44,7 @@ async def raise_levels(session: Session, gids: Collection[int], timeout: float) 
         except Failed as error:
             levels.failed[gid] = error
 
-    await asyncio.gather(*map(raise_one, set(gids or overview.config.groups)))
+    await asyncio.gather(*map(raise_one, set(gids or overview.groups)))
     # A group without a change log has ignored the rule at its former level.
     data_groups = levels.former.keys() - {CONTROLLERS}
     if overview.config.retention and any(change_log_of(overview, gid) is None for gid in data_groups):

@@ -32,7 +32,7 @@ async def query_replicas(
     """
     # A request for sizes would make the leader of every group scan its data.
     overview = await session.overview(timeout, with_sizes=False)
-    if gid and gid not in overview.config.groups:
+    if gid and gid not in overview.groups:
         raise Failed(
             f"configuration {overview.config.num} has no group {gid}; `shardkv admin query` lists the groups"
         )

@@ -148,7 +148,7 @@ def describe_change_logs(overview: Overview) -> list[str]:
     if rule is None or not rule.prefixes:
         return []
     lines: list[str] = []
-    for gid in sorted(overview.config.groups):
+    for gid in sorted(overview.groups):
         status = _newest(overview, gid)
         log = status.change_log
         if log is not None:

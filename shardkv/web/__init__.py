@@ -5,10 +5,13 @@ polls for that data, which passes these files in order:
 
     server.py       fetches an overview of the cluster (`shardkv/observe/`), and caches it for all browsers
     history.py      keeps the recent rates and latencies, for the charts
-    verdict.py      derives the health verdict from the problems that `shardkv status` lists
     document.py     builds the JSON document, reduced to what the user may see
     page.js         shows it in `page.html`, with `charts.js` and `keyspace.js`
 
 `heat.html` and `heat.js` are a second page, with the heat map. Both pages use `common.js` and `style.css`.
 `assets.py` bundles a page with those files, so that it is one response and needs no network.
 """
+
+from shardkv._former_paths import forward_former_paths
+
+forward_former_paths(__name__)

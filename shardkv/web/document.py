@@ -18,13 +18,13 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import balancer_notes, headline, problem_steps
 from shardkv.observe.diagnosing.folding import fold_lines, fold_problems, has_many_groups
 from shardkv.observe.diagnosing.node_summary import node_notes, node_rows
+from shardkv.observe.diagnosing.verdict import health_steps, is_map_known, problems_json
 from shardkv.observe.symptoms.backup_problems import backup_age_seconds
 from shardkv.observe.symptoms.replica_problems import Problem
 from shardkv.observe.symptoms.slow_parts import slow_notes
 from shardkv.shardctrler.shard_map import Config, Shard
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility, round_up
 from shardkv.web.history import HistoryOptions, Point, visible_rate
-from shardkv.web.verdict import health_steps, is_map_known, problems_json
 from shardkv.wire.status import ReplicaStatus, ShardStatus, Statuses
 from shardkv.wire.util.document import Json
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, run_at_once
@@ -105,6 +105,7 @@ def page_steps(
     folded = _folded(overview, found) if has_many_groups(overview) else None
     yield
     shards = None if overview.is_brief else list(shard_rows(overview.config, _counters_in(overview)))
+    leaving = overview.leaving
     return {
         "cluster": cluster,
         "config_num": overview.config.num if has_map else None,
@@ -120,7 +121,12 @@ def page_steps(
         "shards": shards if has_map else [],
         "moves": moves,
         "groups": [
-            {"gid": gid, "replicas": _replicas(overview, replicas), "notes": slow_notes(replicas)}
+            {
+                "gid": gid,
+                "is_leaving": gid in leaving,
+                "replicas": _replicas(overview, replicas),
+                "notes": slow_notes(replicas),
+            }
             for gid, replicas in [(0, overview.controllers), *sorted(overview.groups.items())]
         ],
         "total": total,

@@ -178,9 +178,9 @@ function replicaRow(replica) {
   return row;
 }
 
-function groupCard({gid, replicas, notes}, load) {
+function groupCard({gid, replicas, notes, is_leaving: isLeaving}, load) {
   const hasLeader = replicas.some(replica => replica.role === "leader");
-  const title = element("div", element("h3", gid ? [swatch(gid), `Group ${gid}`] : "Controllers"), "title");
+  const title = element("div", element("h3", gid ? [swatch(gid), `Group ${gid}${isLeaving ? " (leaving)" : ""}`] : "Controllers"), "title");
   const watchers = replicas.reduce((sum, replica) => sum + (replica.watchers || 0), 0);
   let line = "They keep the shard map and the users.";
   if (gid && !hasLeader && load.shards) title.append(element("span", plural(load.shards, "shard"), "quiet"));

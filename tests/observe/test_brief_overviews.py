@@ -11,12 +11,12 @@ from aiohttp.test_utils import make_mocked_request
 from shardkv.cli.status_table import _shards_cell, _size_cell
 from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.observe.diagnosing.diagnosis import headline, notes, problems
+from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.document import encode_steps, filter_for_user, page_json
 from shardkv.web.history import History, HistoryOptions
 from shardkv.web.server import Page
-from shardkv.web.verdict import health_json
 from shardkv.wire.calls import BRIEF
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import BalancerStatus, ShardStatus

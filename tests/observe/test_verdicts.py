@@ -13,6 +13,7 @@ from shardkv.observe.collecting import node_reports, outage
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.observe.diagnosing.node_summary import node_problems
+from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.process.cluster_wide.problem_metrics import MIN_INTERVAL_SECONDS, ProblemExporter
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -21,7 +22,6 @@ from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes.options import SUPERVISORS
 from shardkv.shardctrler.nodes.retention import retention_reason
 from shardkv.shardctrler.shard_map import Config
-from shardkv.web.verdict import health_json
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member

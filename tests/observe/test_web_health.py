@@ -13,6 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.node_summary import node_rows
+from shardkv.observe.diagnosing.verdict import is_map_known
 from shardkv.observe.exporting.metrics import problem_metrics
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -22,7 +23,6 @@ from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web import server
 from shardkv.web.assets import bundle
 from shardkv.web.history import History, HistoryOptions
-from shardkv.web.verdict import is_map_known
 from shardkv.wire.status import NodeReport
 from tests.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
 

@@ -57,8 +57,8 @@ def check(gids: tuple[int, ...], patience: float, controllers: str | None, timeo
     """
 
     async def run(session: Session) -> tuple[list[GroupCheck], dict[int, str]]:
-        config = await session.controller.query(None, timeout)
-        unknown = sorted(set(gids) - {CONTROLLERS} - set(config.groups))
+        groups = (await session.overview(timeout, with_sizes=False, may_be_brief=True)).groups
+        unknown = sorted(set(gids) - {CONTROLLERS} - set(groups))
         if unknown:
             raise Failed(f"there is no group {unknown[0]}; `shardkv admin query` lists the groups")
         found: list[GroupCheck] = []
@@ -85,8 +85,7 @@ def check(gids: tuple[int, ...], patience: float, controllers: str | None, timeo
                 except CheckNotStarted as error:
                     failed[CONTROLLERS] = str(error)
 
-            wanted = [(gid, group) for gid, group in sorted(config.groups.items()) if not gids or gid in gids]
-            checks = [check_one(gid, group.addresses) for gid, group in wanted]
+            checks = [check_one(gid, list(groups[gid])) for gid in sorted(groups) if not gids or gid in gids]
             if not gids or CONTROLLERS in gids:
                 checks.append(controllers())
             await asyncio.gather(*checks)

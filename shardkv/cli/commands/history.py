@@ -101,7 +101,7 @@ def retain(
     overview = with_session(controllers, run)
     rule = overview.config.retention or Retention()
     if output == "json":
-        logs = {gid: change_log_of(overview, gid) for gid in sorted(overview.config.groups)}
+        logs = {gid: change_log_of(overview, gid) for gid in sorted(overview.groups)}
         groups = [
             {"gid": gid, "size_bytes": log.size_bytes, "since_ms": log.since_ms}
             for gid, log in logs.items()

@@ -60,9 +60,9 @@ def _local_proxies(role: str, addresses: Iterable[str]) -> list[str]:
 @controllers_option
 @timeout_option
 @output_option_with(
-    "config_num, controllers, groups, http, left, node_reports, nodes, notes, planner, problems, redis, "
-    "serving, shards, throttled (serving: how many of the shards are served; left: the groups that have left, "
-    "each with can_stop)"
+    "config_num, controllers, groups, health, http, left, node_reports, nodes, notes, planner, problems, "
+    "redis, serving, shards, throttled (health: its verdict is healthy, degraded or critical; serving: how "
+    "many of the shards are served; left: the groups that have left, each with can_stop)"
 )
 @handle_errors
 def status(controllers: str | None, timeout: float, output: str) -> None:
@@ -99,7 +99,8 @@ def status(controllers: str | None, timeout: float, output: str) -> None:
 def _print_status(
     overview: Overview, departed: list[DepartedGroup], proxies: dict[str, list[str]], controllers: str | None
 ) -> None:
-    groups = [(f"group {gid}", replicas) for gid, replicas in sorted(overview.groups.items())]
+    staying = sorted(overview.groups.keys() - {group.gid for group in departed})
+    groups = [(f"group {gid}", overview.groups[gid]) for gid in staying]
     groups += [(f"group {group.gid} (left)", group.replicas) for group in departed]
     # A script gets the same table at any size.
     is_piped = not console().is_terminal

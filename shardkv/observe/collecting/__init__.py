@@ -1,9 +1,10 @@
 """Collects the state of a cluster from its processes.
 
-An overview begins with the controllers' shard map, and adds the status of each replica that the map names.
+An overview begins with the controllers' shard map, and adds the status of each replica that holds data.
 Begin with `overview.py`:
 
     overview.py             the overview, and its collection
+    leaving_groups.py       decides which groups outside the map still hold data
     group_statuses.py       requests the statuses of one group's replicas
     fan_out.py              limits how many requests run at once
     node_reports.py         what a node reports about its machine

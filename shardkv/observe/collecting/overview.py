@@ -7,12 +7,19 @@ load.py derive their reports from an overview.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
 from shardkv.observe.collecting.fan_out import FanOut
 from shardkv.observe.collecting.group_statuses import drop_non_members, gather_members, gather_statuses
+from shardkv.observe.collecting.leaving_groups import (
+    departed_addresses,
+    has_shards,
+    is_trail_broken,
+    on_trail,
+    possibly_running,
+)
 from shardkv.observe.collecting.node_reports import NodeReports, fetch_node_report
 from shardkv.observe.symptoms.login_problems import (
     describe_rejection,
@@ -50,6 +57,7 @@ class Overview:
 
     config: Config
     controllers: Statuses = field(default_factory=dict)
+    # The groups that hold data: those of the map, and the leaving ones (`leaving_groups.py`).
     groups: dict[Gid, Statuses] = field(default_factory=dict)
     # This maps the address of each process that rejected the status request to its reason.
     rejections: dict[str, Rejection] = field(default_factory=dict)
@@ -58,7 +66,7 @@ class Overview:
     lookup_failures: dict[str, LookupFailure] = field(default_factory=dict)
     # The statuses of replicas that are catching up and are not in the map yet, by address.
     newcomers: Statuses = field(default_factory=dict)
-    # The groups that have left the map, but may still serve shards. Only `find_departed` fills this in.
+    # The other departed groups that were asked. They hold no data, as far as any leader has reported.
     departed: dict[Gid, Statuses] = field(default_factory=dict)
     # The list is empty in a cluster that was started by hand.
     nodes: NodeList = field(default_factory=NodeList)
@@ -75,6 +83,13 @@ class Overview:
     def has_nodes(self) -> bool:
         statuses = reachable(self.controllers).values()
         return bool(self.nodes.nodes or self.reports) or any(status.has_nodes for status in statuses)
+
+    @property
+    def leaving(self) -> set[Gid]:
+        """The groups that have left the map, but still hold data."""
+        if self.failure is not None:
+            return set()  # The map is unknown.
+        return self.groups.keys() & departed_addresses(self.config, self.controllers).keys()
 
     @property
     def replica_count(self) -> int:
@@ -260,22 +275,15 @@ async def fetch_overview(
     fan_out = FanOut(dialer)
     redirects: dict[str, str] = {}
 
-    async def fetch_replica(address: str) -> ReplicaStatus | None:
-        return await fetch_status(dialer, address, "kv.status", status_timeout, payload, overview.rejections)
-
-    async def fetch_group(addresses: Sequence[str]) -> Statuses:
-        async with fan_out.admit(addresses):
-            return await gather_members(addresses, fetch_replica, overview.rejections)
-
-    groups = overview.config.groups
-    overview.controllers, *replicas = await asyncio.gather(
+    collector = GroupCollector(overview, dialer, fan_out, status_timeout, payload)
+    overview.controllers, _ = await asyncio.gather(
         _fetch_controllers(dialer, controllers, status_timeout, overview.rejections, redirects),
-        *(fetch_group(group.addresses) for group in groups.values()),
+        collector.add_groups_of_map(),
     )
-    overview.groups = dict(zip(groups, replicas, strict=True))
     if not reachable(overview.controllers):  # The addresses may be those of nodes, which can be down or stale.
         redirects[""] = controller.last_address
     await _add_other_controllers(overview.controllers, redirects, dialer, status_timeout, overview.rejections)
+    await collector.add_leaving_groups()
     if overview.has_nodes:
         try:
             overview.nodes = await list_nodes(controller, timeout)
@@ -288,6 +296,70 @@ async def fetch_overview(
     await _add_newcomers(overview, dialer, status_timeout)
     add_lookup_failures(overview, dialer)
     return overview
+
+
+class GroupCollector:
+    """Adds the statuses of groups to an overview. `timeout` and `payload` are those of each request."""
+
+    def __init__(
+        self, overview: Overview, dialer: Dialer, fan_out: FanOut, timeout: float, payload: bytes
+    ) -> None:
+        self._overview, self._dialer, self._fan_out = overview, dialer, fan_out
+        self._timeout, self._payload = timeout, payload
+
+    async def add_groups_of_map(self) -> None:
+        addresses = {gid: group.addresses for gid, group in self._overview.config.groups.items()}
+        self._overview.groups = await self._fetch_groups(addresses, self._timeout)
+
+    async def add_leaving_groups(self) -> None:
+        """The overview must have the controllers and the groups of the map."""
+        overview = self._overview
+        addresses = departed_addresses(overview.config, overview.controllers)
+        if not addresses:
+            return
+        await self._follow_trail(addresses)
+        if is_trail_broken(overview.config, overview.groups):
+            running = possibly_running(overview.controllers) & addresses.keys()
+            await self.add_departed({gid: addresses[gid] for gid in sorted(running)})
+            await self._follow_trail(addresses)
+
+    async def add_departed(self, addresses: Mapping[Gid, Sequence[str]]) -> None:
+        """Ask those of these groups that were not asked yet. Their hosts may be gone, so the wait is short."""
+        overview = self._overview
+        asked = overview.groups.keys() | overview.departed.keys()
+        new = {gid: each for gid, each in addresses.items() if gid not in asked}
+        found = await self._fetch_groups(new, min(self._timeout, STATUS_TIMEOUT_SECONDS))
+        for gid, replicas in found.items():
+            if has_shards(replicas):
+                overview.groups[gid] = replicas
+            else:
+                overview.departed[gid] = replicas
+
+    async def _follow_trail(self, departed: Mapping[Gid, Sequence[str]]) -> None:
+        overview = self._overview
+        while gids := on_trail(overview.config, overview.groups) & (departed.keys() - overview.groups.keys()):
+            addresses = {gid: departed[gid] for gid in sorted(gids)}
+            overview.groups |= await self._fetch_groups(addresses, self._timeout)
+            for gid in gids:
+                overview.departed.pop(gid, None)
+
+    async def _fetch_groups(
+        self, addresses: Mapping[Gid, Sequence[str]], timeout: float
+    ) -> dict[Gid, Statuses]:
+        replies = await asyncio.gather(*(self._fetch_group(gid, addresses[gid], timeout) for gid in addresses))
+        return dict(zip(addresses, replies, strict=True))
+
+    async def _fetch_group(self, gid: Gid, addresses: Sequence[str], timeout: float) -> Statuses:
+        rejections = self._overview.rejections
+        has_departed = gid not in self._overview.config.groups
+
+        async def fetch_replica(address: str) -> ReplicaStatus | None:
+            status = await fetch_status(self._dialer, address, "kv.status", timeout, self._payload, rejections)
+            is_reused = has_departed and status is not None and status.gid != gid
+            return None if is_reused else status
+
+        async with self._fan_out.admit(addresses):
+            return await gather_members(addresses, fetch_replica, rejections)
 
 
 async def fetch_controller_statuses(dialer: Dialer, controllers: Sequence[str]) -> Statuses:

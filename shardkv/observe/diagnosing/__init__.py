@@ -4,6 +4,7 @@ It joins the findings of `symptoms/` with those that need the whole overview.
 Begin with `diagnosis.py`:
 
     diagnosis.py        lists the cluster's problems
+    verdict.py          sums them up as healthy, degraded or critical
     availability.py     which shards clients can use
     migrations.py       the progress of migrations, and what blocks them
     ownership.py        the shards whose owner a recovery has left in doubt

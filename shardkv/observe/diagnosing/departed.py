@@ -1,27 +1,25 @@
 """Tracks groups that have left the map, and decides when their processes can be stopped.
 
 `shardctrler/nodes/retention.py` has the rule. This module applies it to statuses, and names the shards and the
-readers. A group is reported for as long as it is needed, and for a day after it left if it is running. After
-that day it is not contacted while every shard is served and no group waits for it: its hosts may be gone.
+readers. A group is reported for as long as it is needed, and for a day after it left if it is running. One
+that has stopped is not contacted unless it may hold data (`collecting/leaving_groups.py`).
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 
-from shardkv.observe.collecting.group_statuses import gather_statuses
-from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS, Overview
+from shardkv.observe.collecting.fan_out import FanOut
+from shardkv.observe.collecting.leaving_groups import departed_addresses, is_trail_broken, possibly_running
+from shardkv.observe.collecting.overview import GroupCollector, Overview
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.retention import NO_RECORD, UNARCHIVED, ArchiverRecord, retention_reason
 from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
-from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.status import LEASE_SECONDS, ReplicaStatus, Statuses, documents, leader_among, reachable
+from shardkv.wire.status import LEASE_SECONDS, Statuses, documents, leader_among, reachable
 from shardkv.wire.util.text import plural
 
 MAX_CHANGES = 8  # One call fetches at most this many map changes to find the sources of unfinished migrations.
@@ -99,11 +97,7 @@ async def find_departed(
 
     The groups in `wanted` count as recently departed. Raises ControllerUnavailable.
     """
-    addresses: dict[Gid, Sequence[str]] = {
-        gid: where
-        for status in reachable(overview.controllers).values()
-        for gid, where in status.departed.items()
-    }
+    addresses: dict[Gid, Sequence[str]] = dict(departed_addresses(overview.config, overview.controllers))
     unserved = overview.unserved()
     # The unserved shards, by the group that they come from. The change of a shard's epoch names that group.
     sources: dict[Gid, set[ShardId]] = {}
@@ -118,26 +112,18 @@ async def find_departed(
         if not shard.gid and shard.holder:  # The last group has left, and still holds the data.
             sources.setdefault(shard.holder, set()).add(shard.id)
 
-    async def fetch_replica(gid: Gid, address: str) -> ReplicaStatus | None:
-        seconds = min(timeout, STATUS_TIMEOUT_SECONDS)  # The machine may be gone permanently.
-        status = await fetch_status(dialer, address, "kv.status", seconds, WITHOUT_SIZES, overview.rejections)
-        return status if status and status.gid == gid else None  # Another group may reuse the address.
-
-    async def fetch_group(gid: Gid) -> Statuses:
-        return await gather_statuses(addresses[gid], partial(fetch_replica, gid))
-
-    gids = sorted(addresses.keys() - overview.config.groups.keys())
-    recent = set(wanted).union(
-        *(status.recently_departed for status in overview.controllers.values() if status)
-    )
-    if not unserved:  # Otherwise any departed group may hold the data.
-        peers = {status.peer for _, _, status in overview.all_shards()}
-        gids = [gid for gid in gids if gid in recent or gid in peers]
-    groups = dict(zip(gids, await asyncio.gather(*map(fetch_group, gids)), strict=True))
-    overview.departed = groups
-    everyone = Overview(overview.config, groups=overview.groups | groups)
+    recent = {gid for status in reachable(overview.controllers).values() for gid in status.recently_departed}
+    if not is_trail_broken(overview.config, overview.groups):  # Otherwise one without a leader may have data.
+        recent &= possibly_running(overview.controllers)
+    recent.update(wanted)
+    candidates = sorted((recent | sources.keys()) & addresses.keys())
+    collector = GroupCollector(overview, dialer, FanOut(dialer), timeout, WITHOUT_SIZES)
+    await collector.add_departed({gid: addresses[gid] for gid in candidates})
+    everyone = Overview(overview.config, groups=overview.groups | overview.departed)
+    gids = (everyone.groups.keys() & addresses.keys()) - overview.config.groups.keys()
+    groups = {gid: everyone.groups[gid] for gid in sorted(gids)}
     # A departed group that does not reply may have been stopped, so the others do not wait for it.
-    running = [*overview.groups, *(gid for gid in gids if reachable(groups[gid]))]
+    running = [gid for gid, replicas in everyone.groups.items() if gid not in gids or reachable(replicas)]
     config_num = overview.config.num
     reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
     archiver, silent_seconds = _archiver_record(overview.controllers)
@@ -187,7 +173,11 @@ def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[
 
     `unfinished` has the shards that the map moved away from the group, and that their owners do not serve yet.
     """
-    needed = {shard for _, shard, status in overview.all_shards() if status.peer == gid}
+    needed = {
+        shard
+        for _, shard, status in overview.all_shards()
+        if gid in (status.peer, *(status.queued_peers or ()))
+    }
     leader = overview.leader(gid)
     unserved = {shard.id for shard in overview.unserved()}
     if unserved:

@@ -32,6 +32,7 @@ from shardkv.observe.diagnosing.node_summary import (
 from shardkv.observe.diagnosing.old_disks import abandoned_replicas
 from shardkv.observe.diagnosing.ownership import REASSIGN_COMMAND, ownership_problems
 from shardkv.observe.diagnosing.recovery_advice import rebuild_problems, recovery_problems
+from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.observe.symptoms.backup_problems import backup_problems
 from shardkv.observe.symptoms.login_problems import has_expired_certificate, has_invalid_certificate
 from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
@@ -105,13 +106,16 @@ def status_json(overview: Overview) -> dict[str, object]:
     """The output of `admin status -o json`. Without the controllers, the numbers of the map are null."""
     serving, total = overview.served_counts()
     numbers = {"config_num": overview.config.num, "shards": total, "serving": serving}
+    staying = sorted(overview.groups.keys() - overview.leaving)
+    found = problems(overview)
     return {
         **(numbers if overview.failure is None else dict.fromkeys(numbers)),
         "controllers": documents(overview.controllers),
-        "groups": {str(gid): documents(replicas) for gid, replicas in sorted(overview.groups.items())},
+        "groups": {str(gid): documents(overview.groups[gid]) for gid in staying},
         **nodes_json(overview.nodes),
         "node_reports": {at: report.as_json() if report else None for at, report in overview.reports.items()},
-        "problems": problems(overview),
+        "problems": found,
+        "health": health_json(overview, found),
         "notes": notes(overview),
     }
 

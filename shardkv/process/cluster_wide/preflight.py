@@ -113,13 +113,6 @@ class PreflightChecks:
         if not down or not config.groups.keys() - gids:
             return  # All leaving groups are up, or no group would remain, which the state machine rejects.
         overview = await self._fetch_overview()
-        # Groups that have left may still serve shards that the map has assigned to others.
-        departed = [
-            group for gid, group in self._server.machine.known_groups.items() if gid not in config.groups
-        ]
-        for group, replies in zip(departed, await asyncio.gather(*map(self._statuses, departed)), strict=True):
-            own = {str(status.replica): status for status in replies if status and status.gid == group.gid}
-            overview.groups[group.gid] = dict(own)
         blocked = [each for each in blocked_migrations(overview).values() if each.target in down]
         for each in blocked:
             if not each.is_served or each.source_has_left:

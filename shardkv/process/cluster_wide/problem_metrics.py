@@ -16,10 +16,10 @@ from prometheus_client.core import Metric
 
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import problem_steps
+from shardkv.observe.diagnosing.verdict import health_steps
 from shardkv.observe.exporting.metrics import problem_metrics
 from shardkv.raft.replica import Replica, raft_stats
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
-from shardkv.web.verdict import health_steps
 from shardkv.wire.util.steps import run_in_steps
 
 log = logging.getLogger("shardkv.process.problem_metrics")

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
+from shardkv.observe.collecting.fan_out import FanOut
+from shardkv.observe.collecting.group_statuses import gather_statuses
+from shardkv.observe.collecting.leaving_groups import possibly_running
+from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS, GroupCollector, Overview
 from shardkv.raft.replica import all_addresses
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.nodes_pb2 import Node
 from shardkv.shardctrler.server import ControllerServer
+from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer
+from shardkv.wire.rpc.status import fetch_status
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,17 +32,50 @@ class Processes:
 
 
 def list_processes(server: ControllerServer) -> Processes:
+    """Of the departed groups, this has only those that call this controller. `list_departed` finds the rest."""
     machine = server.machine
     controllers = set(all_addresses(server.replica))
     nodes = [each for each in server.nodes.node_list().nodes if each.node.state != Node.REMOVED]
     supervisors = {each.node.address for each in nodes}
     live_supervisors = {each.node.address for each in nodes if each.node.state != Node.DEAD}
     in_map = {address for group in machine.config.groups.values() for address in group.addresses}
-    ever_joined = {address for group in machine.known_groups.values() for address in group.addresses}
+    departed = _addresses_of(server, server.running_departed())
     assigned = {replica.address for each in nodes for replica in each.replicas if replica.state in RUNNING}
     return Processes(
         controllers,
         supervisors,
         needed=controllers | in_map | live_supervisors,
-        others=ever_joined | supervisors | assigned,
+        others=departed | supervisors | assigned,
     )
+
+
+class DepartedReplicas(NamedTuple):
+    """The addresses of the replicas of groups that have left the map."""
+
+    needed: set[str]  # Their groups still hold data, so they count like those of the map.
+    others: set[str]  # These may still be running.
+
+
+async def list_departed(
+    server: ControllerServer, dialer: Dialer, timeout: float = STATUS_TIMEOUT_SECONDS
+) -> DepartedReplicas:
+    """Ask the groups and the other controllers. `timeout` is that of each request."""
+    machine = server.machine
+    if machine.known_groups.keys() <= machine.config.groups.keys():
+        return DepartedReplicas(set(), set())
+    overview = Overview(machine.config.copy())
+    collector = GroupCollector(overview, dialer, FanOut(dialer), timeout, WITHOUT_SIZES + BRIEF)
+    fetch_controller = partial(fetch_status, dialer, method="ctl.status", timeout=timeout)
+    overview.controllers, _ = await asyncio.gather(
+        gather_statuses(all_addresses(server.replica), fetch_controller), collector.add_groups_of_map()
+    )
+    overview.controllers[""] = server.status()  # This one counts even if all calls have failed.
+    await collector.add_leaving_groups()
+    needed = {address for gid in overview.leaving for address in overview.groups[gid]}
+    finished = possibly_running(overview.controllers) - overview.leaving
+    return DepartedReplicas(needed, _addresses_of(server, finished))
+
+
+def _addresses_of(server: ControllerServer, departed: Iterable[int]) -> set[str]:
+    groups = map(server.machine.departed_group, departed)
+    return {address for group in groups if group is not None for address in group.addresses}

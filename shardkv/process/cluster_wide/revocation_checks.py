@@ -9,7 +9,7 @@ from collections.abc import Collection
 from functools import partial
 
 from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
-from shardkv.process.cluster_wide.process_list import Processes, list_processes
+from shardkv.process.cluster_wide.process_list import Processes, list_departed, list_processes
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
@@ -62,6 +62,9 @@ async def check_revocation(
     needs_replies = not (force or allows_silent)
     # A process that is merely late must not cause a rejection.
     timeout = INTERACTIVE_TIMEOUT_SECONDS if needs_replies else STATUS_TIMEOUT_SECONDS
+    departed = await list_departed(server, dialer)
+    processes.needed.update(departed.needed)
+    processes.others.update(departed.others)
     replies = await _poll(processes, dialer, timeout)
     for address, status in replies.items():
         if status.revoked_certificates is None:

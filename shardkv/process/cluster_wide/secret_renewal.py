@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
+from shardkv.process.cluster_wide.process_list import list_departed
 from shardkv.raft.replica import all_addresses
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.planner import RECOVERING
@@ -54,13 +55,9 @@ async def _all_process_addresses(server: ControllerServer, dialer: Dialer) -> se
     if machine.nodes.is_recovering:  # The controllers do not know all nodes and groups yet.
         raise RotationFailed(RECOVERING)
     found = {*all_addresses(server.replica), *(node.address for node in _present_nodes(server))}
-    present = [group.addresses for group in machine.config.groups.values()]
-    # A group that has left may still have shards to migrate out. If it is unreachable, it counts as gone.
-    departed = [
-        group.addresses for gid, group in machine.known_groups.items() if gid not in machine.config.groups
-    ]
-    groups = [(addresses, True) for addresses in present]
-    groups += [(addresses, False) for addresses in departed]
+    departed = await list_departed(server, dialer)
+    groups = [(list(group.addresses), True) for group in machine.config.groups.values()]
+    groups += [(sorted(departed.needed), True), (sorted(departed.others), False)]
     for addresses, is_needed in groups:
         rejections: dict[str, Rejection] = {}
         statuses = await asyncio.gather(

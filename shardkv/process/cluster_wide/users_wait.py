@@ -14,7 +14,7 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
-from shardkv.process.cluster_wide.process_list import list_processes
+from shardkv.process.cluster_wide.process_list import list_departed, list_processes
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
@@ -30,7 +30,7 @@ class UsersWait:
     """One wait for the version of the users that `server` has now."""
 
     def __init__(self, server: ControllerServer, dialer: Dialer, timeout: float) -> None:
-        self._dialer, self._timeout = dialer, timeout
+        self._server, self._dialer, self._timeout = server, dialer, timeout
         self._version = server.machine.accounts.version
         self._processes = list_processes(server)
         self._tasks = asyncio.TaskGroup()
@@ -44,6 +44,10 @@ class UsersWait:
         with suppress(TimeoutError):
             async with asyncio.timeout(self._timeout), self._tasks:
                 await self._start_polling(self._processes.needed | self._processes.others)
+                # Silent replicas must leave most of the time for the departed groups.
+                departed = await list_departed(self._server, self._dialer, self._timeout / 4)
+                self._expected |= departed.needed
+                await self._start_polling(departed.needed | departed.others)
         return sorted(self._expected - self._confirmed)
 
     async def _start_polling(self, addresses: set[str]) -> None:

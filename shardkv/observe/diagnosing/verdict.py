@@ -1,4 +1,4 @@
-"""The health verdict at the top of the web page, derived from the problems that `shardkv status` lists."""
+"""The health verdict of `status`, the web page and the metrics, derived from the cluster's problems."""
 
 from __future__ import annotations
 
