@@ -22,7 +22,9 @@ def departed_addresses(config: Config, controllers: Statuses) -> dict[Gid, list[
     addresses: dict[Gid, list[str]] = {}
     for status in sorted(reachable(controllers).values(), key=lambda status: status.applied_index):
         addresses |= status.departed
-    return {gid: each for gid, each in addresses.items() if gid not in config.groups}
+    for gid in config.groups:  # A controller that lags may not know that a group has joined again.
+        addresses.pop(gid, None)
+    return addresses
 
 
 def possibly_running(controllers: Statuses) -> set[Gid]:
