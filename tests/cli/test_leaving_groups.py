@@ -11,19 +11,23 @@ import pytest
 from shardkv.backup.creation.create import Backup
 from shardkv.client.errors import ChangesLost
 from shardkv.observe.collecting.overview import fetch_overview
+from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.cluster_wide.process_list import list_departed
 from shardkv.process.cluster_wide.secret_renewal import RotationFailed, _all_process_addresses
 from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.shardctrler import planner
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, RELOCATION_LEVEL
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.server import OPTIONS
 from shardkv.shardctrler.shard_map import Group
 from shardkv.web.document import page_json
+from shardkv.wire.calls import ok_reply
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.cluster.sharded_data import all_there, fill
+from tests.doubles import dialer_double
 from tests.shardctrler.older_controllers import founded_by_an_earlier_release
 from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import with_nodes
@@ -94,6 +98,27 @@ async def test_commands_and_the_page_cover_a_leaving_group(world):
         await asyncio.sleep(3)
         health = (await run(world, "status"))["health"]
         assert (health["verdict"], health["unavailable_shards"]) == ("critical", [2])
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_a_change_that_could_lock_out_a_leaving_group_needs_its_reply(world):
+    async def call_secured(address, method, *arguments):
+        """The simulated processes have no secret and no certificates."""
+        status = json.loads((await world._dialer.call(address, method, *arguments))[1:])
+        return ok_reply(json.dumps(status | {"knows_processes": True, "revoked_certificates": 0}).encode())
+
+    (leaving,), controller = world.of(2), world.of(0)[0].controller
+    checks = PreflightChecks(controller, dialer_double(call_secured), None)
+    requests = [pb.AdminRequest(access_control=pb.SetAccessControl(enabled=True)), pb.AdminRequest(revoke=b"")]
+    with held_moves():
+        await world.leave(2)
+        await asyncio.sleep(1)
+        for request in requests:
+            assert await checks.check(request) == ""
+        world.kill(leaving)
+        for request in requests:
+            with pytest.raises(AdminRejection, match=leaving.address):
+                await checks.check(request)
 
 
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=1)

@@ -19,6 +19,7 @@ from shardkv.observe.diagnosing.capacity import describe_shortage, stored_bytes
 from shardkv.observe.diagnosing.migrations import blocked_migrations
 from shardkv.observe.diagnosing.node_summary import placement_problems
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
+from shardkv.process.cluster_wide.process_list import list_departed
 from shardkv.process.cluster_wide.revocation_checks import check_admin_remains, check_revocation
 from shardkv.raft.replica import all_addresses, voters
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -257,6 +258,8 @@ class PreflightChecks:
         calls += [
             (address, "kv.status") for group in self._config.groups.values() for address in group.addresses
         ]
+        departed = await list_departed(self._server, self._dialer)
+        calls += [(address, "kv.status") for address in sorted(departed.needed)]
         rejections: dict[str, Rejection] = {}
         replies = await asyncio.gather(
             *(
