@@ -295,10 +295,6 @@ def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **o
     A group takes its retained changes (`admin retain`) with it. To lose none, move its shards away first, and
     wait for the retention time.
 
-    For a day after a group has left, `status` keeps contacting it. Later it does so only while the group
-    calls the controllers, or some shard is not being served. If the group's machines are off, this delays
-    `status` by about a second.
-
     \b
     Example:
       shardkv admin leave 2 --wait
