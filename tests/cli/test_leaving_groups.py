@@ -150,9 +150,17 @@ async def test_a_group_that_has_finished_and_stopped_is_not_called_even_during_a
             for line in ("status", "admin check", "admin raise-level", "admin member list 2"):
                 await run(world, line)
             await UsersWait(controller, world._dialer, 2.0).unconfirmed()
-            await _all_process_addresses(controller, world._dialer)
     called = {call.args[1] for call in calls.call_args_list}
     assert world.of(2)[0].address in called and finished.address not in called
+
+
+@in_world(groups=(1, 2), replicas=2, controllers=1, shards=2)
+async def test_a_renewal_reaches_a_finished_group_that_has_no_leader(world):
+    dead, survivor = world.of(2)
+    await run(world, "admin leave 2 --wait")
+    world.kill(dead)
+    await asyncio.sleep(2 * OPTIONS.running_seconds)
+    assert survivor.address in await _all_process_addresses(world.of(0)[0].controller, world._dialer)
 
 
 @pytest.mark.parametrize("keeps_running", [False, True])

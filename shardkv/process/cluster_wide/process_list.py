@@ -76,6 +76,11 @@ async def list_departed(
     return DepartedReplicas(needed, _addresses_of(server, finished))
 
 
+def every_departed_address(server: ControllerServer) -> set[str]:
+    """For changes that could lock a replica out. One whose group has no leader runs without calling us."""
+    return _addresses_of(server, server.machine.known_groups)
+
+
 def _addresses_of(server: ControllerServer, departed: Iterable[int]) -> set[str]:
     groups = map(server.machine.departed_group, departed)
     return {address for group in groups if group is not None for address in group.addresses}

@@ -9,7 +9,12 @@ from collections.abc import Collection
 from functools import partial
 
 from shardkv.observe.collecting.overview import STATUS_TIMEOUT_SECONDS
-from shardkv.process.cluster_wide.process_list import Processes, list_departed, list_processes
+from shardkv.process.cluster_wide.process_list import (
+    Processes,
+    every_departed_address,
+    list_departed,
+    list_processes,
+)
 from shardkv.shardctrler.access.accounts import FORCE_ADVICE, Accounts, Role
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.server import ControllerServer
@@ -64,7 +69,7 @@ async def check_revocation(
     timeout = INTERACTIVE_TIMEOUT_SECONDS if needs_replies else STATUS_TIMEOUT_SECONDS
     departed = await list_departed(server, dialer)
     processes.needed.update(departed.needed)
-    processes.others.update(departed.others)
+    processes.others.update(every_departed_address(server))
     replies = await _poll(processes, dialer, timeout)
     for address, status in replies.items():
         if status.revoked_certificates is None:

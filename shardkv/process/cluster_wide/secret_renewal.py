@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
-from shardkv.process.cluster_wide.process_list import list_departed
+from shardkv.process.cluster_wide.process_list import every_departed_address, list_departed
 from shardkv.raft.replica import all_addresses
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.planner import RECOVERING
@@ -57,7 +57,8 @@ async def _all_process_addresses(server: ControllerServer, dialer: Dialer) -> se
     found = {*all_addresses(server.replica), *(node.address for node in _present_nodes(server))}
     departed = await list_departed(server, dialer)
     groups = [(list(group.addresses), True) for group in machine.config.groups.values()]
-    groups += [(sorted(departed.needed), True), (sorted(departed.others), False)]
+    finished = every_departed_address(server) - departed.needed
+    groups += [(sorted(departed.needed), True), (sorted(finished), False)]
     for addresses, is_needed in groups:
         rejections: dict[str, Rejection] = {}
         statuses = await asyncio.gather(
