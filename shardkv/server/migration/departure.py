@@ -44,6 +44,7 @@ class DepartedAddresses:
 
     async def register(self) -> None:
         """Raises ControllerUnavailable."""
+        rejected: tuple[str, ...] = ()  # A repeated rejection is logged only once.
         while voters := self.unregistered():
             gid, joined = self._machine.gid, self._machine.ownership.joins[1]
             request = ctl.AdminRequest(relocate=ctl.Group(gid=gid, addresses=voters, joined=joined))
@@ -51,9 +52,11 @@ class DepartedAddresses:
             try:
                 await self._controller.admin(request, CALL_SECONDS)
             except (AccessDenied, AdminRefused) as error:
-                log.warning(
-                    "the controllers rejected the addresses %s of this group: %s", ", ".join(voters), error
-                )
+                if voters != rejected:
+                    rejected = voters
+                    log.warning(
+                        "the controllers rejected the addresses %s of this group: %s", ", ".join(voters), error
+                    )
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 self._registered = voters
