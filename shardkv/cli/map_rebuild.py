@@ -12,7 +12,7 @@ from typing import Any
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
 from shardkv.cli.options import find_login
-from shardkv.cli.output import defer_json, json_bytes, print_line
+from shardkv.cli.output import defer_json, json_bytes, print_line, warn
 from shardkv.cli.session import with_session
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.kv.key_ranges import KeyRanges
@@ -36,6 +36,7 @@ def preview_or_rebuild(
     data_is_lost: bool = True,
     lost: Sequence[int] = (),
     login: Callable[[], Credentials] = find_login,
+    will_wait: bool = False,
 ) -> int | None:
     """Print the rebuilt map, and write it if `yes` is set. `lost` has the groups whose disks are lost.
 
@@ -74,6 +75,9 @@ def preview_or_rebuild(
     if "refused" in reply:
         raise Failed(reply["refused"], kind=reply.get("kind", ""))
     if output == "json":
+        if will_wait and "done" in reply:  # If the command is killed while it waits, it prints no document.
+            for start, end in lost_ranges:
+                warn(f"shardkv: to bring back lost keys, run `{put_back_command(start, end)}`")
         return None
     if "done" not in reply:
         print_line("nothing is written yet. If this is right, run the command again with --yes")

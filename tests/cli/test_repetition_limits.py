@@ -152,6 +152,16 @@ async def test_a_token_that_cannot_be_printed_is_reported_as_replaced(world):
 
 
 @small_world
+async def test_a_loss_names_its_keys_before_it_waits(world):
+    world.wipe_group(3)
+    line = "admin leave 3 --data-is-lost --yes --wait -o json"
+    first = await Console(world).type(*line.split())
+    (lost,) = json.loads(first.stdout)["lost"]
+    assert lost["command"] in first.stderr
+    assert "only the first run lists" in (await Console(world).type(*line.split())).stderr
+
+
+@small_world
 async def test_a_loss_waits_and_prints_one_document(world):
     block(world, 1, 2)
     await admin(world, "move 1 2")

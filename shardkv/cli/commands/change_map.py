@@ -317,8 +317,11 @@ def _leave_without_data(gids: tuple[int, ...], yes: bool, options: Mapping[str, 
     )
     if is_repeated:
         report_unchanged(output, "the data of these groups is declared lost already")
-    elif (num := preview_or_rebuild(controllers, yes, timeout, output, lost=gids)) is not None:
-        print_line(f"configuration {num} goes on without these groups")
+        _print_warning("only the first run lists the lost keys, which `shardkv backup put-back` restores")
+    else:
+        num = preview_or_rebuild(controllers, yes, timeout, output, lost=gids, will_wait=options["wait"])
+        if num is not None:
+            print_line(f"configuration {num} goes on without these groups")
     if yes and options["wait"]:
         _change_map(None, **options, concerns=None, has_changed=not is_repeated)
 
