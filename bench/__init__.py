@@ -9,7 +9,7 @@ command line (`command.py`), the isolation from the shell's settings (`isolation
     Other stores    `vs_etcd/` compares with etcd and others, `redis_proxy.py` with Redis, and
                     `celery_brokers.py` with Celery on Redis.
     Features        `transactions.py`, `snapshots.py`, `queues.py`, `expiry.py`, `migration.py` and `backups.py`
-                    measure one each.
+                    measure one each. `load_dump.py` compares those two commands with plain calls.
     Stress          `overload.py` offers too much load, `hostile.py` floods the port with connections,
                     `slow_syncs.py` delays syncs, and `cold_data.py` has more data than cache.
     Size            `scale.py` has many keys, shards or watchers, and `many_groups.py` many groups.
