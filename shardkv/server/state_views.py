@@ -53,6 +53,9 @@ class ViewOptions:
     step_bytes: int = 256 << 10
     # The sleep between two steps, which leaves two thirds of the time to other tasks.
     step_sleep_seconds: float = 0.003
+    # A digest does not sleep once the replica has served no client for this long. Even a light load has
+    # shorter gaps, so its calls do not wait for more steps than those of a heavy one.
+    quiet_seconds: float = 0.25
     # The limit on the log entries in one reply.
     log_bytes: int = 4 << 20
     # The longest time that a request waits for new log entries.
@@ -187,6 +190,23 @@ class _Check(_ViewHandle):
             self.task.cancel()
 
 
+class _DigestPacer:
+    """Leaves time for clients between the steps of a digest, unless the replica has none."""
+
+    def __init__(self, machine: ShardMachine) -> None:
+        self._machine = machine
+        self._loop = asyncio.get_running_loop()
+        self._activity = machine.activity()
+        self._active_at = self._loop.time()
+
+    async def pause(self) -> None:
+        activity, now = self._machine.activity(), self._loop.time()
+        if activity != self._activity:
+            self._activity, self._active_at = activity, now
+        is_quiet = now - self._active_at >= OPTIONS.quiet_seconds
+        await asyncio.sleep(0 if is_quiet else OPTIONS.step_sleep_seconds)
+
+
 class Checks:
     """The open consistency checks of one replica."""
 
@@ -265,12 +285,13 @@ class Checks:
 
     async def _compute(self, check: _Check) -> None:
         cursor = b""
+        pacer = _DigestPacer(self._machine)
         try:
             while pairs := self._read_step(check.shared.view, cursor):
                 check.digester.add(pairs)
                 last_key, _ = pairs[-1]
                 cursor = last_key + b"\0"  # This is the smallest key after it.
-                await asyncio.sleep(OPTIONS.step_sleep_seconds)
+                await pacer.pause()
             check.complete = True
         except ViewGone as error:
             check.failure = str(error)
