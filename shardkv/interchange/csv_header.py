@@ -24,10 +24,14 @@ def split_line(line: str, separator: str) -> list[str]:
     return next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])
 
 
-def column_names(cells: list[str]) -> list[str]:
-    """The cells of a header in the form in which names are compared."""
+def column_name(cell: str) -> str:
+    """A cell of a header in the form in which names are compared."""
     # Where files were concatenated, a header in the middle may still have its byte order mark.
-    return [cell.removeprefix("\ufeff").strip().strip('"').lower() for cell in cells]
+    return cell.removeprefix("\ufeff").strip().strip('"').lower()
+
+
+def column_names(cells: list[str]) -> list[str]:
+    return [column_name(cell) for cell in cells]
 
 
 def positional_name(at: int) -> str:

@@ -22,7 +22,6 @@ first cell that the other dialects would read differently. It is rejected if a q
 from __future__ import annotations
 
 import csv
-import io
 import re
 from collections.abc import Iterator
 from itertools import islice
@@ -31,6 +30,7 @@ from typing import Protocol
 from shardkv.interchange.csv_header import (
     MAX_TITLE_LINES,
     Lines,
+    column_name,
     column_names,
     positional_name,
     skip_comment,
@@ -248,27 +248,17 @@ class _Table:
         """The record in a row, or None if the row is blank or a repeated header. Raises ValueError."""
         if not any(map(str.strip, cells)):
             return None
-        self._check_unnamed(cells)
-        if max(self._key, self._value) >= len(cells):
+        if self._unnamed or len(cells) > self._width:
+            self._check_unnamed(cells)
+        if self._key >= len(cells) or self._value >= len(cells):
             missing = self._columns.key if self._key >= len(cells) else self._columns.value
             raise ValueError(
                 f"it has no {missing}: add a {self.separator!r} for each empty cell, or delete the line"
             )
         if self._is_repeated_header(cells):
             return None
-        key, value = cells[self._key], cells[self._value]
-        encoding = _optional(cells, self._encoding).strip().lower() or "text"
-        if encoding not in ENCODINGS:
-            raise ValueError(
-                f"the encoding {encoding[:40]!r} is not one of {', '.join(ENCODINGS)}: "
-                "if the column means something else, rename it"
-            )
-        if encoding.startswith("escaped"):
-            key = key.removeprefix("'")
-            value = value.removeprefix("'")
-        decode = from_base64 if encoding.endswith("base64") else str.encode
-        ttl_text = _optional(cells, self._ttl)
-        return Record(number, decode(key), decode(value), parse_ttl(ttl_text))
+        key, value = _decode(cells[self._key], cells[self._value], _optional(cells, self._encoding))
+        return Record(number, key, value, parse_ttl(_optional(cells, self._ttl)))
 
     def _check_unnamed(self, cells: list[str]) -> None:
         """Raise ValueError if the row has data outside the named columns."""
@@ -283,7 +273,7 @@ class _Table:
     def _is_repeated_header(self, cells: list[str]) -> bool:
         """Whether the row repeats the header. Raises ValueError if it could be a header as well as a record."""
         columns = self._columns
-        (key_as_name,) = column_names([cells[self._key]])
+        key_as_name = column_name(cells[self._key])
         if key_as_name not in self._names and key_as_name not in COLUMNS:  # Most rows end here.
             return False
         names = column_names(cells)
@@ -297,6 +287,23 @@ class _Table:
         if not set(named) <= {*self._names, *COLUMNS}:
             return False  # A cell is not the name of a column, so the row is data.
         raise ValueError(SECOND_HEADER)
+
+
+def _decode(key: str, value: str, encoding_cell: str) -> tuple[bytes, bytes]:
+    """The bytes that the cells of a key and a value stand for. Raises ValueError."""
+    encoding = encoding_cell.strip().lower() or "text"
+    if encoding == "text":
+        return key.encode(), value.encode()
+    if encoding not in ENCODINGS:
+        raise ValueError(
+            f"the encoding {encoding[:40]!r} is not one of {', '.join(ENCODINGS)}: "
+            "if the column means something else, rename it"
+        )
+    if encoding.startswith("escaped"):
+        key = key.removeprefix("'")
+        value = value.removeprefix("'")
+    decode = from_base64 if encoding.endswith("base64") else str.encode
+    return decode(key), decode(value)
 
 
 def unescape(cell: str) -> str:
@@ -318,7 +325,18 @@ def csv_header(separator: str = ",") -> str:
 
 
 def _is_formula(cell: str) -> bool:
-    return bool(NEEDS_ESCAPE.match(cell) and not NEGATIVE_NUMBER.fullmatch(cell))
+    return NEEDS_ESCAPE.match(cell) is not None and not NEGATIVE_NUMBER.fullmatch(cell)
+
+
+def _escaped(cell: str) -> str:
+    return f"'{cell}" if _is_formula(cell) else cell
+
+
+def _quoted(cell: str, separator: str) -> str:
+    """A cell without carriage returns, as `csv.writer` writes it. That takes several times as long."""
+    if separator in cell or '"' in cell or "\n" in cell:
+        return '"' + cell.replace('"', '""') + '"'
+    return cell
 
 
 def as_csv(key: bytes, value: bytes, ttl: float | None, separator: str = ",", apostrophe: bool = False) -> str:
@@ -328,19 +346,18 @@ def as_csv(key: bytes, value: bytes, ttl: float | None, separator: str = ",", ap
     Only `apostrophe` escapes it, because the readers of version 0.3 know no other form.
     """
     try:
-        cells = [key.decode(), value.decode()]
+        key_cell, value_cell = key.decode(), value.decode()
     except UnicodeDecodeError:
-        cells = []  # This counts as blank below, so the row is written in base64.
-    encodings = []
-    text = "".join(cells)
+        key_cell = value_cell = ""  # This counts as blank below, so the row is written in base64.
+    encoding = ""
+    text = key_cell + value_cell
     is_fragile = "\r" in text or "\0" in text or not text.strip()  # Readers change these, or see a blank line.
-    if is_fragile or (not apostrophe and any(map(_is_formula, cells))):
-        cells = [to_base64(key), to_base64(value)]
-        encodings.append("base64")
-    escaped = [f"'{cell}" if apostrophe and _is_formula(cell) else cell for cell in cells]
-    if escaped != cells:
-        encodings.insert(0, "escaped")
-    line = io.StringIO()
-    row = [*escaped, "" if ttl is None else ttl, "-".join(encodings)]
-    csv.writer(line, delimiter=separator, lineterminator="\n").writerow(row)
-    return line.getvalue()
+    if is_fragile or (not apostrophe and (_is_formula(key_cell) or _is_formula(value_cell))):
+        key_cell, value_cell = to_base64(key), to_base64(value)
+        encoding = "base64"
+    if apostrophe and (_is_formula(key_cell) or _is_formula(value_cell)):
+        key_cell, value_cell = _escaped(key_cell), _escaped(value_cell)
+        encoding = "escaped-base64" if encoding else "escaped"
+    ttl_cell = "" if ttl is None else str(ttl)
+    cells = _quoted(key_cell, separator), _quoted(value_cell, separator), ttl_cell, encoding
+    return separator.join(cells) + "\n"

@@ -12,7 +12,6 @@ truncated file. A column without a name, such as the index of pandas, is named a
 from __future__ import annotations
 
 import csv
-import json
 import re
 from collections import Counter
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from shardkv.interchange.csv_header import (
     COMMENT_TEXT,
     MAX_TITLE_LINES,
     Lines,
+    column_name,
     column_names,
     positional_name,
     skip_comment,
@@ -35,6 +35,7 @@ from shardkv.interchange.csv_records import (
     read_below_header,
     unescape,
 )
+from shardkv.interchange.exact_json import quote
 from shardkv.interchange.records import BadRecord, Occurrences, Record, Report, warn_of_spaces
 from shardkv.wire.util.text import plural
 from shardkv.wire.util.text_files import MAX_BYTES
@@ -48,8 +49,6 @@ TITLE_NAMES_KEY = (
 # A short line that reads as prose must begin with such a cell. Otherwise it may be a footnote, or a row with
 # other separators.
 LONE_KEY = re.compile(r"\w([\w.:/@+-]*\w)?")
-# This gives the same bytes as the client's codec JSON, because the servers compare values by their bytes.
-_encode = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), sort_keys=True).encode
 
 
 def read_csv_rows(
@@ -143,6 +142,9 @@ class _RowTable:
         # The number of columns up to the last named one. A spreadsheet may add empty ones after it.
         self._width = 1 + max(self._titles)
         self._unnamed = [at for at in range(self._width) if at not in self._titles]
+        # The client's codec JSON sorts the names too, and the servers compare values by their bytes.
+        by_name = sorted((titles[at] or positional_name(at), at) for at in range(self._width))
+        self._members = [(at, f"{quote(name)}:") for name, at in by_name]  # Each has the text before its value.
         self._may_be_title = True  # The real header may still follow, until a row has confirmed this one.
         self._known_names = {self.names[at] for at in self._titles}
         self._lacks_line_break = False  # This describes the line that was read last.
@@ -191,7 +193,8 @@ class _RowTable:
             self._check_short_row(cells)
             self._short_rows.add(number)
             cells = cells + [""] * (self._width - len(cells))
-        self._check_surplus_cells(cells)
+        elif len(cells) > self._width:
+            self._check_surplus_cells(cells)
         if self._is_repeated_header(cells):
             return None
         if self._may_be_title and self._key_name in column_names(cells):
@@ -201,22 +204,27 @@ class _RowTable:
         # A short row near the top confirms nothing, because it could be another line of a title.
         if not is_short or number > self.line + MAX_TITLE_LINES:
             self._may_be_title = False
-        return Record(number, cells[self._key].encode(), _encode(self._fields(cells)).encode(), None)
+        return Record(number, cells[self._key].encode(), self._as_json(cells).encode(), None)
 
-    def _fields(self, cells: list[str]) -> dict[str, str]:
-        """The cells by their names. Raises ValueError."""
-        fields = {title: cells[at] for at, title in self._titles.items()}
+    def _as_json(self, cells: list[str]) -> str:
+        """A row as a JSON object. Raises ValueError."""
+        members = self._members
+        if self._unnamed:
+            self._check_unnamed(cells)
+            members = [(at, start) for at, start in members if at in self._titles or cells[at].strip()]
+        return "{" + ",".join([start + quote(cells[at]) for at, start in members]) + "}"
+
+    def _check_unnamed(self, cells: list[str]) -> None:
+        """Note the first cell that is stored under its position. Raises ValueError if such a name is taken."""
         for at in self._unnamed:
             if not cells[at].strip():
                 continue  # Spreadsheets have empty columns as margins.
             name = positional_name(at)
-            if name in fields:
+            if name in self._titles.values():
                 raise ValueError(
                     f"cell {at + 1} is under a column without a name, and {name!r} is taken: name it"
                 )
-            fields[name] = cells[at]
             self._first_positional_name = self._first_positional_name or name
-        return fields
 
     def _is_comment(self, cells: list[str]) -> bool:
         """Whether a short row begins with `#`, and has nothing that could be its key."""
@@ -260,7 +268,7 @@ class _RowTable:
             if key_name in column_names(re.split(f"[{SEPARATORS}]", cells[self._key])):
                 raise ValueError(SECOND_HEADER)
             return False
-        (key_as_name,) = column_names([cells[self._key]])
+        key_as_name = column_name(cells[self._key])
         if key_as_name not in self._known_names:  # Most rows end here.
             return False
         names = column_names(cells)

@@ -26,16 +26,24 @@ class Object(NamedTuple):
     members: list[tuple[str, Any]]
 
 
-_decode = json.JSONDecoder(
+_decoder = json.JSONDecoder(
     parse_float=Number, parse_int=Number, parse_constant=Number, object_pairs_hook=Object
-).decode
-_encode = json.JSONEncoder(ensure_ascii=False).encode
+)
+_LITERALS = {None: "null", True: "true", False: "false"}
+_name_of = itemgetter(0)
+# This turns a string into JSON, as `json.dumps` does with `ensure_ascii=False`, but builds no encoder.
+quote = json.encoder.encode_basestring
 
 
-def parse(text: str) -> Any:
+def parse(text: str) -> Any:  # Hot path: runs per record.
     """Returns an Object, a Number, a list, a str, a bool or None. Raises ValueError."""
     try:
-        return _decode(text)
+        if text.startswith("{") and text.endswith("}\n"):
+            # In a short line, the search for surrounding white space would cost as much as the parsing.
+            value, end = _decoder.raw_decode(text)
+            if end == len(text) - 1:
+                return value
+        return _decoder.decode(text)
     except RecursionError:
         raise ValueError(TOO_DEEP) from None
 
@@ -55,14 +63,16 @@ def fields_of(item: Any) -> dict[str, Any]:
 
 def serialize(value: Any, depth: int = 1, sort_names: bool = False) -> str:
     """A result of `parse` as JSON without white space. Raises ValueError."""
+    if isinstance(value, str):
+        return quote(value)
     if isinstance(value, Number):
         return value.text
-    if not isinstance(value, Object | list):
-        return _encode(value)
+    if value is None or isinstance(value, bool):
+        return _LITERALS[value]
     if depth > MAX_DEPTH:
         raise ValueError(TOO_DEEP)
     if isinstance(value, list):
         return f"[{','.join([serialize(item, depth + 1, sort_names) for item in value])}]"
-    ordered = sorted(value.members, key=itemgetter(0)) if sort_names else value.members
-    members = [f"{_encode(name)}:{serialize(item, depth + 1, sort_names)}" for name, item in ordered]
+    ordered = sorted(value.members, key=_name_of) if sort_names else value.members
+    members = [f"{quote(name)}:{serialize(item, depth + 1, sort_names)}" for name, item in ordered]
     return f"{{{','.join(members)}}}"

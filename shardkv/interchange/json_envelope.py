@@ -43,21 +43,29 @@ def is_row(item: Any, key: str) -> bool:
 
 def row_arrays(document: Any, key: str) -> list[RowArray]:
     """The arrays of rows in an object, and in the objects within it that are not rows themselves."""
+    arrays = _all_arrays(document, key)
+    if arrays and [value for _, value in document.members] == [[]]:
+        return arrays  # The object has nothing but an empty array.
+    return [array for array in arrays if any(is_row(item, key) for item in array.rows)]
+
+
+def empty_arrays(document: Any, key: str) -> list[RowArray]:
+    """The empty arrays in the places where `row_arrays` looks."""
+    return [array for array in _all_arrays(document, key) if not array.rows]
+
+
+def _all_arrays(document: Any, key: str) -> list[RowArray]:
     if not isinstance(document, Object):
         return []
     if "kvs" in dict(document.members):
         return []  # This is etcd's array, which is in base64 and may be incomplete. `exports.py` reads it.
-    if len(document.members) == 1:
-        [(name, value)] = document.members
-        if value == []:
-            return [RowArray((name,), [])]
     return list(_search(document, key, ()))
 
 
 def _search(parent: Object, key: str, parent_path: tuple[str, ...]) -> Iterator[RowArray]:
     for name, value in parent.members:
         path = (*parent_path, name)
-        if isinstance(value, list) and any(is_row(item, key) for item in value):
+        if isinstance(value, list):
             yield RowArray(path, value)
         elif isinstance(value, Object) and not is_row(value, key) and len(path) < MAX_DEPTH:
             yield from _search(value, key, path)

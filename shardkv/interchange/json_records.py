@@ -18,12 +18,13 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache
 from itertools import chain
 from typing import Any
 
 from shardkv.interchange import exports
-from shardkv.interchange.exact_json import Number, Object, fields_of, parse, serialize
-from shardkv.interchange.json_envelope import RowArray, fields_outside, is_row, row_arrays
+from shardkv.interchange.exact_json import Number, Object, fields_of, parse, quote, serialize
+from shardkv.interchange.json_envelope import RowArray, empty_arrays, fields_outside, is_row, row_arrays
 from shardkv.interchange.records import (
     ROW_KEY_HINT,
     BadRecord,
@@ -68,6 +69,8 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
         report.ignore(fields_outside(head, array))
         yield from _array_records(array.rows, columns, report)
         return
+    if columns.is_whole_row and not is_row(head, columns.key) and (empty := empty_arrays(head, columns.key)):
+        raise BadRecord(number, _explain_empty_array(empty[0], columns.key))
     if spans_lines:
         raise BadRecord(number, _explain_long_object(head, arrays, columns.key))
     count = 0
@@ -97,6 +100,14 @@ def _only_array(
         advice = f"if each line is a page of rows, extract them with `{array.command}`"
         raise BadRecord(number, f"it has no field {key!r}: {advice}")
     return array
+
+
+def _explain_empty_array(array: RowArray, key: str) -> str:
+    """Such an object may be an empty table, but also an API's error, or a row that lacks its key."""
+    return (
+        f"it has no field {key!r}, and its array {array.name} is empty. If the rows belong there, it has none "
+        f"to load: to accept that, extract them with `{array.command}`. Otherwise check --row-key and the file"
+    )
 
 
 def _explain_long_object(document: Any, arrays: list[RowArray], key: str) -> str:
@@ -188,7 +199,8 @@ def _records(
     for number, item in items:
         try:
             if columns.is_whole_row:
-                yield Record(number, *_row_entry(item, columns.key, report), None, unit)
+                key, row = _row_entry(item, columns.key, report)
+                yield Record(number, key, row, None, unit)
                 continue
             fields = fields_of(item)
             if store is not None:
@@ -196,11 +208,12 @@ def _records(
                 if entry is not None:
                     yield Record(number, *entry, None, unit)
                 continue
-            unknown = fields.keys() - used
-            if unknown:
+            if not used.issuperset(fields):
+                unknown = fields.keys() - used
                 _check_unknown_fields(fields, unknown, columns)
                 report.ignore(unknown)
-            yield Record(number, *_plain_entry(fields, columns), unit)
+            key, value, ttl = _plain_entry(fields, columns)
+            yield Record(number, key, value, ttl, unit)
         except ValueError as error:
             raise BadRecord(number, str(error), unit) from None
 
@@ -247,8 +260,8 @@ def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes
         raise ValueError(f"it has no {name}{hint}")
     _check_key_type(key)
     # A field named "ttl" that the user has chosen as the key or the value is no TTL.
-    ttl = None if "ttl" in (columns.key, columns.value) else fields.get("ttl")
-    return _bytes(key), _bytes(value), _ttl(ttl)
+    has_ttl = "ttl" in fields and "ttl" not in (columns.key, columns.value)
+    return _bytes(key), _bytes(value), _ttl(fields["ttl"]) if has_ttl else None
 
 
 def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
@@ -262,7 +275,19 @@ def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
     if len(fields) < len(item.members):
         [(repeated, _)] = Counter(name for name, _ in item.members).most_common(1)
         raise ValueError(f"two fields have the name {repeated[:40]!r}: rename one")
-    names = [name.strip().lower() for name in fields]
+    key_field, names = _find_key_field(tuple(fields), key_name)
+    report.note_stored_ttl(names)
+    key = fields[key_field]
+    _check_key_type(key)
+    # The client's codec JSON sorts the names too, and the servers compare values by their bytes.
+    row = serialize(item, sort_names=True)
+    return b"" if key is None else _bytes(key), _bytes(row)
+
+
+@lru_cache(maxsize=8)  # Most rows of a table have the same fields.
+def _find_key_field(written: tuple[str, ...], key_name: str) -> tuple[str, frozenset[str]]:
+    """The name of the key's field as it is written, and all names in lower case. Raises ValueError."""
+    names = [name.strip().lower() for name in written]
     if key_name not in names:
         raise ValueError(
             f"it has no field {key_name!r}: check --row-key, and give each row a key. "
@@ -270,16 +295,11 @@ def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
         )
     if names.count(key_name) > 1:
         raise ValueError(f"two fields have the name {key_name!r}: rename one")
-    report.note_stored_ttl(names)
-    _, key = item.members[names.index(key_name)]
-    _check_key_type(key)
-    # The client's codec JSON sorts the names too, and the servers compare values by their bytes.
-    row = serialize(item, sort_names=True)
-    return b"" if key is None else _bytes(key), _bytes(row)
+    return written[names.index(key_name)], frozenset(names)
 
 
 def _check_key_type(key: Any) -> None:
-    if isinstance(key, Object | list) and not _is_base64(key):
+    if isinstance(key, (Object, list)) and not _is_base64(key):
         raise ValueError(
             "the key is an object or an array: if the table is stored by column, "
             'write one object a line (in pandas, to_json(orient="records", lines=True)). '
@@ -294,10 +314,12 @@ def _is_base64(value: Any) -> bool:
 
 def _bytes(value: Any) -> bytes:
     """A field as bytes: decoded base64, a string in UTF-8, or else its JSON text. Raises ValueError."""
-    if _is_base64(value):
-        return from_base64(value.members[0][1])
     try:
-        return (value if isinstance(value, str) else serialize(value)).encode()
+        if isinstance(value, str):
+            return value.encode()
+        if _is_base64(value):
+            return from_base64(value.members[0][1])
+        return serialize(value).encode()
     except UnicodeEncodeError:
         raise ValueError('a string has an unpaired surrogate: write binary data as {"base64": "…"}') from None
 
@@ -310,19 +332,22 @@ def _ttl(value: Any) -> float | None:
     return parse_ttl(text, is_json_number=isinstance(value, Number))
 
 
-def as_json(key: bytes, value: bytes, ttl: float | None) -> str:
+def as_json(key: bytes, value: bytes, ttl: float | None) -> str:  # Hot path: runs per key.
     """One line of a dump."""
-    fields: dict[str, object] = {"key": _text_or_base64(key), "value": _text_or_base64(value)}
-    if ttl is not None:
-        fields["ttl"] = ttl
-    line = json.dumps(fields, ensure_ascii=False) + "\n"
+    start = f'{{"key": {_text_or_base64(key)}, "value": '
+    end = "}\n" if ttl is None else f', "ttl": {ttl}}}\n'
+    line = f"{start}{_text_or_base64(value)}{end}"
     if len(line) > MAX_BYTES:  # An escaped control character takes six bytes, and `load` limits a line.
-        line = json.dumps(fields | {"value": {"base64": to_base64(value)}}, ensure_ascii=False) + "\n"
+        line = f"{start}{_base64_object(value)}{end}"
     return line
 
 
-def _text_or_base64(data: bytes) -> object:
+def _text_or_base64(data: bytes) -> str:
     try:
-        return data.decode()
+        return quote(data.decode())
     except UnicodeDecodeError:
-        return {"base64": to_base64(data)}
+        return _base64_object(data)
+
+
+def _base64_object(data: bytes) -> str:
+    return f'{{"base64": "{to_base64(data)}"}}'
