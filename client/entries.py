@@ -46,8 +46,7 @@ setattr(Entry, "__setstate__", lambda entry, state: Entry.__init__(entry, *state
 def to_entry(found: WireEntry | None) -> Entry | None:
     if found is None:
         return None
-    ttl = None if found.ttl_ms is None else found.ttl_ms / 1000
-    return Entry(found.value, ttl, found.is_lock, found.version)
+    return Entry(found.value, found.ttl, found.is_lock, found.version)
 
 
 class EntryReader:

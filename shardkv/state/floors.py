@@ -25,6 +25,12 @@ def floor_at(floors: Floors, key: bytes) -> int:
     return floor
 
 
+def highest_floor(floors: Floors, first: bytes, last: bytes) -> int:
+    """The highest floor of the keys from `first` to `last`, inclusive."""
+    later = [floor for start, floor in floors if first < start <= last]
+    return max([floor_at(floors, first), *later])
+
+
 def split_floors(floors: Floors, at: bytes) -> tuple[Floors, Floors]:
     """The floors of the keys below `at`, and those of the other keys."""
     if not floors:

@@ -32,6 +32,8 @@ FOR_READ = b"\1"  # Requests the version.
 FOR_TRANSACTION = b"\2"  # Requests the stamp.
 FOR_BOTH = b"\3"  # Requests the stamp and the version.
 TOKEN_BYTES = VERSION_BYTES = 8
+# The header of an entry that has only a version and a value.
+PLAIN_HEADER = HEADER.pack(HAS_VERSION, 0, VERSION_BYTES)
 NO_TTL_STAMP = b""  # The stamp of every key that does not expire.
 
 
@@ -43,6 +45,11 @@ class WireEntry(NamedTuple):
     is_lock: bool = False
     stamp: bytes | None = None  # None if it was not requested, or if the group cannot validate deadlines.
     version: int | None = None  # None if it was not requested, and below feature level 6.
+
+    @property
+    def ttl(self) -> float | None:
+        """The TTL in seconds."""
+        return None if self.ttl_ms is None else self.ttl_ms / 1000
 
 
 def pack_entry(entry: WireEntry) -> bytes:

@@ -6,11 +6,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from shardkv.state import layout
+from shardkv.state.floors import highest_floor
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.timers import EXPIRY_ENTRY
-from shardkv.state.values import value_in, version_in
+from shardkv.state.values import HEADER_BYTES, VERSION_AND_VALUE, bounds_from_version, value_in, version_in
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.entries import WireEntry, pack_entry
+from shardkv.wire.kv.entries import PLAIN_HEADER, WireEntry, pack_entry
 from shardkv.wire.kv.frames import (
     COUNT,
     ENTRIES,
@@ -91,25 +92,40 @@ def wire_entries(
     machine: PageSource, descriptor: ShardDescriptor, pairs: Sequence[tuple[bytes, bytes]]
 ) -> list[WireEntry]:
     """The entry of each key, given its stored value."""
-    expiry = machine.expiry
-    expiry_entries = expiry.entries([key for key, _ in pairs])
-    found = []
-    for (key, stored), expiry_entry in zip(pairs, expiry_entries, strict=True):
-        ttl_ms = None
-        fencing_token = 0
-        if expiry_entry is not None:
-            ttl_ms = expiry.ttl_of(expiry_entry)
-            _, _, fencing_token = EXPIRY_ENTRY.unpack(expiry_entry)
-        value = value_in(stored, machine.has_versions)
-        version = version_in(stored, key, descriptor) or None
-        found.append(WireEntry(value, ttl_ms=ttl_ms, is_lock=fencing_token != 0, version=version))
-    return found
+    expiry_entries = machine.expiry.entries([key for key, _ in pairs])
+    return [
+        _wire_entry(machine, descriptor, key, stored, expiry_entry)
+        for (key, stored), expiry_entry in zip(pairs, expiry_entries, strict=True)
+    ]
+
+
+def _wire_entry(
+    machine: PageSource, descriptor: ShardDescriptor, key: bytes, stored: bytes, expiry_entry: bytes | None
+) -> WireEntry:
+    ttl_ms = None
+    fencing_token = 0
+    if expiry_entry is not None:
+        ttl_ms = machine.expiry.ttl_of(expiry_entry)
+        _, _, fencing_token = EXPIRY_ENTRY.unpack(expiry_entry)
+    value = value_in(stored, machine.has_versions)
+    version = version_in(stored, key, descriptor) or None
+    return WireEntry(value, ttl_ms=ttl_ms, is_lock=fencing_token != 0, version=version)
 
 
 def _page_of_entries(machine: PageSource, descriptor: ShardDescriptor, page: bytes) -> bytes:
     finished, cursor, pairs = frames.unpack_page(page)
-    entries = zip(pairs, wire_entries(machine, descriptor, pairs), strict=True)
-    return frames.pack_page(finished, cursor, [(key, pack_entry(entry)) for (key, _), entry in entries])
+    keys = [key for key, _ in pairs]
+    low = high = b""  # The stored values between these bounds have a version that no floor lifts.
+    if keys and machine.has_versions and descriptor.floors:
+        low, high = bounds_from_version(highest_floor(descriptor.floors, min(keys), max(keys)) + 1)
+    entries = []
+    for (key, stored), expiry_entry in zip(pairs, machine.expiry.entries(keys), strict=True):  # Hot path.
+        if expiry_entry is None and low <= stored < high and len(stored) >= HEADER_BYTES:
+            entry = PLAIN_HEADER + stored[VERSION_AND_VALUE]  # An entry ends as the stored value does.
+        else:
+            entry = pack_entry(_wire_entry(machine, descriptor, key, stored, expiry_entry))
+        entries.append((key, entry))
+    return frames.pack_page(finished, cursor, entries)
 
 
 def scan_page(

@@ -1,0 +1,38 @@
+"""A differential test: a page of entries, which slices most stored values, agrees with reads of single keys."""
+
+from random import Random
+
+from shardkv.server.reads import pages
+from shardkv.state.expiry import Expiry
+from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.timers import EXPIRY_ENTRY
+from shardkv.state.values import HEADER, MARKER
+from shardkv.wire.kv import frames
+from shardkv.wire.kv.entries import pack_entry
+from tests.doubles import double_of
+
+KEYS = [b"a", b"b", b"c", b"d", b"e"]
+HEADERS = [b"", b"\xff", MARKER, *(HEADER.pack(MARKER, version) for version in (0, 1, 2, 3, 4, 5, 1 << 63))]
+EXPIRY_ENTRIES = {b"b": EXPIRY_ENTRY.pack(9, 0, 0), b"d": EXPIRY_ENTRY.pack(9, 0, 7)}
+
+
+class Source:
+    """A `PageSource` in which one key has a TTL, and another is a lock."""
+
+    expiry = double_of(Expiry, entries=lambda keys: list(map(EXPIRY_ENTRIES.get, keys)), ttl_of=lambda entry: 9)
+
+    def __init__(self, has_versions):
+        self.has_versions = has_versions
+
+
+def test_a_page_has_the_entries_of_its_keys_whatever_their_floors_and_headers():
+    chance = Random(1)
+    for _ in range(3000):
+        source = Source(has_versions=chance.random() < 0.9)
+        starts = [b"", *sorted(chance.sample(KEYS, 2))][: chance.randrange(4)]
+        descriptor = ShardDescriptor(1, floors=tuple((start, chance.randrange(5)) for start in starts))
+        keys = sorted(chance.sample(KEYS, chance.randrange(5)), reverse=chance.random() < 0.5)
+        pairs = [(key, chance.choice(HEADERS) + chance.randbytes(chance.randrange(3))) for key in keys]
+        entries = map(pack_entry, pages.wire_entries(source, descriptor, pairs))
+        page = pages._page_of_entries(source, descriptor, frames.pack_page(False, b"z", pairs))
+        assert frames.unpack_page(page) == (False, b"z", list(zip(keys, entries, strict=True)))
