@@ -6,17 +6,23 @@ this module, which may change in any release.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from shardkv.client.blocking import ShardClerk
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.core import ClerkCore
-from shardkv.client.requests import Request
+from shardkv.client.pipelining import execute_batch
+from shardkv.client.requests import Request, Write
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.snapshots.handle import SnapshotHandle
+from shardkv.client.waiting import LoopCall
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
+
+# Its result is None if all writes were applied, and otherwise the first error.
+StartedBatch = LoopCall[Exception | None]
 
 
 def dialer_of(clerk: ShardClerk) -> Dialer | None:
@@ -27,6 +33,16 @@ def dialer_of(clerk: ShardClerk) -> Dialer | None:
 def controller_of(clerk: ShardClerk) -> ControllerClient:
     """A blocking clerk's client of the controllers. Configure it only before the clerk's first call."""
     return clerk._core._controller
+
+
+def start_batch(clerk: ShardClerk, writes: Sequence[Write]) -> StartedBatch:
+    """Begin to send writes whose sizes the caller has checked, and do not wait. Raises ClerkClosed.
+
+    Writes to one key take effect in the order in which their batches were started, because the event loop
+    submits each batch in one step, and in that order. Other calls of the clerk are not ordered with them.
+    """
+    clerk._check_caller()
+    return LoopCall(clerk._loop, partial(execute_batch, clerk._core, writes, clerk.timeout)).start()
 
 
 class ClerkInternals:

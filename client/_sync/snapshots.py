@@ -39,6 +39,7 @@ from shardkv.client.requests import (
     scan_range,
 )
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart, ranges_of_bounds, ranges_of_keys
+from shardkv.wire.kv.entries import WireEntry, unpack_entry
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.transactions import Body, Span, fingerprint, fingerprint_of_pairs, pair_count_of
@@ -274,17 +275,18 @@ class Snapshot:
         self._pins.add(pin)
         return pin
 
-    def _scan_entries(self) -> Iterator[tuple[bytes, Entry]]:
+    def _scan_entries(self) -> Iterator[tuple[bytes, WireEntry]]:
         """Iterate over all keys, each with the value and the TTL that it had when the snapshot was taken."""
         walk = _Walk(self._handle.pieces(b"", b""))
         for span, part in self._pieces_to_read(walk, None):
-            pages = EntryPager(*span, None, False)
-            while (request := pages.next_request()) is not None:
-                page = self._read_page(part, pages.with_entries(request), None)
-                for key, entry in pages.on_entry_page(page):
+            pages = self._clerk._core.snapshots.entry_pages(self._handle, part, span)
+            while True:
+                page = self._clerk._on_loop(partial(pages.next_page, self._begin_read(None)))
+                if page is None:
+                    break
+                for key, packed in page:
                     walk.empty_pieces = 0
-                    assert entry is not None
-                    yield key, entry
+                    yield key, unpack_entry(packed)
 
     def _iterate(
         self,
@@ -358,7 +360,7 @@ def take_snapshot(
     return clerk._take_snapshot(ranges, timeout, is_optional)
 
 
-def export_entries(snapshot: Snapshot) -> Iterator[tuple[bytes, Entry]]:
+def export_entries(snapshot: Snapshot) -> Iterator[tuple[bytes, WireEntry]]:
     """Return an iterator over all entries. The snapshot stays alive until it is closed, even without reads."""
     snapshot.__enter__()
     return snapshot._scan_entries()

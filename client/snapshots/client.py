@@ -16,6 +16,7 @@ from weakref import ref
 
 from shardkv.client.counting import GroupCount
 from shardkv.client.empty_shards import probe_for, proves_empty
+from shardkv.client.entries import EntryPager
 from shardkv.client.errors import PermissionDenied, ShardKVError, SnapshotExpired, Unavailable, error_for_status
 from shardkv.client.fan_out import OPTIONS as FAN_OUT
 from shardkv.client.fan_out import next_width
@@ -24,6 +25,7 @@ from shardkv.client.requests import CountPager, Request
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions, SnapshotsUnsupported
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator, close_snapshot
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
+from shardkv.client.snapshots.read_ahead import ReadAhead
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Dialer, Rejection
@@ -201,6 +203,11 @@ class SnapshotClient:
         results = await self._read(handle, part, [request], deadline)
         _, page = results[0]
         return page
+
+    def entry_pages(self, handle: SnapshotHandle, part: SnapshotPart, span: Span) -> ReadAhead:
+        """A reader of all entries in a range within a part. Any thread may create it."""
+        pager = EntryPager(*span, limit=None, reverse=False)
+        return ReadAhead(self._calls, pager, partial(self.read_page, handle, part))
 
     async def count(self, handle: SnapshotHandle, span: Span, page_timeout: float, timeout: float) -> int:
         """The number of keys in a range, counted at several groups at once. Raises ShardKVError."""

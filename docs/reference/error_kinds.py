@@ -29,7 +29,7 @@ from shardkv.wire.rpc.acceptor import TooFewDescriptors
 KIND_ARGUMENTS = {"Failed": (2, 1), "report_failure": (2, 1), "CannotServe": (0, None)}
 # The arguments that compute a kind, by file. `find_kinds` covers all their values.
 COMPUTED_KINDS = {
-    "admin/load_dump.py": {"error.kind", "type(cause).__name__"},
+    "admin/load_dump.py": {"error.kind", "type(error).__name__"},
     "admin/map_changes.py": {"rejection.kind"},
     "cli/commands/lock.py": {"type(error).__name__"},
     "cli/commands/node.py": {"CannotStart.__name__", "type(error).__name__"},

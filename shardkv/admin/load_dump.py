@@ -1,6 +1,7 @@
 """Bulk import and export of keys. The file formats are in `shardkv.interchange`.
 
-A load validates each file before it writes anything, and then writes the records in batches, one after another.
+A load validates each file before it writes anything, and then writes the records in batches. It prepares and
+starts each batch while the previous one is in flight. A batch counts as loaded only once all earlier ones are.
 So after a failure, all records up to a known line are loaded, and the error says how to resume. A dump reads a
 snapshot if it can get one, and otherwise scans the live keys.
 """
@@ -13,16 +14,17 @@ import shutil
 import stat
 import sys
 import tempfile
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from io import UnsupportedOperation
+from math import inf
 from pathlib import Path
-from typing import BinaryIO, Protocol
+from typing import BinaryIO, NamedTuple, Protocol
 
 from shardkv.admin.errors import INTERRUPTED, Failed, convert_errors, explain_error
 from shardkv.client import (
     BadRequest,
-    BatchError,
     Busy,
     DeadlineExceeded,
     Entry,
@@ -34,17 +36,24 @@ from shardkv.client import (
     SnapshotExpired,
 )
 from shardkv.client._sync.snapshots import export_entries, take_snapshot
+from shardkv.client.internal import StartedBatch, start_batch
 from shardkv.client.limits import HIGHEST_LIMITS
-from shardkv.client.requests import check_key, check_value, key_range
+from shardkv.client.requests import check_key, check_value, key_range, with_ttl
 from shardkv.interchange.records import BadRecord, Record, Report, dumped_ttl
 from shardkv.interchange.row_keys import RowKeys
-from shardkv.wire.kv.frames import Limits
+from shardkv.interchange.spool import Extent, Spool
+from shardkv.wire.kv.entries import WireEntry
+from shardkv.wire.kv.frames import PUT, Limits
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.util.files import replacing
 from shardkv.wire.util.text import plural
 from shardkv.wire.util.text_files import UnreadableText
 
-BATCH_KEYS, BATCH_BYTES = 8192, 4 << 20  # A batch is sent once it has this many keys, or this many bytes.
+BATCH_KEYS, BATCH_BYTES = 4096, 2 << 20  # A batch is sent once it has this many keys, or this many bytes.
+# The cluster must apply this many batches within one timeout. With one, it would be idle between batches.
+MAX_BATCHES_IN_FLIGHT = 2
+# An interrupted load waits this long for each batch in flight, so that it can say exactly what was loaded.
+INTERRUPT_WAIT_SECONDS = 0.5
 # A dump waits this long while others hold all snapshots, which is enough for abandoned ones to expire.
 SNAPSHOT_WAIT_SECONDS = 120.0
 
@@ -78,8 +87,12 @@ class Importer:
     def load_files(self, inputs: Sequence[LoadInput], after: int, needs_unique_keys: bool) -> int:
         """Load all inputs, and return the number of keys. The first is skipped up to the line `after`."""
         keys = RowKeys() if needs_unique_keys else None
-        for source in inputs:
-            self._check(source, HIGHEST_LIMITS, keys)
+        with closing(Spool()) as spool:
+            for source in inputs:
+                self._check(source, HIGHEST_LIMITS, keys, spool)
+            return self._load_checked(inputs, after)
+
+    def _load_checked(self, inputs: Sequence[LoadInput], after: int) -> int:
         loaded = 0
         with self._open_clerk() as clerk:
             limits = clerk.limits()
@@ -87,13 +100,19 @@ class Importer:
                 if source.exceeds(limits):
                     self._check(source, limits)  # This fails, and names the first line that is too large.
             for position, source in enumerate(inputs):
-                records = source.records(limits, self.report)
+                records = source.records_to_load(limits, self.report)
                 if position == 0:
                     batches = BatchLoader(source.name, records, after)
                 else:
                     remaining = [each.argument for each in inputs[position:]]
                     batches = BatchLoader(source.name, records, after=0, files=remaining)
-                loaded += batches.load(clerk, self._progress("loaded", fraction=source.fraction_read))
+                count = batches.load(clerk, self._progress("loaded", fraction=source.fraction_read))
+                loaded += count
+                if position == 0 and after and not count:
+                    self.report.note(
+                        f"warning: nothing of {source.name} was loaded, because `--after {after}` skips all of "
+                        "it. Unless the earlier load was complete, check the number and the file"
+                    )
                 # The notes are shown now, because a later file may fail.
                 for note in self.report.take_notes(source.name):
                     self._notify(note)
@@ -113,9 +132,19 @@ class Importer:
             batches = BatchLoader(redis.name, records(clerk.limits()), after=None)
             return batches.load(clerk, self._progress("loaded")), redis.database
 
-    def _check(self, source: LoadInput, limits: Limits, keys: RowKeys | None = None) -> None:
+    def _check(
+        self, source: LoadInput, limits: Limits, keys: RowKeys | None = None, spool: Spool | None = None
+    ) -> None:
         progress = self._progress("checked", ", and nothing was loaded", source.fraction_read)
-        source.check(limits, progress, keys)
+        source.check(limits, progress, keys, spool)
+
+
+class _Spooled(NamedTuple):
+    """The result of parsing a whole file."""
+
+    spool: Spool
+    extents: list[Extent]
+    report: Report
 
 
 class LoadInput:
@@ -130,7 +159,24 @@ class LoadInput:
         self._stream, self._read, self._under = stream, read, under
         self._size = _size_of(stream)
         self._longest_key = self._longest_value = 0
-        self.fraction_read = (lambda: stream.tell() / self._size) if self._size else None
+        self._spooled: _Spooled | None = None
+        self._extents_read = 0
+        self.fraction_read = self._fraction_read if self._size else None
+
+    def _fraction_read(self) -> float:
+        if self._spooled is not None and self._extents_read:
+            return self._extents_read / len(self._spooled.extents)
+        return self._stream.tell() / self._size
+
+    def records_to_load(self, limits: Limits, report: Report) -> Iterator[Record]:
+        """Like `records`, but they come from the spool if `check` has stored all of them there."""
+        if self._spooled is None or self.exceeds(limits):
+            yield from self.records(limits, report)
+            return
+        for extent in self._spooled.extents:
+            self._extents_read += 1
+            yield from self._spooled.spool.read(extent)
+        report.add(self._spooled.report)
 
     def records(self, limits: Limits, report: Report, keys: RowKeys | None = None) -> Iterator[Record]:
         """Yield the records from the start, checked against `limits`. Raises Failed, which names the line."""
@@ -152,23 +198,41 @@ class LoadInput:
         except BadRecord as error:
             raise Failed(f"{self.name}, {error}") from None
 
-    def check(self, limits: Limits, progress: Progress, keys: RowKeys | None = None) -> None:
+    def check(
+        self, limits: Limits, progress: Progress, keys: RowKeys | None = None, spool: Spool | None = None
+    ) -> None:
         """Validate a whole file. A pipe can be read only once, so it is not checked. Raises Failed.
 
         With `keys`, each record must have a key that no earlier record has had.
         """
         if not self._size:
             return
+        report = Report()
+        records = self.records(limits, report, keys)
+        spooled = None if spool is None else _Spooled(spool, [], report)
+        checked = 0
         with progress as count:
-            for number, record in enumerate(self.records(limits, Report(), keys), 1):
-                self._longest_key = max(self._longest_key, len(record.key))
-                self._longest_value = max(self._longest_value, len(record.value))
-                if number % BATCH_KEYS == 0:
-                    count(number, b"")
+            while batch := _next_batch(records, after=0):
+                self._longest_key = max(self._longest_key, *[len(record.key) for record in batch])
+                self._longest_value = max(self._longest_value, *[len(record.value) for record in batch])
+                if spooled is not None and (extent := spooled.spool.add(batch)):
+                    spooled.extents.append(extent)
+                else:
+                    spooled = None
+                checked += len(batch)
+                count(checked, b"")
+        self._spooled = spooled
 
     def exceeds(self, limits: Limits) -> bool:
         """Whether `check` has seen a record that is too large."""
         return self._longest_key > limits.key_bytes or self._longest_value > limits.value_bytes
+
+
+class _Position(NamedTuple):
+    """How far a load has come."""
+
+    keys: int
+    line: int  # The line of the last of these keys.
 
 
 class BatchLoader:
@@ -182,46 +246,76 @@ class BatchLoader:
         `files` are the arguments with which to resume, if they differ from those of this command.
         """
         self._name, self._records, self._after, self._files = name, records, after, files
-        # The number of keys loaded, and the line up to which all records are loaded.
-        self._done = 0, after or 0
-        self._is_sending = False  # While a batch is in flight, some keys after that line may be loaded too.
+        self._done = _Position(0, after or 0)  # All records up to here are loaded.
+        self._sent = self._done  # No later record is loaded. Those between the two positions may be.
+        self._in_flight = deque[tuple[StartedBatch, _Position]]()  # Each has its end. The oldest is first.
 
     def load(self, clerk: ShardClerk, progress: Progress) -> int:
         """Load all records, and return their number. Raises Failed, which says how to resume."""
         try:
             with progress as count:
-                while batch := _next_batch(self._records, self._after or 0):
-                    self._send(clerk, batch)
-                    count(self._done[0], b"")
+                self._send_all(clerk, count)
         except Failed as error:
             if error.kind == "Interrupted":
                 raise Failed(f"interrupted: {self._describe_progress()}", INTERRUPTED, "Interrupted") from None
             raise Failed(f"{error}; {self._describe_progress()}", error.status, error.kind) from None
         except ShardKVError as error:
-            cause = error.__cause__ if isinstance(error, BatchError) else error
-            assert isinstance(cause, ShardKVError)
-            message, status = explain_error(cause) or (str(cause), 1)
-            summary = self._describe_progress(is_denied=isinstance(cause, PermissionDenied))
-            raise Failed(f"{message}; {summary}", status, type(cause).__name__) from None
-        return self._done[0]
+            message, status = explain_error(error) or (str(error), 1)
+            summary = self._describe_progress(is_denied=isinstance(error, PermissionDenied))
+            raise Failed(f"{message}; {summary}", status, type(error).__name__) from None
+        return self._done.keys
 
-    def _send(self, clerk: ShardClerk, batch: list[Record]) -> None:
-        writes = clerk.batch()
+    def _send_all(self, clerk: ShardClerk, count: Callable[[int, bytes], None]) -> None:
+        try:
+            while batch := self._read_batch():
+                self._start(clerk, batch)
+                self._wait(max_in_flight=MAX_BATCHES_IN_FLIGHT - 1)
+                count(self._done.keys, b"")
+            self._wait(max_in_flight=0)
+        except KeyboardInterrupt:
+            with suppress(ShardKVError):
+                self._wait(max_in_flight=0, seconds=INTERRUPT_WAIT_SECONDS)
+            raise
+
+    def _read_batch(self) -> list[Record]:
+        try:
+            return _next_batch(self._records, self._after or 0)
+        except (Failed, OSError):
+            self._wait(max_in_flight=0)  # The batches before a bad record are still loaded.
+            raise
+
+    def _start(self, clerk: ShardClerk, batch: list[Record]) -> None:
+        writes = []
         for record in batch:
-            writes.put(record.key, record.value, ttl=record.ttl)
-        self._is_sending = True
-        writes.execute()
-        self._done = self._done[0] + len(batch), batch[-1].line
-        self._is_sending = False
+            kind, argument = with_ttl(PUT, record.value, record.ttl)
+            writes.append((kind, record.key, argument))
+        self._sent = _Position(self._sent.keys + len(batch), batch[-1].line)
+        self._in_flight.append((start_batch(clerk, writes), self._sent))
+
+    def _wait(self, max_in_flight: int, seconds: float = inf) -> None:
+        """Wait for the oldest batches, for up to `seconds` each. Raises ShardKVError.
+
+        A batch that has failed stays the oldest, so `_done` never passes it.
+        """
+        while len(self._in_flight) > max_in_flight:
+            batch, end = self._in_flight[0]
+            if not batch.ended.block(seconds):
+                return
+            error = batch.result()
+            if error is not None:
+                raise error
+            self._done = end
+            self._in_flight.popleft()
 
     def _describe_progress(self, is_denied: bool = False) -> str:
         """Describe what has been loaded, and how to resume."""
         keys, line = self._done
+        is_sending = self._sent != self._done
         if keys:
-            more = ", and perhaps some more" if self._is_sending else ""
+            more = ", and perhaps some more" if is_sending else ""
             loaded = f"{plural(keys, 'key')} of {self._name} {'was' if keys == 1 else 'were'} loaded{more}"
         else:
-            loaded = f"{'perhaps a part' if self._is_sending else 'nothing'} of {self._name} was loaded"
+            loaded = f"{'perhaps a part' if is_sending else 'nothing'} of {self._name} was loaded"
         if is_denied:
             loaded += ". Loading needs a user who may write all keys of the input"
         if self._files:
@@ -229,7 +323,7 @@ class BatchLoader:
             return f"{loaded}. Earlier files are complete: resume with `{arguments}`"
         if self._after is not None and line:
             return f"{loaded}: `--after {line}` resumes after them"
-        return f"{loaded}: repeat the command" if (keys or self._is_sending) and not is_denied else loaded
+        return f"{loaded}: repeat the command" if (keys or is_sending) and not is_denied else loaded
 
 
 def _next_batch(records: Iterator[Record], after: int) -> list[Record]:
@@ -315,7 +409,7 @@ def _wait_for_snapshot(
 @contextmanager
 def entries_to_dump(
     clerk: ShardClerk, prefix: bytes, wants_snapshot: bool | None, notify: Callable[[str], None]
-) -> Iterator[tuple[Iterator[tuple[bytes, Entry]], bool]]:
+) -> Iterator[tuple[Iterator[tuple[bytes, Entry | WireEntry]], bool]]:
     """Yield the entries with `prefix`, and whether they come from a snapshot.
 
     If `wants_snapshot` is None, the live keys are scanned when the cluster cannot take a snapshot. A snapshot
@@ -341,7 +435,7 @@ def entries_to_dump(
 
 
 def dump_keys(
-    entries: Iterator[tuple[bytes, Entry]],
+    entries: Iterator[tuple[bytes, Entry | WireEntry]],
     line_of: Callable[[bytes, bytes, float | None], str],
     write: Callable[[bytes], object],
     count: Callable[[int, bytes], None],

@@ -8,5 +8,6 @@ Begin with `files.py`, which chooses a file's format. Every source produces the 
                     array inside an object.
     Other stores    `exports.py` reads their exports, and `from_redis.py` a running Redis.
 
-`row_keys.py` checks that no two rows of a table have the same key.
+`row_keys.py` checks that no two rows of a table have the same key. `spool.py` keeps the records of checked
+files until they are loaded.
 """

@@ -100,6 +100,15 @@ class Report:
                 if len(kept) <= MAX_NAMED_FIELDS:
                     kept.add(name)
 
+    def add(self, other: Report) -> None:
+        """Add all that another report has."""
+        self.left_out += other.left_out
+        self.examples = other.examples | self.examples
+        self.gaps += other.gaps
+        for text in other.notes:
+            self.note(text)
+        self.ignore(other._ignored | other._expiries)
+
     def take_notes(self, source: str) -> list[str]:
         """Return the notes and the ignored fields of a source that has been read, and forget them."""
         notes, self.notes = self.notes, []

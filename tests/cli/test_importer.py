@@ -2,16 +2,24 @@
 
 import io
 import json
-from contextlib import nullcontext
+import shutil
+import tempfile
+from contextlib import closing, nullcontext
 from functools import partial
+from random import Random
+from unittest.mock import patch
 
 import pytest
 
+from shardkv.admin import load_dump
 from shardkv.admin.errors import Failed
-from shardkv.admin.load_dump import Importer, LoadInput
-from shardkv.client import Batch, ShardClerk, Unavailable
+from shardkv.admin.load_dump import BatchLoader, Importer, LoadInput
+from shardkv.cli.key_counter import KeyCounter
+from shardkv.client import PermissionDenied, ShardClerk, Unavailable
+from shardkv.client.waiting import LoopCall, Wakeup
+from shardkv.interchange import spool
 from shardkv.interchange.files import read_records
-from shardkv.interchange.records import Columns
+from shardkv.interchange.records import Columns, Record, Report
 from shardkv.wire.kv.frames import Limits
 from tests.doubles import double_of
 
@@ -22,6 +30,12 @@ def file_of(name, keys, value="v", **fields):
     return LoadInput(name, io.BytesIO(lines.encode()), read, b"")
 
 
+def started_batch(error=None, block=lambda seconds: True):
+    batch = LoopCall(None, None)
+    batch.ended, batch.result = double_of(Wakeup, block=block), lambda: error
+    return batch
+
+
 class Target:
     """A cluster that takes keys and values of up to 4 bytes, and fails at the key "down"."""
 
@@ -29,15 +43,17 @@ class Target:
         self.keys, self.notes, self.passes = [], [], []
 
     def load(self, *files, after=0, needs_unique_keys=False):
-        batch = double_of(Batch, put=self._put, execute=list)
-        clerk = double_of(ShardClerk, limits=lambda: Limits(key_bytes=4, value_bytes=4), batch=lambda: batch)
+        clerk = double_of(ShardClerk, limits=lambda: Limits(key_bytes=4, value_bytes=4))
         importer = Importer(lambda: nullcontext(clerk), self._progress, self.notes.append)
-        return importer.load_files(files, after, needs_unique_keys)
+        with patch.object(load_dump, "start_batch", self._start_batch):
+            return importer.load_files(files, after, needs_unique_keys)
 
-    def _put(self, key, value, ttl):
-        if key == b"down":
-            raise Unavailable("no reply")
-        self.keys.append(key)
+    def _start_batch(self, clerk, writes):
+        keys = [key for _, key, _ in writes]
+        if b"down" in keys:
+            return started_batch(Unavailable("no reply"))
+        self.keys += keys
+        return started_batch()
 
     def _progress(self, verb, advice="", fraction=None):
         self.passes.append(verb)
@@ -80,3 +96,118 @@ def test_a_failure_names_the_remaining_files_and_keeps_the_notes_on_earlier_ones
         )
     (note,) = target.notes
     assert "a.jsonl were ignored" in note and "colour" in note
+
+
+@pytest.mark.parametrize(
+    ("keys", "after", "warnings"), [("ab", 1, 0), ("ab", 2, 1), ("ab", 9, 1), ("", 1, 1), ("", 0, 0)]
+)
+def test_after_warns_if_it_skips_the_whole_first_file(keys, after, warnings):
+    target = Target()
+    target.load(file_of("a.jsonl", keys), file_of("b.jsonl", "c"), file_of("empty.jsonl", ""), after=after)
+    assert len(target.notes) == warnings and b"c" in target.keys
+    assert all(note.startswith("warning: nothing of a.jsonl was loaded") for note in target.notes)
+
+
+# ---- Batches in flight
+
+
+def load_batches(batches, after=0, end=None):
+    """Load one record for each of these started batches. Then the source raises `end`."""
+
+    def records():
+        yield from (Record(line, b"k", b"v", None) for line in range(1, len(batches) + 1))
+        if end is not None:
+            raise end
+
+    with patch.object(load_dump, "BATCH_KEYS", 1), patch.object(load_dump, "start_batch", side_effect=batches):
+        return BatchLoader("it", records(), after).load(None, KeyCounter("loaded"))
+
+
+def test_two_batches_are_in_flight():
+    started_at_each_wait = []
+
+    def block(seconds):
+        started_at_each_wait.append(load_dump.start_batch.call_count)
+        return True
+
+    assert load_batches([started_batch(block=block)] * 4) == 4
+    assert started_at_each_wait == [2, 3, 4, 4]
+
+
+def hang_until_interrupted(seconds):
+    if seconds > load_dump.INTERRUPT_WAIT_SECONDS:
+        raise KeyboardInterrupt
+    return False
+
+
+APPLIED, HANGING = started_batch(), started_batch(block=hang_until_interrupted)
+FAILED, DENIED = started_batch(Unavailable("no reply")), started_batch(PermissionDenied("not this prefix"))
+ONE_OR_MORE = "1 key of it was loaded, and perhaps some more"
+
+
+@pytest.mark.parametrize(
+    ("batches", "after", "end", "message"),
+    [
+        ([HANGING, APPLIED], 0, None, "interrupted: perhaps a part of it was loaded"),
+        ([APPLIED, HANGING], 0, None, f"interrupted: {ONE_OR_MORE}: `--after 1` resumes"),
+        ([APPLIED, HANGING], None, None, f"interrupted: {ONE_OR_MORE}: repeat the command"),
+        ([APPLIED, APPLIED], 0, KeyboardInterrupt, "interrupted: 2 keys of it were loaded: `--after 2`"),
+        ([APPLIED, FAILED], 0, KeyboardInterrupt, f"interrupted: {ONE_OR_MORE}: `--after 1`"),
+        ([APPLIED, FAILED, APPLIED], 0, None, f"no reply.*{ONE_OR_MORE}: `--after 1`"),
+        ([APPLIED, APPLIED], 0, Failed("bad line"), "bad line; 2 keys of it were loaded: `--after 2`"),
+        ([APPLIED, FAILED], 0, Failed("bad line"), f"no reply.*{ONE_OR_MORE}: `--after 1`"),
+        ([DENIED], None, None, "needs a user who may write all keys of the input$"),
+    ],
+)
+def test_a_load_resumes_at_the_first_batch_that_is_not_known_to_be_applied(batches, after, end, message):
+    with pytest.raises(Failed, match=message):
+        load_batches(batches, after, end)
+
+
+# ---- The spool
+
+
+def random_file(chance):
+    """Plain records, or an export with all that a report can have."""
+    if chance.random() < 0.5:
+        entries = [{"key": "YQ==", "lease": chance.randrange(2), "mod_revision": 1} for _ in range(9)]
+        return json.dumps({"header": {}, "kvs": entries, "more": True}).encode()
+    rows = [f" {chance.random()},é{number},{chance.choice(['', 0.5, 7])},x\n" for number in range(9)]
+    return "".join(["key,value,ttl,expires\n", *rows]).encode()
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_files_have_the_same_records_and_reports_however_many_fit_into_the_spool(seed, monkeypatch):
+    monkeypatch.setattr(load_dump, "BATCH_KEYS", 2)
+    monkeypatch.setattr(spool, "MAX_BYTES", 250 * seed)
+    chance, read = Random(seed), partial(read_records, columns=Columns.chosen("key", "value"))
+    files = [LoadInput("it", io.BytesIO(random_file(chance)), read, b"under/") for _ in range(4)]
+    report, expected = Report(), Report()
+    with closing(spool.Spool()) as shared:
+        for file in files:
+            file.check(Limits(), KeyCounter("checked"), spool=shared)
+        for file in files:
+            assert list(file.records_to_load(Limits(), report)) == list(file.records(Limits(), expected))
+            assert vars(report) == vars(expected) and file.fraction_read() == 1
+
+
+class FullDisk(io.BytesIO):
+    def write(self, data):
+        return super().write(data[:-1])
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "passes"),
+    [
+        (nullcontext(), 1),
+        (patch.object(spool, "MAX_BYTES", 10), 2),
+        (patch.object(shutil, "disk_usage", return_value=shutil.disk_usage(".")._replace(free=200)), 2),
+        (patch.object(tempfile, "gettempdir", side_effect=FileNotFoundError), 2),
+        (patch.object(tempfile, "TemporaryFile", lambda buffering: FullDisk()), 2),
+    ],
+)
+def test_a_file_is_parsed_again_only_if_the_spool_has_no_room(obstacle, passes):
+    target, file = Target(), file_of("a.jsonl", "ab")
+    with obstacle, patch.object(file, "records", wraps=file.records) as parse:
+        target.load(file)
+    assert (target.keys, parse.call_count) == ([b"a", b"b"], passes)

@@ -12,13 +12,12 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from shardkv.admin import load_dump
 from shardkv.cli.key_counter import KeyCounter
-from shardkv.client import Busy, Entry, PermissionDenied, ShardClerk
+from shardkv.client import Busy, Entry, ShardClerk
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Report
 from shardkv.testing import SHARDKV, ThrowawayCluster
@@ -74,28 +73,19 @@ def test_a_bad_line_loads_nothing_and_an_interrupted_load_can_resume(
     assert result.output == "2 keys were loaded\n" and shardkv_clerk.count() == 10
 
 
-def test_an_interrupted_load_warns_that_the_next_keys_may_be_loaded_too(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(load_dump, "BATCH_KEYS", 1)
-    clerk = Mock()
-    for before, after, message in (
-        (0, 0, "perhaps a part of it was loaded"),
-        (1, 0, "1 key of it was loaded, and perhaps some more: `--after 1` resumes"),
-        (1, None, "1 key of it was loaded, and perhaps some more: repeat the command"),
-    ):
-        clerk.batch.return_value.execute.side_effect = [*[None] * before, KeyboardInterrupt]
-        records = (load_dump.Record(line, b"k", b"v", None) for line in (1, 2))
-        with pytest.raises(load_dump.Failed, match=f"interrupted: {message}"):
-            load_dump.BatchLoader("it", records, after).load(clerk, KeyCounter("loaded"))
-
-
-def test_a_denied_load_does_not_advise_repeating_the_command() -> None:
-    clerk = Mock()
-    clerk.batch.return_value.execute.side_effect = PermissionDenied("not this prefix")
-    loading = load_dump.BatchLoader("it", iter([load_dump.Record(1, b"k", b"v", None)]), None)
-    with pytest.raises(load_dump.Failed, match=r"needs a user who may write all keys of the input$"):
-        loading.load(clerk, KeyCounter("loaded"))
+@pytest.mark.processes
+def test_the_last_record_of_a_key_wins_across_batches_in_flight(shardkv_cluster, shardkv_clerk, monkeypatch):
+    monkeypatch.setattr(load_dump, "BATCH_KEYS", 100)
+    chance = random.Random(1)
+    pairs = [(b"%d" % (number // 20 + chance.randrange(8)), b"%d" % number) for number in range(2000)]
+    # Every other batch has TTLs, and therefore takes another lane of the clerk.
+    rows = [b"%s,%s,%s\n" % (key, value, b"900" if int(value) // 100 % 2 else b"") for key, value in pairs]
+    table = b"".join([b"key,value,ttl\n", *rows])
+    assert run(shardkv_cluster, "load", given=table).exit_code == 0
+    assert dict(shardkv_clerk.scan()) == dict(pairs)
+    result = run(shardkv_cluster, "load", "--after", "2001", given=table)
+    assert (result.exit_code, result.stdout) == (0, "0 keys were loaded\n")
+    assert "`--after 2001` skips all of it" in result.stderr
 
 
 @pytest.mark.processes
@@ -214,11 +204,11 @@ def test_sigterm_says_how_to_resume(
         load.send_signal(signal.SIGTERM)
         load.stdin.close()
         message = load.stderr.read()
-    resume = re.search(r"resume with `(--after 42 -)`", message)
+    # A batch has 21 lines, and the next two may still be in flight.
+    resume = re.search(r"resume with `(--after (21|42|63) -)`", message)
     assert load.returncode == 130 and resume is not None, message
-    assert (
-        run(shardkv_cluster, "load", *resume[1].split(), given=lines.encode()).output == "28 keys were loaded\n"
-    )
+    result = run(shardkv_cluster, "load", *resume[1].split(), given=lines.encode())
+    assert result.output == f"{70 - int(resume[2])} keys were loaded\n"
     assert shardkv_clerk.count(prefix="k") == 70
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import gc
 import shlex
 import signal
 import sys
@@ -34,6 +35,20 @@ from shardkv.interchange.files import (
 from shardkv.interchange.records import Columns, Report
 from shardkv.resp import PREFIX as PROXY_PREFIX
 from shardkv.wire.util.text import plural
+
+# The garbage collector runs after this many new objects, which is more than the batches in flight have.
+GC_THRESHOLD = 100_000
+
+
+@contextmanager
+def _rare_garbage_collections() -> Iterator[None]:
+    """Keep the collector from examining each record several times. Reference counting frees the records."""
+    previous = gc.get_threshold()
+    gc.set_threshold(GC_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*previous)
 
 
 @contextmanager
@@ -110,6 +125,7 @@ def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
 @output_option_with("keys, ok")
 @handle_errors
 @_sigterm_interrupts()
+@_rare_garbage_collections()
 def load(
     files: tuple[str, ...],
     form: str | None,
@@ -274,6 +290,7 @@ def _parse_file(_: click.Context, __: click.Parameter, name: str | None) -> Path
 @output_option_with("keys, ok, skipped_locks, snapshot")
 @handle_errors
 @_sigterm_interrupts()
+@_rare_garbage_collections()
 def dump(
     file: Path | None,
     prefix: str,
