@@ -53,9 +53,13 @@ class ViewOptions:
     step_bytes: int = 256 << 10
     # The sleep between two steps, which leaves two thirds of the time to other tasks.
     step_sleep_seconds: float = 0.003
-    # A digest does not sleep once the replica has served no client for this long. Even a light load has
-    # shorter gaps, so its calls do not wait for more steps than those of a heavy one.
-    quiet_seconds: float = 0.25
+    # The steps have sleeps for this long after the start, to find out whether the replica has clients.
+    probe_seconds: float = 0.25
+    # They also have them for this long after a client was served, which covers the gaps of a very light load.
+    quiet_seconds: float = 5.0
+    # Otherwise a digest yields for this many iterations of the event loop, which are short if they are empty.
+    # A call needs several, and should not wait for a step in each.
+    quiet_iterations: int = 16
     # The limit on the log entries in one reply.
     log_bytes: int = 4 << 20
     # The longest time that a request waits for new log entries.
@@ -197,14 +201,18 @@ class _DigestPacer:
         self._machine = machine
         self._loop = asyncio.get_running_loop()
         self._activity = machine.activity()
-        self._active_at = self._loop.time()
+        self._sleeps_until = self._loop.time() + OPTIONS.probe_seconds
 
     async def pause(self) -> None:
         activity, now = self._machine.activity(), self._loop.time()
         if activity != self._activity:
-            self._activity, self._active_at = activity, now
-        is_quiet = now - self._active_at >= OPTIONS.quiet_seconds
-        await asyncio.sleep(0 if is_quiet else OPTIONS.step_sleep_seconds)
+            self._activity = activity
+            self._sleeps_until = now + OPTIONS.quiet_seconds
+        if now < self._sleeps_until:
+            await asyncio.sleep(OPTIONS.step_sleep_seconds)
+            return
+        for _ in range(OPTIONS.quiet_iterations):
+            await asyncio.sleep(0)
 
 
 class Checks:

@@ -168,7 +168,9 @@ async def test_a_step_of_a_digest_ends_at_its_size(extra_bytes, pairs, monkeypat
 @in_virtual_time
 async def test_a_digest_sleeps_until_its_replica_has_been_quiet_for_a_while(load, monkeypatch):
     replica, request = OneReplica(PAIRS), pb.CheckRequest(id=bytes(state_views.ID_BYTES))
-    options = replace(state_views.OPTIONS, step_pairs=1, step_sleep_seconds=1, quiet_seconds=1.5)
+    options = replace(
+        state_views.OPTIONS, step_pairs=1, step_sleep_seconds=1, probe_seconds=1.5, quiet_seconds=2.5
+    )
     monkeypatch.setattr(state_views, "OPTIONS", options)
     checks = state_views.Checks(replica.machine)
     replica.log(commands.check(request.id))
@@ -179,7 +181,7 @@ async def test_a_digest_sleeps_until_its_replica_has_been_quiet_for_a_while(load
         replica.machine.loads[1].count_get(b"a", 1)
     elif load == "writes":
         replica.log(commands.check(request.id))
-    await asyncio.sleep(2)
+    await asyncio.sleep(3)
     assert checks.handle(request).state == (pb.COMPLETE if load == "none" else pb.COMPUTING)
     await asyncio.sleep(1)
     assert checks.handle(request).state == pb.COMPLETE
