@@ -191,6 +191,14 @@ def test_files_have_the_same_records_and_reports_however_many_fit_into_the_spool
             assert vars(report) == vars(expected) and file.fraction_read() == 1
 
 
+def test_the_progress_of_a_spooled_file_begins_again(monkeypatch):
+    monkeypatch.setattr(load_dump, "BATCH_KEYS", 1)
+    file = file_of("a.jsonl", "ab")
+    with closing(spool.Spool()) as shared:
+        file.check(Limits(), KeyCounter("checked"), spool=shared)
+        assert [file.fraction_read() for _ in file.records_to_load(Limits(), Report())] == [0.5, 1]
+
+
 class FullDisk(io.BytesIO):
     def write(self, data):
         return super().write(data[:-1])

@@ -25,6 +25,11 @@ class Source:
         self.has_versions = has_versions
 
 
+def test_an_entry_has_no_version_in_a_shard_without_floors():
+    (entry,) = pages.wire_entries(Source(has_versions=False), ShardDescriptor(1), [(b"a", b"1")])
+    assert entry.version is None
+
+
 def test_a_page_has_the_entries_of_its_keys_whatever_their_floors_and_headers():
     chance = Random(1)
     for _ in range(3000):
