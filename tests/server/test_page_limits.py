@@ -164,7 +164,7 @@ async def test_a_step_of_a_digest_ends_at_its_size(extra_bytes, pairs, monkeypat
     assert checks.handle(request).pairs == pairs
 
 
-@pytest.mark.parametrize("load", ["none", "reads", "writes"])
+@pytest.mark.parametrize("load", ["none", "other entries", "reads", "writes"])
 @in_virtual_time
 async def test_a_digest_sleeps_until_its_replica_has_been_quiet_for_a_while(load, monkeypatch):
     replica, request = OneReplica(PAIRS), pb.CheckRequest(id=bytes(state_views.ID_BYTES))
@@ -180,9 +180,11 @@ async def test_a_digest_sleeps_until_its_replica_has_been_quiet_for_a_while(load
     if load == "reads":
         replica.machine.loads[1].count_get(b"a", 1)
     elif load == "writes":
+        replica.machine.loads[1].writes += 1
+    elif load == "other entries":
         replica.log(commands.check(request.id))
     await asyncio.sleep(3)
-    assert checks.handle(request).state == (pb.COMPLETE if load == "none" else pb.COMPUTING)
+    assert checks.handle(request).state == (pb.COMPUTING if load in ("reads", "writes") else pb.COMPLETE)
     await asyncio.sleep(1)
     assert checks.handle(request).state == pb.COMPLETE
 
