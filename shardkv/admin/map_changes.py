@@ -119,6 +119,6 @@ async def describe_still_needed(session: Session, gids: Collection[int], timeout
     named = ", ".join(f"group {gid}" for gid in sorted(gids))
     has, them = ("has", "it") if len(gids) == 1 else ("have", "them")
     return (
-        f"{named} {has} left, but may still have the only data of a shard: stop {them} only when every "
-        "shard serves (`shardkv admin status`)"
+        f"{named} {has} left, but may still have the only data of a shard: stop {them} only when "
+        "`shardkv admin status` says that you can"
     )

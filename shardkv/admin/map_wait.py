@@ -144,7 +144,7 @@ class MapWait:
                 "or in a cluster of nodes with `shardkv admin node groups`"
             )
         waited_for = f"{self._wait_timeout:g} s" + ("" if self._is_limited else " without progress")
-        text = f"not every shard serves after {waited_for}; `shardkv admin status` shows which"
+        text = f"not every shard serves at its new group after {waited_for}; `shardkv admin status` shows which"
         reasons = unserved_reasons(await self._session.overview(self._timeout))[:MAX_REASONS]
         return f"{text}: {'; '.join(reasons)}" if reasons else text
 

@@ -191,6 +191,11 @@ def _format_usage_error(error: click.ClickException) -> str:
     if similar:
         text = f"{problem} Did you mean {' or '.join(map(repr, sorted(similar)))}?"
     text = text if text.endswith("?") else text.rstrip(".") + "."
+    if unknown and unknown[1] == "delete" and context is not None and context.parent is not None:
+        # `shardkv delete` would delete a key, and not a user, quota or replica.
+        has_remove = isinstance(context.command, click.Group) and "remove" in context.command.commands
+        advice = f" Use `{path} remove`." if has_remove else ""
+        return f"{unknown[0]}.{advice} See `{path} --help`"
     # The command exists, but was mistyped as in `shardkv GET` or `shardkv backup restore`.
     if unknown and unknown[1].lower() in COMMANDS:
         return f"{unknown[0]}. Use `shardkv {unknown[1].lower()}`. See `{path} --help`"
@@ -215,7 +220,7 @@ def _similar_commands(context: click.Context, typed: str) -> list[str]:
     admin = group.get_command(context, "admin")
     if isinstance(admin, click.Group):
         commands = {name: f"admin {name}" for name in admin.list_commands(context)} | commands
-    return [commands[name] for name in get_close_matches(typed.lower(), commands)]
+    return [commands[name] for name in get_close_matches(typed.lower(), commands, n=1)]
 
 
 @click.group(

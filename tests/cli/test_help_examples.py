@@ -78,3 +78,10 @@ def test_a_mistyped_command_gets_a_suggestion(typed, meant) -> None:
     suggestion = result.stderr.partition("Did you mean")[2]
     assert result.exit_code == 2
     assert repr(meant) in suggestion if meant else not suggestion
+
+
+@pytest.mark.parametrize("group", ["admin user", "admin quota", "admin member", "admin node"])
+def test_the_deletion_of_a_key_is_not_suggested_for_anything_else(group) -> None:
+    error = CliRunner().invoke(main, [*group.split(), "delete", "app"]).stderr
+    assert "`shardkv delete`" not in error
+    assert (f"`shardkv {group} remove`" in error) == (group != "admin node")
