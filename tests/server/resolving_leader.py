@@ -65,6 +65,9 @@ class Leader:
         await asyncio.sleep(0.001)
         return self.group.log(command)
 
+    async def locate(self, gids):
+        return {}
+
     async def query(self, *_: object) -> Config:
         return MAP
 
