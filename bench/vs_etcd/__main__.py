@@ -6,8 +6,8 @@ puts all keys once, and then runs the workloads. A store that is not installed i
 rounds of all stores take eight minutes. With `--results FILE`, the rounds that earlier runs wrote to that file
 are included.
 
-Two more tables compare shardkv with etcd: under load from many Python processes (`python_clients.py`), and over
-gRPC and HTTP from a native client (`native_clients.py`).
+Three more tables compare shardkv with etcd: under load from many Python processes (`python_clients.py`), under
+a light load (`light_load.py`), and over gRPC and HTTP from a native client (`native_clients.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pathlib import Path
 
 from bench.command import Command, absolute_path, positive, seconds
 from bench.live import LiveCluster
-from bench.vs_etcd import native_clients, python_clients, table
+from bench.vs_etcd import light_load, native_clients, python_clients, table
 from bench.vs_etcd.cluster import GO, Cluster
 from bench.vs_etcd.stores import OTHERS, Etcd
 from shardkv.load.workload import DEFAULT_RUN_NAME
@@ -149,6 +149,8 @@ def main() -> None:
     if Etcd in stores:
         python_rounds = [python_clients.run_round(options.seconds) for _ in range(options.rounds)]
         print("\n" + "\n".join(python_clients.table(python_rounds)))
+        light_rounds = light_load.compare(options.rounds, options.seconds)
+        print("\n" + "\n".join(light_load.table(light_rounds)))
     if Etcd in options.stores:
         compare_native_clients(options.rounds, options.seconds)
 
