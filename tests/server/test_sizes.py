@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from unittest import mock
 
 import pytest
 
@@ -222,5 +223,33 @@ def test_an_old_size_is_not_shown_as_the_size_of_a_shard_that_has_grown(
         assert (await size_after(10)) == sizes.ShardSize(3000, 300, is_estimate=True), "little has changed"
         await asyncio.sleep(2 * sizes.IDLE_SECONDS)
         assert (await size_after(900)).is_partial
+
+    scenario()
+
+
+def test_a_light_load_keeps_repeated_scans_slow_but_not_those_for_an_outdated_size(monkeypatch) -> None:
+    monkeypatch.setattr(sizes, "STEP_PAIRS", 1)
+    monkeypatch.setattr(sizes, "SLEEP_SECONDS_PER_PAIR", 0.1)
+
+    @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+    async def scenario(world: World) -> None:
+        await load_two_shapes(world)
+        measured, clerk = (await world.leader(1)).group._sizes, world.clerk()
+
+        async def put_lightly(seconds: int) -> sizes.ShardSize:
+            for _ in range(4 * seconds):
+                await clerk.put("emails/0", "1")
+                measured.all()
+                await asyncio.sleep(0.25)
+            return measured.all()[1]
+
+        assert (await put_lightly(1)).keys == 300, "the first round is quick"
+        with mock.patch.object(measured, "_step", wraps=measured._step) as step:
+            await put_lightly(2)
+        assert 15 <= step.call_count <= 25
+        await clerk.delete_prefix("users/")
+        assert (await put_lightly(2)).keys == 150
+        await clerk.put("one more", "1")
+        assert (await watch(measured, int(sizes.SETTLE_SECONDS) + 1))[1:] == (151, False, False)
 
     scenario()

@@ -5,8 +5,10 @@ other shards. So they serve only for an estimate, until a large shard has been s
 
 While the status is being requested, small shards are scanned again after any change. A large shard is scanned
 again once a tenth of it may have changed, and its size counts as an estimate after smaller changes. Without
-requests, only shards whose load has just ended are scanned, so that the next status is right at once. While
-there are clients, scans take 1 to 2% of the event loop's time.
+requests, only shards whose load has just ended are scanned, so that the next status is right at once.
+
+A scan for a missing or outdated size uses the gaps between clients' calls. Other scans repeat for as long as
+entries are applied, so they take only a few percent of the event loop's time, however light the load is.
 
 The load reports to the controllers compute their own sizes (`load_reports.py`). Their cost must not depend on
 the amount of data, and the balancer needs the space on disk.
@@ -100,6 +102,7 @@ class ShardSizes:
         self._requested_at = -inf
         self._valid_at_index = -1  # No shard needs a scan as long as this is the applied index.
         self._activity = 0  # The applied entries and served reads at the last step.
+        self._active_at = -inf  # When a step last found that number changed.
         self._is_recent = asyncio.Event()  # Set once a round has ended since the requests began.
         self._deleted: dict[int, _Changes] = {}  # The engine's reports of deleted keys, by shard.
         self._spans: list[tuple[bytes, bytes, int]] = []  # The served shards with their ranges, in key order.
@@ -361,12 +364,23 @@ class ShardSizes:
         return False
 
     async def _sleep(self) -> None:
-        """Sleep between two steps: briefly if no client was served since the last one."""
+        """Sleep between two steps: briefly if no client needs the time, and an early result is of use."""
+        now = asyncio.get_running_loop().time()
         before = self._activity
         self._activity = self._machine.applied.index + sum(load.reads for load in self._machine.loads.values())
-        if self._activity == before:
-            await asyncio.sleep(QUIET_SLEEP_SECONDS)
-        elif self._is_requested and not self._is_recent.is_set():
-            await asyncio.sleep(STEP_SLEEP_SECONDS)
-        else:
+        is_busy = self._activity != before
+        if is_busy:
+            self._active_at = now
+        has_load = now - self._active_at < SETTLE_SECONDS
+        is_first_round = self._is_requested and not self._is_recent.is_set()
+        if is_first_round:
+            await asyncio.sleep(STEP_SLEEP_SECONDS if is_busy else QUIET_SLEEP_SECONDS)
+        elif is_busy or (has_load and self._has_all_sizes()):
             await asyncio.sleep(max(STEP_SLEEP_SECONDS, SLEEP_SECONDS_PER_PAIR * STEP_PAIRS))
+        else:
+            await asyncio.sleep(QUIET_SLEEP_SECONDS)
+
+    def _has_all_sizes(self) -> bool:
+        """Whether each served shard has a size that is not outdated."""
+        served = filter(self._served, self._machine.ownership.descriptors)
+        return all(self.scanned_bytes(shard) is not None for shard in served)
