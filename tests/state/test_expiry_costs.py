@@ -105,3 +105,32 @@ def test_a_tick_deletes_many_timers_with_one_range_tombstone(missing_keys, range
     group.tick(10, max_keys=MIN_RANGE_TOMBSTONE_KEYS)
     assert group.timers() == []
     assert len(group.engine.range_tombstones) == range_tombstones
+
+
+def test_a_tick_before_the_first_deadline_seeks_only_the_first_timer_of_each_class():
+    group = BareExpiry()
+    group.put(b"a", 10)
+    group.engine.clear_records()
+    assert group.expiry.keys_due(9, 100) == []
+    assert not group.tick(9)
+    assert len(group.engine.scans) == 2 and not group.engine.reads
+    assert group.expiry.keys_due(1, 100) == [b"a"]
+    group.tick(10)
+    assert group.stored_keys() == []
+
+
+@pytest.mark.parametrize("hint_ms", [None, HOUR_MS])
+def test_what_a_tick_expires_does_not_depend_on_the_hint_in_memory(hint_ms):
+    group = BareExpiry()
+    group.put(b"a", 10)
+    group.expiry._first_timer_ms = hint_ms
+    group.tick(10)
+    assert group.stored_keys() == []
+
+
+def test_a_tick_without_work_notices_that_the_last_ttl_was_removed():
+    group = BareExpiry()
+    group.put(b"a", HOUR_MS)
+    group.expiry.clear(group.left, [b"a"])
+    group.tick(10)
+    assert not group.expiry.any_ttls
