@@ -7,7 +7,8 @@ command line (`command.py`), the isolation from the shell's settings (`isolation
     Two revisions   `pairs.py` compares the servers' CPU per operation, and `clerks.py` the clerk's. Their load
                     comes from `pair_load.py` and `clerk_load.py`. `put_cost.py` counts the work of one put.
     Other stores    `vs_etcd/` compares with etcd and others, `redis_proxy.py` with Redis, and
-                    `celery_brokers.py` with Celery on Redis.
+                    `celery_brokers.py` with Celery on Redis. `vs_sharded/` compares migrations with those of
+                    Valkey and MongoDB.
     Features        `transactions.py`, `snapshots.py`, `queues.py`, `expiry.py`, `migration.py` and `backups.py`
                     measure one each. `load_dump.py` compares those two commands with plain calls.
     Stress          `overload.py` offers too much load, `hostile.py` floods the port with connections,
