@@ -7,6 +7,7 @@ among those of all other shards. They would keep their space and their keys' nam
 From `Feature.TIMER_SWEEP` on, the timers of a few keys are deleted with their shard. More keys start a *sweep*:
 ticks pass over all timers, a page at a time, and delete the stale ones. Only the timers of keys in the dropped
 range need a read of their entries. That read makes the sweep safe even if the shard has returned meanwhile.
+Usually the range has no entries at all, which one seek shows for a whole page.
 
 The invariant at that level is that every stale timer belongs to a key in the range of the sweep.
 """
@@ -86,7 +87,7 @@ class TimerSweep:
 
     def next_reads(self, max_timers: int) -> list[bytes]:
         """The expiry entries that `step` would read. This changes nothing."""
-        if self._state is None:
+        if self._state is None or self._batch.is_known_empty(self._state.low, self._state.high):
             return []
         page = self._scan(self._state.cursor, max_timers)
         return list(_entries_in_range(self._state, page).values())
@@ -97,13 +98,7 @@ class TimerSweep:
         if state is None or not max_timers:
             return
         page = self._scan(state.cursor, max_timers)
-        items = _entries_in_range(state, page)
-        entries = self._batch.get_many(list(items.values()))
-        stale = [
-            timer
-            for timer, entry in zip(items, entries, strict=True)
-            if entry is None or timer != timer_of(timer[10:], entry)
-        ]
+        stale = self._stale_among(state, page)
         # The first two bytes are a timer's class. The parked timers lie between the two classes.
         if page and stale == page and page[0][:2] == page[-1][:2]:
             delete_adjacent(self._batch, stale)
@@ -118,6 +113,18 @@ class TimerSweep:
         else:
             self._state = None
         self._store()
+
+    def _stale_among(self, state: pb.TimerSweep, page: Sequence[bytes]) -> list[bytes]:  # Hot path.
+        items = _entries_in_range(state, page)
+        # Replicas may differ in what they know to be empty, but that only saves reads that would find nothing.
+        if not items or self._batch.is_known_empty(state.low, state.high):
+            return list(items)
+        entries = self._batch.get_many(list(items.values()))
+        return [
+            timer
+            for timer, entry in zip(items, entries, strict=True)
+            if entry is None or timer != timer_of(timer[10:], entry)
+        ]
 
     def _store(self) -> None:
         if self._state is None:

@@ -272,6 +272,10 @@ class WriteBatch:
             return [key for key, _ in self.first(start, end, limit)]
         return list(islice(self._engine.keys(start, end, in_pieces), limit))
 
+    def is_known_empty(self, start: bytes, end: bytes) -> bool:
+        """Whether a short search shows that neither the batch nor the engine has a key in [start, end)."""
+        return not self._changed_in(start, end) and is_known_empty(self._engine, start, end)
+
     def walk(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The pairs of `scan`, read lazily. The batch must not change meanwhile."""
         changes, touched = self.changes, self._changed_in(start, end)

@@ -2,6 +2,7 @@
 
 import asyncio
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -67,6 +68,42 @@ def test_the_sweep_reads_only_the_entries_of_the_dropped_range():
     assert expiry.sweep.next_reads(10) == []
     expiry.drop_range(b"b", b"e")
     assert expiry.sweep.next_reads(10) == [b"xb", b"xc", b"xd"]
+
+
+def test_the_sweep_reads_no_entries_while_the_dropped_range_has_none():
+    group = group_with([b"a", b"m", b"n", b"o"])
+    release_right_half(group)
+    engine = group.machine.engine
+    assert group.machine.expiry.sweep.next_reads(10) == []
+    with mock.patch.object(engine, "multi_get", wraps=engine.multi_get) as multi_get:
+        group.do(commands.tick(0, 200, 10))
+    assert not any(call.args[0] for call in multi_get.call_args_list)
+    assert timed_keys(group.machine) == [b"a"]
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_the_sweep_keeps_the_timer_of_a_key_that_has_returned(is_committed):
+    group = group_with([b"m", b"n", b"o"])
+    expiry = group.machine.expiry
+    expiry.drop_range(b"m", b"")
+    group.do(commands.tick(0, 200))
+    expiry.install_new(group.machine.ownership.descriptors[1], [b"dn"], [2 * HOUR], [])
+    if is_committed:
+        group.do(commands.tick(0, 200))
+    expiry.sweep.step(10)
+    group.do(commands.tick(0, 200))
+    assert timed_keys(group.machine) == [b"n"]
+
+
+def test_each_tick_has_the_same_effect_whether_or_not_a_replica_knows_the_range_to_be_empty():
+    knowing, reading = (group_with([b"a", b"b", b"m", b"n", b"o", b"p", b"\xff"]) for _ in range(2))
+    release_right_half(knowing)
+    release_right_half(reading)
+    while knowing.machine.expiry.sweep.is_running:
+        knowing.do(commands.tick(0, 200, 3))
+        with mock.patch.object(timers.WriteBatch, "is_known_empty", return_value=False):
+            reading.do(commands.tick(0, 200, 3))
+        assert knowing.machine.engine.dump() == reading.machine.engine.dump()
 
 
 def test_raising_the_level_frees_the_timers_of_earlier_moves():
