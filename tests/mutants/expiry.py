@@ -45,9 +45,9 @@ def deadlines_do_not_migrate(patch: pytest.MonkeyPatch) -> None:
 def deadlines_migrate_unconverted(patch: pytest.MonkeyPatch) -> None:
     """Deadlines migrate unconverted, although each group has its own clock."""
 
-    def left_ms(self: Expiry, keys):  # type: ignore[no-untyped-def]
-        held = self._batch.get_many([b"x" + key for key in keys])
-        return [0 if time is None else EXPIRY_ENTRY.unpack(time)[0] for time in held], self.fencing_tokens(keys)
+    def left_ms(self: Expiry, encoded):  # type: ignore[no-untyped-def]
+        entries = [EXPIRY_ENTRY.unpack(entry) if entry else (0, 0, 0) for entry in encoded]
+        return [due for due, _, _ in entries], [token for _, _, token in entries]
 
     patch.setattr(Expiry, "remaining_and_tokens", left_ms)
 

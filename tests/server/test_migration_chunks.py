@@ -9,13 +9,15 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.server.migration import source
+from shardkv.server.migration.baseline import Baseline
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state import commands, journal
 from shardkv.state.codec import cursor_from_pb, items_of, table_from_pb
 from shardkv.state.ownership import DATA, JOURNAL, START, Cursor, ShardDescriptor, State
 from shardkv.state.values import HEADER_BYTES
 from shardkv.wire.kv.features import LEVEL
-from shardkv.wire.kv.frames import DELETE, PUT
+from shardkv.wire.kv.frames import DELETE, HOLD, PUT
+from shardkv.wire.kv.ttl import pack_hold
 from tests.server.migration_sources import ITEMS, request_from, with_changes
 from tests.sim import loop
 from tests.sim.cluster.engine import SimTableWriter, unpack_table
@@ -137,7 +139,7 @@ def pull_table(group, pages, start=b"", between_pages=lambda: None, **options):
 
 
 def sends_table(phase=DATA, has_tables=True, **fields):
-    machine = table_source().machine
+    machine = table_source(6).machine
     machine.engine.has_tables = has_tables
     request = request_from(Cursor(phase), **{"table_pages": 1} | fields)
     return source.sends_table(machine, request, MigrationOptions())
@@ -174,9 +176,9 @@ def test_the_last_table_ends_with_the_data(start, expected):
     assert cursor_from_pb(reply.next) == Cursor(JOURNAL)
 
 
-@pytest.mark.parametrize(("ttls", "count"), [(1, 6), (2, 2)])
-def test_a_table_lists_its_ttls_and_ends_once_they_exceed_half_a_page(ttls, count):
-    items, reply = pull_table(table_source(ttls), 8)
+@pytest.mark.parametrize(("ttls", "count"), [(3, 6), (4, 4)])
+def test_a_table_lists_its_ttls_and_ends_once_they_reach_their_limit(ttls, count):
+    items, reply = pull_table(table_source(ttls), 8, table_ttl_pages=2)
     assert list(items) == ITEMS[:count]
     assert reply.table.timed == ITEMS[:ttls]
     assert len(reply.left_ms) == ttls
@@ -189,16 +191,29 @@ def test_a_table_ends_with_the_page_that_fills_it(spare_bytes, count):
     assert list(items) == ITEMS[:count]
 
 
-@pytest.mark.parametrize(
-    ("ttls", "bytes_per_ttl", "is_table", "reads_ttls"),
-    [(0, STORED_BYTES + 1, True, False), (6, STORED_BYTES, True, False), (6, STORED_BYTES + 1, False, True)],
-)
-def test_ttls_are_sampled_only_if_they_may_rule_out_a_table(ttls, bytes_per_ttl, is_table, reads_ttls):
-    machine, request = table_source(ttls).machine, request_from(Cursor(DATA), table_pages=1)
-    options = MigrationOptions(ttl_sample_keys=4, min_table_bytes_per_ttl=bytes_per_ttl)
-    with mock.patch.object(machine.expiry, "entries", wraps=machine.expiry.entries) as entries:
-        assert source.sends_table(machine, request, options) == is_table
-    assert entries.called == reads_ttls
+def test_a_table_has_the_ttls_and_tokens_of_exactly_its_own_keys_without_a_get_for_each():
+    group = table_source(6)
+    machine = group.machine
+    group.write(HOLD, b"\xff", pack_hold(7000, 0, b""))
+    group.put(b"\xff\0", 8000)
+    group.write(PUT, ITEMS[2][1:], b"without a TTL")
+    baseline = Baseline.take(machine, machine.ownership.descriptors[1])
+    group.put(ITEMS[4][1:], 5000)  # The table leaves this key to the journal.
+    request = request_from(Cursor(DATA, ITEMS[1]), table_pages=8, level=LEVEL)
+    with mock.patch.object(machine.engine, "multi_get", side_effect=AssertionError):
+        body = loop.run(
+            source.pull_table(machine, request, MigrationOptions(chunk_items=2), lambda: None, baseline)
+        )
+    reply = pb.PullReply.FromString(commands.split_table(body)[1])
+    assert reply.table.timed == [ITEMS[1], ITEMS[3], ITEMS[5], b"d\xff", b"d\xff\0"]
+    keys = [item[1:] for item in reply.table.timed]
+    assert reply.left_ms == machine.expiry.remaining_ms(keys)
+    assert reply.fences == machine.expiry.fencing_tokens(keys) and any(reply.fences)
+
+
+def test_a_table_after_the_last_key_has_no_ttls():
+    items, reply = pull_table(table_source(6), 8, b"dz")
+    assert reply.ready and not items and not reply.left_ms
 
 
 @in_virtual_time

@@ -44,7 +44,7 @@ def sent_ttl_ms(source_level, target_level, uncounted_ms):
     group, reply = Group(source_level), pb.PullReply()
     group.put(b"a", 5000)
     group.machine.set_uncounted_time_source(lambda: uncounted_ms)
-    add_ttls(reply, [b"da"], group.machine.expiry, target_level)
+    add_ttls(reply, group.machine.expiry.entries([b"a"]), group.machine.expiry, target_level)
     return reply.left_ms[0]
 
 

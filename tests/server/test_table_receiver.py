@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -55,7 +56,7 @@ def announces(level=Feature.TABLES.level, engine_has_tables=True, end=FROM_K, **
 @pytest.mark.parametrize(
     "obstacle",
     [
-        {"left_bytes": OPTIONS.min_bytes_for_tables - 1},
+        {"left_bytes": OPTIONS.min_bytes_for_tables_if_empty - 1},
         {"level": Feature.TABLES.level - 1},
         {"engine_has_tables": False},
         {"has_tables": False},
@@ -68,6 +69,31 @@ def announces(level=Feature.TABLES.level, engine_has_tables=True, end=FROM_K, **
 @in_virtual_time
 async def test_tables_are_for_the_data_of_a_large_open_shard_if_both_groups_support_them(obstacle):
     assert announces() and not announces(**obstacle)
+
+
+@pytest.mark.parametrize(
+    ("engine_mib", "pair_bytes", "start", "min_mib"),
+    [
+        pytest.param(0, 1024, FROM_C, 16, id="an empty target"),
+        pytest.param(40, 1024, FROM_C, 40, id="a small target"),
+        pytest.param(9000, 1024, FROM_C, 64, id="a large target"),
+        pytest.param(9000, 128, FROM_C, 16, id="small values"),
+        pytest.param(0, 128, FROM_C, 4, id="small values and an empty target"),
+        pytest.param(9000, 128, Cursor(SESSIONS), 64, id="session entries are no sample"),
+    ],
+)
+@in_virtual_time
+async def test_tables_begin_sooner_for_small_values_and_small_targets(engine_mib, pair_bytes, start, min_mib):
+    machine = target_machine()
+    page = replace(received(chunk(FROM_K, [b"dc", b"dd"], **LARGE), start), size=2 * pair_bytes)
+
+    def is_announced(shard_bytes):
+        copy = new_copy()
+        copy.progress.record_estimate(shard_bytes)
+        return new_receiver(machine).should_announce(SHARD, copy, page)
+
+    with mock.patch.object(machine.engine, "size_bytes", engine_mib << 20):
+        assert is_announced(min_mib << 20) and not is_announced((min_mib << 20) - 1)
 
 
 @in_virtual_time

@@ -148,9 +148,7 @@ async def scenario(
     if is_distant and settings.migration.chunk_items < 10:
         settings.migration = MigrationOptions()
     if seed % 4 != 3:  # Then every shard with more than two chunks of data moves as tables.
-        settings.migration = replace(
-            settings.migration, min_table_bytes_per_ttl=0, min_bytes_for_tables=0, table_pages=2 + seed % 4
-        )
+        settings.migration = replace(settings.migration, min_bytes_for_tables=0, table_pages=2 + seed % 4)
     world = World(seed, settings)
     world.trace_messages(printing)
     if is_distant:

@@ -31,9 +31,7 @@ from tests.sim.seeds import (
 from tests.sim.world import World
 
 SHARD = 1
-SMALL_TABLES = MigrationOptions(
-    chunk_items=6, busy_chunk_divisor=1, min_table_bytes_per_ttl=0, min_bytes_for_tables=0, table_pages=3
-)
+SMALL_TABLES = MigrationOptions(chunk_items=6, busy_chunk_divisor=1, min_bytes_for_tables=0, table_pages=3)
 KEYS = [b"\0", *(b"k%02d\xff\0" % n for n in range(60)), b"\xff" * 30]
 LOCK, TTL_SECONDS = b"k30 lock", 3600
 

@@ -32,16 +32,25 @@ class TableReceiver:
 
     def should_announce(self, descriptor: ShardDescriptor, copy: ShardCopy, chunk: Chunk) -> bool:
         """Whether the data after this chunk should come as tables, unlike the data so far."""
-        shard_bytes = max(copy.progress.total_bytes, copy.progress.remaining_bytes)
         return (
             self.turn != (copy, descriptor.attempt)
             and not chunk.reply.frozen
             and chunk.end.phase == DATA
-            and shard_bytes >= self._options.min_bytes_for_tables
             and self._machine.level >= Feature.TABLES.level
             and self._machine.engine.has_tables
             and chunk.reply.has_tables
+            and self._is_large(copy, chunk)
         )
+
+    def _is_large(self, copy: ShardCopy, chunk: Chunk) -> bool:
+        """Whether tables would save more than it costs to prepare the engine. The chunk is the sample."""
+        options = self._options
+        shard_bytes = max(copy.progress.total_bytes, copy.progress.remaining_bytes)
+        weight = 1.0
+        if chunk.start.phase == DATA:  # Session entries are small, whatever the size of the values.
+            weight = max(weight, len(chunk.keys) * options.min_pair_bytes / chunk.size)
+        engine_bytes = max(self._machine.engine.size_bytes, options.min_bytes_for_tables_if_empty)
+        return weight * shard_bytes >= min(engine_bytes, options.min_bytes_for_tables)
 
     def take_turn(self, descriptor: ShardDescriptor, copy: ShardCopy) -> bool:
         """Give the turn to this attempt of the copy. Returns False if another copy has it."""

@@ -7,7 +7,7 @@ Locks are exempt: they keep their full time, so that their holders can find the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from shardkv import shardkv_pb2 as pb
@@ -32,10 +32,9 @@ def round_up_prepared(items: Items, expiry: Expiry, target_level: int) -> None:
                 items[item] = replace(participant, ttls_ms=ttls_ms).encode()
 
 
-def add_ttls(reply: pb.PullReply, items: Sequence[bytes], expiry: Expiry, target_level: int) -> None:
-    """At the source: add the remaining time and the fencing token of each item, given by its engine key."""
-    keys = [item[1:] for item in items]
-    left_ms, tokens = expiry.remaining_and_tokens(keys)
+def add_ttls(reply: pb.PullReply, entries: Iterable[bytes | None], expiry: Expiry, target_level: int) -> None:
+    """At the source: add the remaining time and the fencing token of each item, given by its expiry entry."""
+    left_ms, tokens = expiry.remaining_and_tokens(entries)
     if expiry.is_exact and expiry.uncounted_ms is not None:
         min_ms = 1 if target_level >= Feature.EXACT_DEADLINES.level else COARSE_MIN_MS
         left_ms = _deduct(left_ms, tokens, int(expiry.uncounted_ms()), min_ms)
