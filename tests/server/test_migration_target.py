@@ -289,6 +289,23 @@ async def test_tables_do_not_queue_up_in_the_log_while_clients_are_busy(work, ov
 
 
 @in_virtual_time
+async def test_the_next_table_is_requested_before_this_one_is_checked():
+    async with Target() as target:
+        engine, pulls_at_check = target.machine.engine, []
+
+        async def check_table(table):
+            pulls_at_check.append(len(target.pulls()))
+            return b"hash"
+
+        async def is_ready_at_once(seconds):
+            pass
+
+        engine.check_table, engine.wait_for_ingest = check_table, is_ready_at_once
+        await target.copy(page(0, **LARGE), table(1), table(2))
+        assert pulls_at_check == [3, 4]
+
+
+@in_virtual_time
 async def test_a_corrupt_table_is_not_logged_and_another_replica_is_tried():
     async with Target() as target:
         await target.copy(page(0, **LARGE), table(1).replace(b"value", b"vAlue"), seconds=0.2)
