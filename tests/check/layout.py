@@ -229,10 +229,11 @@ ALLOWED_IMPORTERS = {
         "shardkv/process/cluster_wide/problem_metrics.py",
         "shardkv/proxy/monitoring.py",
     ),
-    "psutil": ("wire/util/platform.py",),
+    "psutil": ("wire/util/platform.py", "bench/vs_sharded/"),
     "pydantic": ("client/typed_json.py",),
+    "pymongo": ("bench/vs_sharded/mongodb.py",),
     "pytest": ("shardkv/testing.py",),
-    "redis": ("shardkv/interchange/from_redis.py",),
+    "redis": ("shardkv/interchange/from_redis.py", "bench/vs_sharded/valkey.py"),
     "rich": ("shardkv/cli/",),
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
     "sortedcontainers": (

@@ -65,6 +65,7 @@ def test_the_benchmark_commands_are_found() -> None:
         ("hostile --kinds idle,rude", "rude"),
         ("vs_etcd --stores etcd oracle", "oracle"),
         ("vs_etcd --seconds nan", "nan"),
+        ("vs_sharded --cases small,huge", "huge"),
     ],
 )
 def test_a_wrong_value_is_reported_by_its_name(command: str, message: str, run: Run) -> None:
