@@ -15,8 +15,8 @@ from bench.vs_sharded.store import Store, wait_until
 MARGIN_SECONDS = 1.0
 SAMPLE_KEYS = 100
 LATEST_PUTS = 500  # These reach back to several seconds before the end of the move.
-IDLE_CORES = 0.2
-MAX_IDLE_WAIT_SECONDS = 15
+IDLE_CORES = 0.3
+MAX_IDLE_WAIT_SECONDS = 10
 
 
 class Move(NamedTuple):

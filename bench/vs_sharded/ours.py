@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine
+from contextlib import closing
 from math import inf
 from random import Random
+from typing import Any, TypeVar
 
 import psutil
 
 import shardkv
-from bench.live import LiveCluster
+from bench.live import LiveCluster, in_background
 from bench.vs_sharded.cases import MOVING, OWNERS
 from bench.vs_sharded.store import CALL_SECONDS, Store, wait_until
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -20,6 +23,8 @@ from shardkv.wire.rpc.status import request_status
 
 GIDS = (1, 2)
 
+T = TypeVar("T")
+
 
 class Shardkv(Store):
     """It calls the controllers directly, because the start of a command would count as part of the move."""
@@ -28,7 +33,7 @@ class Shardkv(Store):
         self._live = self._stack.enter_context(LiveCluster(groups=2, shards=1, controllers=1))
         self._processes = [psutil.Process(each.pid) for each in self._live.cluster().processes]
         self._clerk = self._stack.enter_context(self._live.clerk(CALL_SECONDS))
-        self._run = self._stack.enter_context(asyncio.Runner()).run
+        self._start_loop()
         self._run(self._connect())
         for prefix in list(OWNERS)[1:]:
             split = pb.SplitShard(shard=self._shard_of(prefix).id, key=prefix.encode())
@@ -36,6 +41,15 @@ class Shardkv(Store):
         for prefix, group in OWNERS.items():
             self._move(prefix, GIDS[group])
         return shardkv.__version__
+
+    def _start_loop(self) -> None:
+        """The connections must answer pings between our calls too, so their loop has a thread."""
+        self._loop = self._stack.enter_context(closing(asyncio.new_event_loop()))
+        self._stack.callback(in_background(self._loop.run_forever))
+        self._stack.callback(self._loop.call_soon_threadsafe, self._loop.stop)
+
+    def _run(self, call: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(call, self._loop).result()
 
     async def _connect(self) -> None:
         self._dialer = TcpDialer(login=self._live.operator)
