@@ -11,6 +11,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv.server.migration import source
 from shardkv.server.migration.baseline import Baseline
 from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.migration.shard_copy import Chunk
 from shardkv.state import commands, journal
 from shardkv.state.codec import cursor_from_pb, items_of, table_from_pb
 from shardkv.state.ownership import DATA, JOURNAL, START, Cursor, ShardDescriptor, State
@@ -189,6 +190,14 @@ def test_a_table_ends_with_the_page_that_fills_it(spare_bytes, count):
     chunk_bytes = (len(ITEMS[0]) + STORED_BYTES) // 2 + spare_bytes
     items, _ = pull_table(table_source(), 2, table_pages=2, chunk_bytes=chunk_bytes)
     assert list(items) == ITEMS[:count]
+
+
+def test_the_keys_with_a_ttl_count_twice_toward_the_size_and_the_rate_of_a_table():
+    chunk_bytes = (len(ITEMS[0]) + STORED_BYTES) // 2 + 1
+    items, reply = pull_table(table_source(6), 2, table_pages=2, chunk_bytes=chunk_bytes)
+    assert list(items) == ITEMS[:1]
+    chunk = Chunk.parse(None, None, commands.with_table(b"table", reply.SerializeToString()), 0.0)
+    assert chunk.paced_bytes == chunk.size + len(ITEMS[0])
 
 
 def test_a_table_has_the_ttls_and_tokens_of_exactly_its_own_keys_without_a_get_for_each():

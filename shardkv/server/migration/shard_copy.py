@@ -56,6 +56,11 @@ class Chunk:
     size: int  # The bytes before compression.
     received_at: float
 
+    @property
+    def paced_bytes(self) -> int:
+        """The bytes that count toward a rate limit. A table's keys with a TTL are sent twice."""
+        return self.size + (sum(map(len, self.keys)) if self.table_data else 0)
+
     @classmethod
     def parse(cls, source: Group, request: pb.PullRequest, body: bytes, received_at: float) -> Chunk:
         """Parse the reply to a pull. Raises DecodeError, MalformedFrame."""
