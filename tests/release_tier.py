@@ -11,9 +11,14 @@ PATTERNS = (
     r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.[3-9]",
     r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.[78]",
     # Further variants of a procedure with real processes.
-    r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow)\]",
+    r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
     r"node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
-    # Further seeds.
+    r"node/test_guide.py::test_a_grpc_client_outlives_the_first_machines",
+    r"node/test_lost_majority.py::test_a_schedule_with_keep_1_holds_the_backup",
+    r"celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",
+    # Further seeds and loads.
+    r"server/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(markers|small|sorted|transac)",
+    r"server/test_slow_syncs.py::test_a_sudden_overload_of_a_slow_group\w+\[0\.5-3-10",
     r"server/test_moves_under_load.py::test_every_acknowledged_write_arrives_although_leaders_change\[[12]\]",
     r"shardctrler/test_lost_map.py::test_the_map_is_rebuilt_from_the_groups\[[3-5]\]",
     r"sim/suite/test_backups.py::test_restores_match_the_model\[[2-5]\]",
@@ -21,7 +26,8 @@ PATTERNS = (
     r"sim/suite/test_simulation.py::test_a_seed_repeats_itself_byte_for_byte_in_another_process\[3\]",
     # Checks of the simulations, the benchmarks and the mutation tool.
     r"mutants/test_liveness.py::test_the_outage_is_found",
-    r"mutants/test_versions.py::test_the_violation_is_found",
+    r"mutants/test_mutants.py::test_the_mutant_is_found",
+    r"mutants/test_(queues|versions).py::test_the_violation_is_found",
     r"sim/suite/test_versions.py::test_a_few_seeds_have_every_kind_of_event",
     r"test_tour.py::test_the_simulator_finds_the_planted_bug_and_passes_without_it\[[48]",
     r"cli/test_bench_commands.py::test_a_migration_benchmark_runs_all_of_its_steps",
