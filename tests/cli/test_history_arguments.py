@@ -26,7 +26,9 @@ def retain(old, arguments):
     session = admin_session(query=mock.AsyncMock(return_value=config))
     with (
         mock.patch.object(history, "with_session", lambda controllers, work: asyncio.run(work(session))),
-        mock.patch.object(history, "set_rule", return_value=SimpleNamespace(config=config)) as set_rule,
+        mock.patch.object(
+            history, "set_rule", return_value=SimpleNamespace(config=config, groups={})
+        ) as set_rule,
     ):
         result = CliRunner().invoke(main, ["admin", "retain", *arguments.split()])
     assert result.exit_code == 0, result.output

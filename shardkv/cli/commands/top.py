@@ -254,8 +254,8 @@ async def _draw(screen: Screen, session: Session, timeout: float, is_first: bool
 @controllers_option
 @timeout_option
 @output_option_with(
-    "config_num, controllers, groups, node_reports, nodes, notes, planner, problems, serving, shards (serving: "
-    "how many of the shards are served)"
+    "config_num, controllers, groups, health, node_reports, nodes, notes, planner, problems, serving, shards "
+    "(serving: how many of the shards are served)"
 )
 @handle_errors
 def top(interval: float, max_updates: int | None, controllers: str | None, timeout: float, output: str) -> None:
