@@ -15,7 +15,9 @@ The API. Begin with `clerk.py`:
     locks.py            the objects that `lock`, `semaphore` and `register` return
     watching.py         the iterators that `watch` returns
     mirror.py           the local cache that `mirror` returns
+    codecs.py           the codecs of namespaces; `typed_json.py` has the one for models and dataclasses
     errors.py           the exceptions
+    generics.py         the type variables of keys and values
 
 The blocking API is generated from the first seven by `scripts/unasync.py`: `blocking.py` has `ShardClerk`, and
 the rest is in `blocking_transactions.py` and `_sync/`. A file is generated if and only if its docstring says
@@ -28,7 +30,27 @@ The layers below the API, in the order in which a call passes them:
     core.py             routes and retries operations, and enforces their deadlines
     transport/          batches operations into frames, sends them, and handles the replies
 
-The protocols of transactions are in `txn/`, and those of locks and watches in `coordination/`.
+The protocols of transactions are in `txn/`, and those of locks and watches in `coordination/`. Other calls
+have their logic in these files:
+
+    entries.py          reads a value together with its TTL
+    pipelining.py       executes a batch of writes with one waiter
+    namespaces.py       translates the keys and values of a namespace
+    fan_out.py          cuts a range read into pieces along the shards; `counting.py` counts keys in rounds
+    empty_shards.py     lets a scan or a deletion skip a long run of empty shards
+    listing.py          lists one level of a key hierarchy
+    history.py          merges the groups' change logs
+    history_survey.py   finds the groups whose logs are needed; `history_plan.py` chooses the part of each log
+
+These support the clerk as a whole:
+
+    endpoint.py         reads the connection settings from arguments, a URL or the environment
+    limits.py           learns the servers' size limits
+    legacy.py           has the fallbacks for older servers
+    waiting.py          lets a blocking call wait for the background thread
+    finalizers.py       frees what an interrupted caller has left behind
+    forks.py            detects a fork
+    internal.py         is what the gateway, the proxies and the commands use beyond the public API
 
 The `.pyi` files have no code. They show type checkers the former paths of modules (`shardkv/_former_paths.py`).
 """
