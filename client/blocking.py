@@ -1,6 +1,6 @@
 """`ShardClerk`: the client for blocking programs.
 
-    with ShardClerk(["127.0.0.1:7000"]) as clerk:
+    with ShardClerk(["127.0.0.1:7400"]) as clerk:
         clerk.put("greeting", b"hello")
         assert clerk.get("greeting") == b"hello"
 

@@ -1,6 +1,6 @@
 """`AsyncShardClerk`: the client for asyncio programs.
 
-    async with AsyncShardClerk(["127.0.0.1:7000"]) as clerk:
+    async with AsyncShardClerk(["127.0.0.1:7400"]) as clerk:
         await clerk.put("greeting", b"hello")
         assert await clerk.get("greeting") == b"hello"
 

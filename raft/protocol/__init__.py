@@ -22,6 +22,5 @@ These files go beyond the thesis:
   `pace.py` from a slow one, by the measurements of `replica_waits.py`.
 - `clock.py` is the group's replicated clock.
 
-The package is not compiled with mypyc. That would save a tenth of the CPU of a single put and nothing for full
-frames, and compiled code behaves differently: it rejects a set where the annotation says frozenset.
+Do not compile the package with mypyc: it saves little CPU, and rejects a set that is annotated as a frozenset.
 """
