@@ -1,0 +1,57 @@
+"""The numbers in the first table of docs/limits.md are those of the code."""
+
+import re
+
+import click
+
+from shardkv.cli.main import main
+from shardkv.client.core import MAX_OUTSTANDING
+from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
+from shardkv.client.requests import MAX_OUTSTANDING_PER_CALL
+from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
+from shardkv.gateway.batch import MAX_OPERATIONS
+from shardkv.server.snapshots.options import SnapshotOptions
+from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
+from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PARTS, MAX_RANGES_BYTES
+from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
+from tests.check.sources import ROOT
+
+# The code has sizes in bytes, and times in milliseconds.
+UNITS = {"": 1, "bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "ms": 1, "years": 365 * 86_400_000}
+QUANTITY = re.compile(r"(\d[\d,]*)(?: (bytes|\wi?B|m?s|years)\b)?")
+
+
+def numbers_in(text):
+    return [int(digits.replace(",", "")) * UNITS[unit] for digits, unit in QUANTITY.findall(text)]
+
+
+def documented_limits():
+    table = (ROOT / "docs/limits.md").read_text().split("\n\n")[1]
+    _header, _rule, *rows = re.findall(r"(?m)^\| (.+) \| (.+) \|$", table)
+    return {what: numbers_in(limit) for what, limit in rows}
+
+
+def node_option(flag):
+    node = main.get_command(click.Context(main), "node")
+    (option,) = (each for each in node.params if flag in each.opts)
+    return option
+
+
+def test_each_documented_limit_is_that_of_the_code():
+    key = node_option("--max-key-bytes")
+    value = node_option("--max-value-bytes")
+    snapshots = SnapshotOptions()
+    assert documented_limits() == {
+        "Key": [1, key.default, key.type.max],
+        "Value": [value.default, value.type.max],
+        "TTL": [MIN_TTL_MS, MAX_TTL_MS],
+        "Transaction's reads and writes": [MAX_KEYS],
+        "Transaction's size": [MAX_SIZE_IN_VALUES, MAX_RANGES_BYTES],
+        "Transaction's groups": [MAX_PARTS],
+        "Clerk's batch": [MAX_OUTSTANDING_PER_CALL],
+        "gRPC batch": [MAX_OPERATIONS],
+        "Clerk's outstanding operations": [MAX_OUTSTANDING],
+        "Open snapshots per group": [snapshots.max_open, snapshots.max_open_per_user],
+        "Job's payload": [MAX_PAYLOAD_BYTES],
+        "Semaphore": [MAX_SEMAPHORE_SLOTS],
+    }
