@@ -220,7 +220,11 @@ def parse_seconds(text: str) -> float:
         raise ValueError(f"{text!r} is no time: give seconds, or a unit, like 90, 5m, 12h, 7d") from None
 
 
-class AmbiguousSeconds(float):
+class UnitlessSeconds(float):
+    """A duration that was given without a unit."""
+
+
+class AmbiguousSeconds(UnitlessSeconds):
     """A duration that was given without a unit, and is so small that hours or days may have been meant."""
 
     BELOW = 100
@@ -254,7 +258,7 @@ class Duration(FiniteRange):
                 ctx,
             )
         checked = super().convert(seconds, param, ctx)
-        return AmbiguousSeconds(checked) if lacks_unit and checked < AmbiguousSeconds.BELOW else checked
+        return UnitlessSeconds(checked) if lacks_unit else checked
 
 
 def output_option_with(fields: str = "") -> Callable[[Callable[..., Any]], Callable[..., Any]]:

@@ -19,7 +19,7 @@ from shardkv.admin.retention import (
 )
 from shardkv.admin.session import Session
 from shardkv.cli.clerk import open_clerk
-from shardkv.cli.common import AmbiguousSeconds, Duration, handle_errors, output_option_with, timeout_option
+from shardkv.cli.common import Duration, UnitlessSeconds, handle_errors, output_option_with, timeout_option
 from shardkv.cli.key_ranges import warn_about_wildcard
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
@@ -43,7 +43,8 @@ MAX_SECONDS = 3650 * 24 * 3600
     "--for",
     "seconds",
     type=Duration(60, MAX_SECONDS),
-    help="How long to keep changes, with a unit such as 72h, or in seconds. Default: as before, or 24h.",
+    help="How long to keep changes, such as 72h. A number without a unit means seconds, and never shortens "
+    "the time. Default: as before, or 24h.",
 )
 @click.option(
     "--max-mb",
@@ -129,12 +130,13 @@ def _new_rule(
     if seconds is None:
         return rule
     minutes = ceil(seconds / 60)
-    if isinstance(seconds, AmbiguousSeconds):
-        reading = f"--for {seconds:g} has no unit, so it counts as seconds"
+    if isinstance(seconds, UnitlessSeconds):
+        number = f"{seconds:.12g}"  # The default precision would print a month with an exponent.
+        reading = f"--for {number} has no unit, so it counts as seconds"
         if minutes < old.minutes:
             minutes = old.minutes
             reading += f". That would delete changes, so the time stays {format_period(old)}"
-        warn(f"shardkv: {reading}. Add the unit that you mean: {seconds:g}s, {seconds:g}h or {seconds:g}d")
+        warn(f"shardkv: {reading}. Add the unit that you mean: {number}s, {number}h or {number}d")
     return replace(rule, minutes=minutes)
 
 
