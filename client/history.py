@@ -72,6 +72,8 @@ class PastChange(Generic[KeyT, ValueT]):
 
 def to_absolute(when: datetime | timedelta | float, name: str = "since") -> datetime | float:
     """Read a timedelta as that long ago, by this machine's clock. Raises ValueError if it is negative."""
+    if isinstance(when, datetime) and when.tzinfo is None:
+        _warn_if_not_utc(when, name)
     if not isinstance(when, timedelta):
         return when
     if when < timedelta(0):
@@ -94,6 +96,19 @@ def describe_future(subject: str, seconds: float, now: float) -> str:
     """Say how a time in the future was read. `subject` names the argument, and the others are Unix times."""
     read, current = (format_time(int(each * 1000)) for each in (seconds, now))
     return f"{subject} was read as {read}, which is in the future: this machine's clock shows {current}"
+
+
+def _warn_if_not_utc(naive: datetime, name: str) -> None:
+    """Python reads a naive datetime as local time, but the commands print and read times in UTC."""
+    wall_ms = to_wall_ms(naive, name)
+    if time.localtime(wall_ms // 1000).tm_gmtoff != 0:
+        logger.warning(
+            "`%s` has no time zone, so %s was read as local time, which is %s. Give it `tzinfo=UTC` if you "
+            "mean UTC, or call its `astimezone()` if you mean local time",
+            name,
+            naive,
+            format_time(wall_ms),
+        )
 
 
 def _warn_if_future(since: datetime) -> None:
