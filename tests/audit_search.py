@@ -1,6 +1,5 @@
 """Runs the manual's own searches of the audit logs in a node's directory."""
 
-import json
 import os
 import re
 import subprocess
@@ -23,4 +22,4 @@ def lines_with_serial(data, serial):
 
 
 def rejections(data):
-    return [json.loads(line) for line in search(data, "cat")]
+    return search(data, "grep")

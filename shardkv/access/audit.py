@@ -299,6 +299,8 @@ class AuditLog:
                 self._reopen_if_moved(self._path)
                 if self._size and self._size + len(data) > self._max_file_bytes:
                     self._rotate(self._path)
+                if _has_torn_end(self._descriptor):  # A full disk can prevent its removal.
+                    data = b"\n" + data
                 _append_whole(self._descriptor, data)
                 self._size += len(data)
             self.written += 1
@@ -345,6 +347,12 @@ def _append_whole(descriptor: int, line: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
+def _has_torn_end(descriptor: int) -> bool:
+    """Whether the file ends within a line. Raises OSError."""
+    size = os.fstat(descriptor).st_size
+    return size > 0 and os.pread(descriptor, 1, size - 1) != b"\n"
+
+
 def _cut_torn_end(descriptor: int) -> str | None:
     """Remove what follows the file's last line, and return its text. Returns None if nothing was removed.
 
@@ -352,8 +360,8 @@ def _cut_torn_end(descriptor: int) -> str | None:
     Then `grep` takes the file for binary, and `jq` stops there.
     """
     with suppress(OSError):  # The replica must start even if its disk is full.
-        size = os.fstat(descriptor).st_size
-        if size and os.pread(descriptor, 1, size - 1) != b"\n":
+        if _has_torn_end(descriptor):
+            size = os.fstat(descriptor).st_size
             last_bytes = os.pread(descriptor, MAX_FILE_BYTES, max(0, size - MAX_FILE_BYTES))
             torn_end = last_bytes.rpartition(b"\n")[2]
             os.ftruncate(descriptor, size - len(torn_end))

@@ -55,12 +55,27 @@ def test_every_whole_line_survives_a_cut_anywhere(tmp_path):
         assert sum(line["kind"] == "denied" for line in lines(path)) == kept.count(b"\n") + 1
 
 
-def test_a_process_starts_even_if_the_torn_end_cannot_be_removed(tmp_path):
+@pytest.mark.parametrize("end", TORN_ENDS, ids=["zeros", "part", "both"])
+def test_a_torn_end_that_cannot_be_removed_spoils_no_line(tmp_path, end):
     path = tmp_path / "audit.log"
-    path.write_bytes(PART)
+    path.write_bytes(end)
     with mock.patch("os.ftruncate", side_effect=OSError(errno.ENOSPC, "full")):
-        append_line(path)
-    assert json.loads(path.read_bytes().removeprefix(PART))["what"] == "later"
+        for _ in range(2):
+            append_line(path)
+    torn, *later = path.read_bytes().splitlines()
+    assert torn == end
+    assert [json.loads(line)["what"] for line in later] == ["later", "later"]
+
+
+def test_a_torn_file_that_replaces_the_open_one_spoils_no_line(tmp_path):
+    path = tmp_path / "audit.log"
+    audit = AuditLog(path)
+    path.unlink()
+    path.write_bytes(PART)
+    audit.record("denied", what="later", allowed=False)
+    audit.close()
+    torn, later = path.read_bytes().splitlines()
+    assert (torn, json.loads(later)["what"]) == (PART, "later")
 
 
 def test_a_line_that_fits_only_partly_is_counted_and_spoils_no_other(tmp_path, monkeypatch):
@@ -88,9 +103,17 @@ def test_the_searches_of_the_manual_read_what_older_versions_have_left(tmp_path)
     allowed = WHOLE.replace(b"false", b"true").replace(b"0BAD", b"600D")
     for name, end in zip(["audit.log", "audit.log.1", "group-1-4/audit.log"], TORN_ENDS, strict=True):
         (tmp_path / name).write_bytes(WHOLE + end + WHOLE + allowed + WHOLE + end)
-    found = lines_with_serial(tmp_path, "0BAD")
-    assert len(found) == 9 and all(line.isprintable() and WHOLE.decode().strip() in line for line in found)
-    assert rejections(tmp_path) == [json.loads(WHOLE)] * 9
+    expected = b"".join(WHOLE + end + WHOLE + WHOLE for end in TORN_ENDS).decode().splitlines()
+    assert lines_with_serial(tmp_path, "0BAD") == expected
+    assert rejections(tmp_path) == expected
+
+
+@pytest.mark.processes
+def test_the_search_for_rejections_prints_json_after_a_power_cut(tmp_path):
+    path = tmp_path / "audit.log"
+    path.write_bytes(WHOLE[:-5] + bytes(100))  # The line of the kind `torn` quotes this rejection.
+    append_line(path)
+    assert [json.loads(line)["what"] for line in rejections(tmp_path)] == ["later"]
 
 
 # ---- Repeated logins
