@@ -94,6 +94,7 @@ def init(
         replace_after_seconds=replace_after,
         on_exposed=on_exposed,
     )
+    has_replace_after = is_given("replace_after")  # The thread of `run` has no click context.
 
     async def run(session: Session) -> None:
         work = FoundingRun(session, timeout)
@@ -102,7 +103,7 @@ def init(
                 founding, is_new = await work.recover(progress.show)
             else:
                 founding, is_new = await work.found(request, rng, progress.show)
-        if not is_new and not recover and is_given("replace_after"):
+        if not is_new and not recover and has_replace_after:
             warn("shardkv: --replace-after is ignored, because the cluster was founded earlier")
         shown = token if is_new and admin else None
         if output != "json":
