@@ -108,6 +108,10 @@ def _derived_variable(context: click.Context, option: click.Option) -> str | Non
     return None
 
 
+def _has_user(context: click.Context) -> bool:
+    return context.get_parameter_source("user") not in (None, ParameterSource.DEFAULT)
+
+
 def _inapplicable(context: click.Context) -> Iterator[str]:
     command = context.command_path.partition(" ")[2]
     values = {each.opts[-1]: context.params.get(str(each.name)) for each in context.command.params}
@@ -117,8 +121,7 @@ def _inapplicable(context: click.Context) -> Iterator[str]:
             conditions = IGNORED_WHEN.get(f"{command} {flag}") or IGNORED_WHEN.get(flag, [])
             yield from (f"{flag} is ignored {each.text}" for each in conditions if each.holds(values))
     # The login options are not among the command's values.
-    has_user = context.get_parameter_source("user") not in (None, ParameterSource.DEFAULT)
-    if has_user and is_given("secret_file"):
+    if _has_user(context) and is_given("secret_file"):
         yield "--secret-file is ignored with --user or SHARDKV_USER"
 
 
@@ -141,6 +144,8 @@ def _empty_variables(context: click.Context) -> Iterator[str]:
         # `find_controllers` has a warning of its own, which says what cluster is used instead.
         if name == "controllers" or context.get_parameter_source(name) is not ParameterSource.DEFAULT:
             continue
+        if name == "secret_file" and _has_user(context):
+            continue  # A user's login needs no secret.
         for variable in {*_declared_variables(option), _derived_variable(context, option)}:
             if variable and variable.startswith("SHARDKV_") and os.environ.get(variable) == "":
                 yield f"{variable} is empty, so {WHEN_EMPTY.get(variable, 'it is ignored')}"
