@@ -110,7 +110,7 @@ async def test_a_cluster_that_was_started_by_hand_rejects_nodes(world):
     node = pb.Node(address="n1:7400", slots=1, first_port=7401, last_port=7410)
     machine, directory = mock.Mock(spare_bytes=lambda: 1), SimDisk(world.rng).open()
     opened = await agent.NodeAgent.open(node, world.controllers, directory, machine, world._dialer, world.rng)
-    with pytest.raises(CannotStart, match=r"started by hand.*backup restore"):
+    with pytest.raises(CannotStart, match=r"started by hand.*shardkv restore"):
         await opened.run()
     assert not (await list_nodes(world.controller, 10)).nodes
     with pytest.raises(AdminRefused) as refused:
