@@ -18,7 +18,9 @@ def open_clerk(controllers: str | None, timeout: float) -> ShardClerk:
         clerk = on_error.enter_context(
             ShardClerk(addresses, timeout=timeout, tls=find_tls(), login=find_login())
         )
-        fail_on_rejected_certificate(controller_of(clerk), find_tls())
+        fail_on_rejected_certificate(
+            controller_of(clerk), find_tls(), waits_for_renewal=not is_timeout_default()
+        )
         if is_timeout_default():
             lookup_seconds = run_async(lambda: wait_for_first_lookup(dialer_of(clerk), addresses, timeout))
             # The first call may need two more lookups. A lookup that takes less than a second adds nothing.

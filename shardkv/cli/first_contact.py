@@ -2,6 +2,9 @@
 
 A server that stops or sheds connections looks like one that rejects our certificate, so the rejections must
 persist. After the first reply, a command waits as in any outage: a long one must survive a renewal.
+
+If the servers' certificates fail our check, the servers may be about to reload renewed ones. A script waits for
+that by giving --timeout, so this case ends early only with the default timeout.
 """
 
 from __future__ import annotations
@@ -23,18 +26,21 @@ REJECTION_SECONDS = 2.0  # Rejections are final once they have lasted this long.
 VERIFICATION_FAILED = "certificate verify failed"  # OpenSSL says this if we reject the peer's certificate.
 
 
-def fail_on_rejected_certificate(controller: ControllerClient, tls: Tls | None) -> None:
+def fail_on_rejected_certificate(
+    controller: ControllerClient, tls: Tls | None, waits_for_renewal: bool = False
+) -> None:
     """Make the client's calls raise AccessDenied once the rejections are final. No caller retries that."""
     if tls is not None:
-        controller.before_first_reply = _Rejections(controller.addresses, tls).record
+        controller.before_first_reply = _Rejections(controller.addresses, tls, waits_for_renewal).record
 
 
 class _Rejections:
     """They are final if every address was tried, and a majority has failed because of either certificate."""
 
-    def __init__(self, addresses: tuple[str, ...], tls: Tls) -> None:
+    def __init__(self, addresses: tuple[str, ...], tls: Tls, waits_for_renewal: bool) -> None:
         self._addresses = set(addresses)
         self._tls = tls
+        self._waits_for_renewal = waits_for_renewal
         self._tried: set[str] = set()
         self._rejecting: set[str] = set()
         self._since = 0.0  # When the first of `_rejecting` began to reject.
@@ -43,7 +49,8 @@ class _Rejections:
         """Record a failed attempt. Raises AccessDenied if the rejections are final."""
         self._tried.add(address)
         is_ours = isinstance(error, CertificateRejected)
-        if not is_ours and VERIFICATION_FAILED not in str(error):
+        is_theirs = VERIFICATION_FAILED in str(error) and not self._waits_for_renewal
+        if not is_ours and not is_theirs:
             self._rejecting.discard(address)
             if isinstance(error, ConnectionBroken | HandshakeFailed):
                 self._rejecting.clear()  # A server that closes connections at other steps too is shedding them.

@@ -38,7 +38,7 @@ def with_session(
     async def run(session: Session) -> T:
         if is_default:
             await wait_for_first_lookup(session.dialer, session.addresses, timeout)
-        fail_on_rejected_certificate(session.controller, find_tls())
+        fail_on_rejected_certificate(session.controller, find_tls(), waits_for_renewal=not is_default)
         with rejected_certificate_as_outage():
             return await work(session)
 

@@ -42,10 +42,10 @@ def tls(tmp_path):
     return certified(Authority(tmp_path), "ann")
 
 
-async def failure_of(outcomes, tls):
+async def failure_of(outcomes, tls, **options):
     dialer, clock = Controllers(outcomes), asyncio.get_running_loop().time
     controller, began = ControllerClient(list(dialer.outcomes), dialer, Random(1)), clock()
-    fail_on_rejected_certificate(controller, tls)
+    fail_on_rejected_certificate(controller, tls, **options)
     with pytest.raises((AccessDenied, ControllerUnavailable)) as failed:
         await controller.query(None, 10)
     return str(failed.value), clock() - began
@@ -77,6 +77,11 @@ def test_lasting_rejections_end_the_call(outcomes, cause, tls):
 )
 def test_other_failures_get_the_whole_timeout(outcomes, tls):
     assert run(failure_of(outcomes, tls))[1] == pytest.approx(10, abs=0.1)
+
+
+def test_a_given_timeout_lets_the_servers_reload_their_certificates(tls):
+    assert run(failure_of([[THEIRS]], tls, waits_for_renewal=True))[1] == pytest.approx(10, abs=0.1)
+    assert run(failure_of([[OURS]], tls, waits_for_renewal=True))[1] <= 3
 
 
 @pytest.mark.parametrize(
