@@ -18,6 +18,7 @@ import time
 from concurrent.futures import thread  # noqa: F401
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 LINUX_ONLY = {
@@ -93,8 +94,13 @@ def imitate_windows() -> None:
 
     vars(socket).update(socketpair=partial(socket.socketpair, socket.AF_UNIX))
     vars(os).update(dup=dup)
+    statvfs = os.statvfs
     hide(POSIX_ONLY)
     os.supports_dir_fd.clear()  # Otherwise `shutil.rmtree` would use the hidden flags.
+    import shutil  # It must see the changes above.
+
+    # Windows has this function, but implements it without `statvfs`.
+    shutil.disk_usage = lambda path: SimpleNamespace(free=statvfs(path).f_bavail * statvfs(path).f_frsize)
     sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "pwd", "grp", "uvloop")))
 
 
