@@ -163,6 +163,20 @@ async def test_a_renewal_reaches_a_finished_group_that_has_no_leader(world):
     assert survivor.address in await _all_process_addresses(world.of(0)[0].controller, world._dialer)
 
 
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
+async def test_a_move_from_a_leaving_group_is_undone_only_after_a_join(world):
+    with held_moves():
+        await world.leave(1)
+        world.kill(world.of(2)[0])
+        await asyncio.sleep(90)
+        (advice,) = [line for line in (await run(world, "status"))["problems"] if "admin move" in line]
+        assert "let group 1 join again" in advice
+        await run(world, f"admin join 1 {world.of(1)[0].address}")
+        await run(world, advice.split("`")[-2].removeprefix("shardkv "))
+        await asyncio.sleep(5)
+        assert not any("shard 1 " in line for line in (await run(world, "status"))["problems"])
+
+
 @pytest.mark.parametrize("keeps_running", [False, True])
 def test_everyone_finds_a_leaving_group_whose_replicas_were_all_replaced(keeps_running):
     @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)

@@ -65,4 +65,7 @@ def a_transaction_is_resolved_only_at_the_owner(patch: pytest.MonkeyPatch) -> No
 
 
 def status_ignores_departed_groups(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(availability, "_leaders", lambda overview: overview.leaders())
+    def leaders_in_map(overview):
+        return {gid: leader for gid, leader in overview.leaders().items() if gid in overview.config.groups}
+
+    patch.setattr(availability, "_leaders", leaders_in_map)

@@ -263,7 +263,7 @@ def blocked_migrations(overview: Overview) -> dict[ShardId, BlockedMigration]:
             is_served=status.state == "LENDING",
             source_has_left=gid not in overview.config.groups,
             rejects_login=bool(overview.login_problems(status.peer)),
-            can_undo=_can_undo(overview, shard, gid),
+            can_undo=_can_undo(overview, shard, gid, status.peer),
             is_electing=no_leader_problem("", status.peer, overview.groups[status.peer]).kind
             is ProblemKind.NO_LEADER,
         )
@@ -305,7 +305,7 @@ def outdated_groups(overview: Overview) -> list[Problem]:
     ]
 
 
-def _can_undo(overview: Overview, shard: ShardId, source: Gid) -> bool:
+def _can_undo(overview: Overview, shard: ShardId, source: Gid, target: Gid) -> bool:
     """Whether a move back would cancel the migration, as far as the statuses show.
 
     The source must be serving the shard. If it has frozen it, or the map has split or merged it since, the
@@ -314,6 +314,8 @@ def _can_undo(overview: Overview, shard: ShardId, source: Gid) -> bool:
     if source in overview.groups and not overview.leader(source):
         return False
     at_source, in_map = overview.shards(source).get(shard), overview.config.by_id.get(shard)
+    if in_map is not None and in_map.gid != target:
+        return False  # The map has passed the shard on, so a move back would only wait behind this one.
     if at_source is None:
         return True
     return at_source.is_served and in_map is not None and at_source.span in (None, (in_map.start, in_map.end))
@@ -351,9 +353,7 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
     if has_left:  # The source is running, so the advice must not suggest that its data is lost.
         text = f"{fix}. Group {source} has left, but keeps the shard until then: do not stop it"
         return Phrase(text, [fix, "has_left"])
-    # If the map has passed the shard on to a third group, a move back would only wait behind this one.
     target = gid if status.state == "PULLING" else status.peer
-    is_passed_on = shard in overview.config.by_id and overview.config.by_id[shard].gid != target
-    if is_passed_on or not _can_undo(overview, shard, source):
+    if source in overview.leaving or not _can_undo(overview, shard, source, target):
         return fix
     return Phrase(f"{fix}. Or undo the move: `shardkv admin move {shard} {source}`", [fix, "undo"])

@@ -18,6 +18,8 @@ from tests.sim.world import World
 HEADLINE = re.compile(r"(\d+) of (\d+) shards serve(?: at their assigned group; (all|\d+) available)?")
 ADVICE_SECONDS = 15.0  # A problem has ended this long after its command.
 # The other commands have a placeholder, or give up data. `tests/cli/test_advice.py` runs those.
+# What follows this needs a join first. tests/cli/test_leaving_groups.py takes both steps.
+AFTER_A_JOIN = "join again"
 UNDO = re.compile(r"admin move \d+ \d+")
 DECOMMISSION = re.compile(r"admin node decommission \w+")  # It is advised only for a node that is gone.
 
@@ -50,7 +52,7 @@ class Report:
         commands = [
             command
             for line in self.problems
-            for command in NAMED.findall(line)
+            for command in NAMED.findall(line.partition(AFTER_A_JOIN)[0])
             if UNDO.fullmatch(command) or (DECOMMISSION.fullmatch(command) and self._is_about_a_dead_node(line))
         ]
         return list(dict.fromkeys(commands))
