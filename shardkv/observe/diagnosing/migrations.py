@@ -234,7 +234,8 @@ class BlockedMigration:
         return Phrase(f"{blocked}: {remedy}", [remedy])
 
     def _remedy(self) -> Phrase:
-        undo = f"undo the move: `shardkv admin move {self.shard} {self.source}`"
+        option = " --if-needed" if self.source_has_left else ""  # The join may already return the shard.
+        undo = f"undo the move: `shardkv admin move {self.shard} {self.source}{option}`"
         if self.is_served and not self.can_undo:
             return Phrase(f"group {self.source} serves it meanwhile. Start group {self.target}", ["start"])
         if self.is_served and self.source_has_left:
