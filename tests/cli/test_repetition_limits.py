@@ -58,6 +58,7 @@ async def test_a_mistake_is_no_repetition(world):
         for line in lines:
             await admin(world, f"{line} --wait", kind)
     assert (await world.config()).num == num
+    assert "has this change already" in await warnings_of(world, "split 1 5 --if-needed")
     assert "already" in (await admin(world, "leave 3", "UnknownGroup"))["error"]["message"]
     assert "already" not in (await admin(world, "leave 33", "UnknownGroup"))["error"]["message"]
 
