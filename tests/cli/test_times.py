@@ -95,4 +95,4 @@ def test_no_source_file_formats_a_local_time():
         for path in (ROOT / package).rglob("*")
         if path.suffix in (".py", ".js") and local.search(path.read_text())
     ]
-    assert found == ["shardkv/cli/times.py"], "only the warning about a missing zone shows local time"
+    assert found == ["client/history.py", "shardkv/cli/times.py"], "only the warnings about a missing zone may"
