@@ -171,7 +171,7 @@ async def test_a_stuck_move_and_history_name_the_replicas_that_hold_the_level_ba
             "the replica at g2-3:1 does not reply: start or replace it"
         )
         assert status.why == f"the shard needs feature level 1, which this group has not reached: {cause}"
-        overview = mock.Mock(config=await world.config(), groups={}, login_problems=lambda _: [])
+        overview = mock.Mock(config=await world.config(), groups={}, leaving={}, login_problems=lambda _: [])
         assert _advice(overview, shard, 2, status).startswith("The move continues once all replicas of group 2")
         await history(world)  # Group 2 has never held a key, so the listing does not need it.
         request = HistoryRequest((b"a", b"b"), 0, 0, []).pack()
