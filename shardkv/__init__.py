@@ -16,6 +16,7 @@ Begin with `server/group.py` to read the servers. A write passes these folders i
 In a checkout, `client/`, `wire/`, `raft/` and `shardctrler/` are links to folders at the top. The others are:
 
     gateway/, http/, resp/      the front ends for gRPC, HTTP and Redis clients
+    proxy/                      what the HTTP proxy and the Redis proxy share
     celery/                     the broker and the result backend for Celery
     process/, node/             start one replica, and supervise all replicas of a machine
     observe/, web/              the status, the metrics and the web page
