@@ -23,7 +23,7 @@ import uvloop
 from bench import cpu
 from bench.command import Command, absolute_path, positive, seconds
 from bench.live import LiveCluster
-from bench.vs_etcd.table import format_spread
+from bench.vs_etcd.table import format_ratio
 
 REPLICAS = 3
 CALLERS_PER_GROUP = 1000
@@ -72,7 +72,7 @@ async def measure(live: LiveCluster, prefixes: Sequence[bytes], pids: Sequence[i
 
 
 def table(rounds: Sequence[dict[int, Run]], percent: float) -> list[str]:
-    """Format the medians of the runs that count. Each ratio compares two runs of the same round."""
+    """Format the medians of the runs that count."""
     lines = [
         "| groups | puts/s | times one group | busiest replica | client | rounds that count |",
         "| --- | --- | --- | --- | --- | --- |",
@@ -87,8 +87,8 @@ def table(rounds: Sequence[dict[int, Run]], percent: float) -> list[str]:
         if pairs:
             cells = [
                 f"{median(run.puts_per_second for run, _ in pairs):,.0f}",
-                format_spread(
-                    [run.puts_per_second / one.puts_per_second for run, one in pairs], "{:.2f}".format
+                format_ratio(
+                    [run.puts_per_second for run, _ in pairs], [one.puts_per_second for _, one in pairs]
                 ),
                 f"{median(run.busiest_replica_percent for run, _ in pairs):.1f} % of a core",
                 f"{median(run.client_percent for run, _ in pairs):.0f} % of a core",

@@ -20,7 +20,7 @@ from bench.vs_etcd.etcd_client import EtcdClient
 from bench.vs_etcd.processes import VALUE
 from bench.vs_etcd.python_clients import server_pids
 from bench.vs_etcd.stores import Etcd
-from bench.vs_etcd.table import format_spread, markdown
+from bench.vs_etcd.table import format_ratio, format_spread, markdown
 from shardkv import ShardClerk
 from shardkv.server.reports.sizes import IDLE_SECONDS
 
@@ -105,15 +105,13 @@ def compare(rounds: int, duration: float) -> list[Round]:
 
 
 def table(rounds: Sequence[Round]) -> list[str]:
-    """Format the medians with their ranges. Each ratio compares two figures of the same round."""
+    """Format the medians with their ranges."""
     rows = [("load", "etcd", "shardkv", "times etcd")]
     titles, _ = rounds[0]
     for title in titles:
         etcd = [figures[title] for figures, _ in rounds]
         ours = [figures[title] for _, figures in rounds]
-        ratios = [mine / other for mine, other in zip(ours, etcd, strict=True) if other]
-        times_etcd = format_spread(ratios, "{:.2f}".format) if ratios else ""
-        rows.append((title, format_spread(etcd), format_spread(ours), times_etcd))
+        rows.append((title, format_spread(etcd), format_spread(ours), format_ratio(ours, etcd)))
     return markdown(rows)
 
 

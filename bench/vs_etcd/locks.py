@@ -20,7 +20,7 @@ from bench.command import Command, positive, seconds
 from bench.live import LiveCluster
 from bench.vs_etcd.etcd_client import EtcdClient
 from bench.vs_etcd.stores import Etcd
-from bench.vs_etcd.table import format_number, format_spread, markdown
+from bench.vs_etcd.table import format_number, format_ratio, markdown
 
 NAME = b"bench/lock"
 HOLD_SECONDS = 0.005
@@ -70,16 +70,17 @@ def compare(workers: int, rounds: int, duration: float) -> tuple[list[Figures], 
 
 
 def table(etcd: Sequence[Figures], ours: Sequence[Figures]) -> list[str]:
-    """Format the median rates and the worst fairness. Each ratio compares two figures of the same round."""
+    """Format the median rates and the worst fairness."""
     lines = [("", "holder changes per second", "times etcd", "turns per worker", "longest wait, s")]
+    etcd_rates = [figures.changes_per_second for figures in etcd]
     for name, rounds in (("etcd", etcd), ("shardkv", ours)):
-        ratios = [a.changes_per_second / b.changes_per_second for a, b in zip(rounds, etcd, strict=True)]
+        rates = [figures.changes_per_second for figures in rounds]
         worst = min(rounds, key=lambda figures: figures.min_turns / figures.max_turns)
         lines.append(
             (
                 name,
-                format_number(median(figures.changes_per_second for figures in rounds)),
-                format_spread(ratios, "{:.2f}".format),
+                format_number(median(rates)),
+                format_ratio(rates, etcd_rates),
                 f"{worst.min_turns} to {worst.max_turns}",
                 f"{max(figures.longest_wait for figures in rounds):.2f}",
             )

@@ -23,7 +23,7 @@ from bench.vs_etcd.etcd_client import EtcdClient, message_classes
 from bench.vs_etcd.h2load import GRPC, Request
 from bench.vs_etcd.python_clients import Round, server_pids
 from bench.vs_etcd.stores import Etcd
-from bench.vs_etcd.table import format_number, format_spread, markdown
+from bench.vs_etcd.table import format_number, format_ratio, markdown
 from shardkv import shardkv_pb2
 
 CONNECTIONS = 32
@@ -120,14 +120,13 @@ def run_round(duration: float, parts: Sequence[str] = PARTS) -> Round:
 
 
 def table(rounds: Sequence[Round]) -> list[str]:
-    """Format the medians. Each ratio compares two rates of the same round."""
+    """Format the medians and their ratios."""
 
     def figures_of(load: str, figure: str) -> list[float]:
         return [figures[load][figure] for figures in rounds]
 
     def ratios(load: str, baseline: str) -> str:
-        pairs = zip(figures_of(load, "ops_per_s"), figures_of(baseline, "ops_per_s"), strict=True)
-        return format_spread([rate / other for rate, other in pairs], "{:.2f}".format)
+        return format_ratio(figures_of(load, "ops_per_s"), figures_of(baseline, "ops_per_s"))
 
     names = [name for name in TITLES if f"{name} put" in rounds[0]]
     baselines = [name for name in BASELINES if name in names]

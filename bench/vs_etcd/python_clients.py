@@ -18,7 +18,7 @@ from bench.command import Command, positive, seconds, some_of
 from bench.live import LiveCluster
 from bench.vs_etcd.processes import Target, Workers
 from bench.vs_etcd.stores import Etcd
-from bench.vs_etcd.table import format_number, format_spread, markdown
+from bench.vs_etcd.table import format_number, format_ratio, markdown
 from shardkv import Login, Tls
 from shardkv.process.certificates import Authority
 from shardkv.wire.security.auth import NodeName
@@ -113,7 +113,7 @@ def run_round(duration: float, parts: Sequence[str] = PARTS) -> Round:
 
 
 def table(rounds: Sequence[Round]) -> list[str]:
-    """Format the medians. Each ratio compares two figures of the same round."""
+    """Format the medians and their ratios."""
 
     def cpu(load: str) -> str:
         sides = ("server_cpu_us", "client_cpu_us")
@@ -124,7 +124,7 @@ def table(rounds: Sequence[Round]) -> list[str]:
     for row in ROWS:
         if row.ours in rounds[0]:
             ours, etcd = ([figures[load][row.figure] for figures in rounds] for load in (row.ours, row.etcd))
-            ratios = format_spread([a / b for a, b in zip(ours, etcd, strict=True)], "{:.2f}".format)
+            ratios = format_ratio(ours, etcd)
             medians = (format_number(median(etcd)), format_number(median(ours)))
             lines.append((row.title, *medians, ratios, row.target, cpu(row.etcd), cpu(row.ours)))
     return markdown(lines)

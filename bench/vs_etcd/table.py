@@ -63,12 +63,23 @@ def format_number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def format_spread(values: Sequence[float], as_text: object = format_number) -> str:
+def format_spread(values: Sequence[float]) -> str:
     """Format values as `median (min – max)`."""
-    assert callable(as_text)
     if len(values) == 1:
-        return str(as_text(values[0]))
-    return f"{as_text(median(values))} ({as_text(min(values))} – {as_text(max(values))})"
+        return format_number(values[0])
+    return f"{format_number(median(values))} ({format_number(min(values))} – {format_number(max(values))})"
+
+
+def format_ratio(ours: Sequence[float], baseline: Sequence[float]) -> str:
+    """Format the quotient of two medians, and the range of the single rounds' quotients.
+
+    The tables print both medians, so a reader can recompute the ratio. It is empty if the baseline is 0.
+    """
+    if not median(baseline):
+        return ""
+    ratio = f"{median(ours) / median(baseline):.2f}"
+    by_round = [mine / other for mine, other in zip(ours, baseline, strict=True) if other]
+    return ratio if len(ours) == 1 else f"{ratio} ({min(by_round):.2f} – {max(by_round):.2f})"
 
 
 def stores_table(rounds: Sequence[Round]) -> list[str]:
@@ -84,9 +95,7 @@ def stores_table(rounds: Sequence[Round]) -> list[str]:
 
 
 def goals_table(rounds: Sequence[Round]) -> list[str]:
-    """A Markdown table of shardkv against etcd. Ratios are taken within a round, because the machine's speed
-    varies between rounds.
-    """
+    """A Markdown table of shardkv against etcd."""
     rows = [("load", "etcd", SHARDKV, "ratio", "wanted")]
     both = [results for results in rounds if SHARDKV in results and "etcd" in results]
     for goal in GOALS:
@@ -94,12 +103,7 @@ def goals_table(rounds: Sequence[Round]) -> list[str]:
         theirs = [results[others][goal.baseline.removeprefix("our ")][goal.figure] for results in both]
         ours = [results[SHARDKV][goal.workload][goal.figure] for results in both]
         if both:
-            ratios = [mine / other for mine, other in zip(ours, theirs, strict=True)]
-            cells = (
-                format_number(median(theirs)),
-                format_number(median(ours)),
-                format_spread(ratios, lambda ratio: f"{ratio:.2f}"),
-            )
+            cells = (format_number(median(theirs)), format_number(median(ours)), format_ratio(ours, theirs))
             rows.append((goal.title, *cells, goal.wanted))
     return markdown(rows) if both else []
 

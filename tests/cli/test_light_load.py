@@ -46,6 +46,12 @@ def test_the_cpu_is_that_of_the_full_rate_even_if_the_store_falls_behind(put_ms,
     assert list(figures.values()) == pytest.approx([cpu_percent, put_ms, put_ms / 2, 0, put_ms])
 
 
-def test_the_table_has_the_ratio_within_each_round():
+def test_a_ratio_is_the_quotient_of_the_printed_medians():
     rounds = [({"a": etcd}, {"a": ours}) for etcd, ours in [(1, 4), (2, 1), (3, 9)]]
-    assert light_load.table(rounds)[2] == "| a | 2 (1 – 3) | 4 (1 – 9) | 3.00 (0.50 – 4.00) |"
+    assert light_load.table(rounds)[2] == "| a | 2 (1 – 3) | 4 (1 – 9) | 2.00 (0.50 – 4.00) |"
+
+
+@pytest.mark.parametrize(("etcd", "ratio"), [([2], "2.00"), ([0, 2, 4], "2.00 (1.00 – 2.00)"), ([0, 0, 4], "")])
+def test_a_ratio_needs_a_baseline_and_its_range_needs_several_rounds(etcd, ratio):
+    rounds = [({"a": figure}, {"a": 4}) for figure in etcd]
+    assert light_load.table(rounds)[2].endswith(f"| {ratio} |")

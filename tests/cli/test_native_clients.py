@@ -81,7 +81,7 @@ def test_a_single_failed_reply_fails_the_load(server, message):
         h2load.measure([request], [os.getpid()], 0.1)
 
 
-def test_a_ratio_compares_rates_of_the_same_round():
+def test_the_table_compares_each_interface_with_each_baseline():
     def round_of(rates):
         return {
             f"{name} {operation}": {"ops_per_s": rate, "p50_ms": 1, "server_cpu_us": 2}
