@@ -16,8 +16,11 @@ import pytest
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.retention import catalog, gc_lock
+from shardkv.backup.retention.removal_notices import PADDING, AnnouncedRemovals
 from shardkv.backup.stores.open import open_store
-from shardkv.backup.stores.store import ObjectInfo, Store
+from shardkv.backup.stores.store import ObjectInfo, Store, chunk_name, log_entries
+from shardkv.shardctrler.shardctrler_pb2 import ExportedState
+from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server
 from tests.cases import cases
@@ -173,6 +176,62 @@ async def test_a_backup_that_a_deletion_considered_abandoned_is_withdrawn(world:
     with pytest.raises(BackupError, match="considered it abandoned"):
         await Backup(world.controller, world._dialer, store, Random(1)).create()
     assert await catalog.list_backups(store) == []
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_backup_that_loses_a_chunk_while_it_writes_its_manifest_is_withdrawn(world: World) -> None:
+    store = InMemory()
+    put = store.put
+
+    async def lose_and_put(name: str, data: bytes) -> None:
+        if name.startswith("backups/"):
+            del store.objects[min(each for each in store.objects if each.startswith("chunks/"))]
+        await put(name, data)
+
+    store.put = lose_and_put  # type: ignore[method-assign]
+    with pytest.raises(BackupError, match=r"chunks/\S+ was deleted meanwhile"):
+        await Backup(world.controller, world._dialer, store, Random(1)).create()
+    assert await catalog.list_backups(store) == []
+
+
+@pytest.mark.parametrize("rewrite", [False, True])
+def test_a_backup_that_overtakes_a_removal_is_intact(rewrite: bool) -> None:
+    @in_world(groups=(1,), controllers=1, replicas=1)
+    async def scenario(world: World) -> None:
+        store = InMemory()
+        first = await Backup(world.controller, world._dialer, store, Random(1)).create()
+        delete = store.delete
+
+        async def back_up_and_delete(name: str) -> None:
+            if name == chunk_name(first.controllers):
+                await Backup(world.controller, world._dialer, store, Random(2)).create(rewrite)
+            await delete(name)
+
+        store.delete = back_up_and_delete  # type: ignore[method-assign]
+        with pytest.raises(BackupError, match="has started"):
+            await catalog.delete(store, first.id)
+        (second,) = await catalog.list_backups(store)
+        await catalog.verify(store, second)
+        assert ExportedState.FromString(await store.get_chunk(second.controllers)).config.num
+
+    scenario()
+
+
+def test_a_backup_of_padded_chunks_is_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    avoid = AnnouncedRemovals.avoid
+    monkeypatch.setattr(
+        AnnouncedRemovals, "avoid", lambda self, store, data: avoid(self, store, data + PADDING)
+    )
+
+    @in_world(groups=(1,), controllers=1, replicas=1)
+    async def scenario(world: World) -> None:
+        await world.clerk().put("k", "v")
+        store = InMemory()
+        await catalog.verify(store, await Backup(world.controller, world._dialer, store, Random(1)).create())
+        assert await restored(store, tmp_path, None) == {"k": "v"}
+
+    scenario()
+    assert not log_entries("an empty log", PADDING)
 
 
 @pytest.mark.processes

@@ -1,66 +1,118 @@
-"""A deletion is suspended until its GC lock has expired, and a backup reuses the unneeded chunks meanwhile."""
+"""A deletion is suspended until its GC lock has expired, and a backup of the same data runs meanwhile."""
 
 import asyncio
+from contextlib import suppress
+from itertools import count
 from unittest.mock import AsyncMock
 
 import pytest
 
-from shardkv.backup.manifest import BackupError
+from shardkv.backup.creation.chunk_writer import ChunkWriter
+from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
 from shardkv.backup.retention import catalog, gc_lock
-from shardkv.backup.stores.store import StoreFull
+from shardkv.backup.retention.removal_notices import announcing_removal
+from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
+from shardkv.backup.stores.store import DirectoryStore, StoreFull, chunk_name
 from shardkv.wire.util import platform
+from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim.environment.virtual_time import in_virtual_time
 
+CONTENTS = [b"first", b"second", b"third"]
+
+
+@pytest.fixture(autouse=True)
+def without_threads():
+    with simulated_backups():
+        yield
+
+
+async def back_up(store, id):
+    """Store `CONTENTS` as a backup does, and return the names of the chunks."""
+    async with gc_lock.pending_backup(store, id):
+        writer = ChunkWriter(store)
+        await writer.find_removals()
+        await writer.find_existing()
+        digests = [(await writer.write(content))[0] for content in CONTENTS]
+        manifest = Manifest(id, "c", 1, 1, groups={1: GroupBackup(1, 1, "0f" * 8, digests)})
+        await store.put(manifest_name(id), manifest.encode())
+    return set(map(chunk_name, digests))
+
 
 class SuspendingStore(InMemory):
-    """Counts the removals and the requests for the lock, and runs a whole backup before the chosen one."""
+    """Has `CONTENTS` as garbage. Counts the requests, and runs a whole backup before the chosen one."""
 
-    def __init__(self, chunks, suspended_request, delete_seconds):
+    def __init__(self, suspended_request, lock):
         super().__init__()
-        self.objects = {f"chunks/aa/{number:064x}": b"unneeded" for number in range(chunks)}
-        self._requests_left = suspended_request
-        self._delete_seconds = delete_seconds
-        self.suspended_name = None
-        self.reused = set()
+        self.objects = {chunk_name(digest): stored for digest, stored in map(self.pack, CONTENTS)}
+        self.requests_left = suspended_request
+        self.needed = set()
+        self._lock = lock
 
-    async def _before_request(self, name):
-        self._requests_left -= 1
-        if self._requests_left == 0:
-            self.suspended_name = name
-            async with gc_lock.pending_backup(self, "new"):
-                self.reused = {each for each in self.objects if each.startswith("chunks/")}
-                self.objects["backups/new.json"] = b"manifest"
+    async def _before_request(self):
+        self.requests_left -= 1
+        if self.requests_left == 0:
+            if self._lock == "removed":  # The deletion's clock then shows no suspension.
+                self.objects.pop(gc_lock.LOCK_NAME, None)
+            self.needed = await back_up(self, "new")
 
     async def get(self, name):
-        if name == gc_lock.LOCK_NAME:
-            await self._before_request(name)
+        await self._before_request()
         return await super().get(name)
 
     async def put(self, name, data):
-        await self._before_request(name)
+        await self._before_request()
+        if data and name.startswith("cleaning/") and self._lock == "without space":
+            raise StoreFull("the store is full")
         await super().put(name, data)
 
+    async def put_new(self, name, data):
+        await self._before_request()
+        if self._lock == "without space":
+            raise StoreFull("the store is full")
+        return await super().put_new(name, data)
+
+    async def list(self, prefix):
+        await self._before_request()
+        async for item in super().list(prefix):
+            yield item
+
     async def delete(self, name):
-        await self._before_request(name)
+        await self._before_request()
         await super().delete(name)
-        await asyncio.sleep(self._delete_seconds)
+        if name.startswith("chunks/"):
+            await asyncio.sleep(gc_lock.RENEW_SECONDS * 0.6)  # Every second removal needs a renewal.
 
 
-# Six chunks take six removals, and two renewals of the lock with two requests each.
-@pytest.mark.parametrize("suspended_request", range(1, 11))
+@pytest.mark.parametrize("lock", ["expired", "removed", "without space"])
 @in_virtual_time
-async def test_only_a_removal_in_flight_can_hit_the_backup_and_the_deletion_warns_of_it(suspended_request):
-    store = SuspendingStore(6, suspended_request, delete_seconds=gc_lock.RENEW_SECONDS * 0.6)
-    with pytest.raises(BackupError, match="has started") as stopped:
-        await catalog.collect_garbage(store)
-    assert store.reused
-    lost = store.reused - store.objects.keys()
-    if store.suspended_name == gc_lock.LOCK_NAME:
-        assert not lost
-    else:
-        assert lost == {store.suspended_name}
-        assert "`shardkv backup verify`" in str(stopped.value)
+async def test_a_backup_keeps_its_chunks_wherever_the_deletion_is_suspended(lock, monkeypatch):
+    monkeypatch.setattr(catalog, "CHUNKS_PER_NOTICE", 2)
+    for suspended_request in count(1):
+        store = SuspendingStore(suspended_request, lock)
+        with suppress(BackupError):
+            await catalog.collect_garbage(store)
+        if store.requests_left > 0:  # The deletion has ended without a backup.
+            break
+        assert store.needed and store.needed <= store.objects.keys(), suspended_request
+        assert not [name for name in store.objects if name.startswith("cleaning/")]
+    assert not store.objects
+
+
+@in_virtual_time
+async def test_backups_avoid_the_chunks_of_killed_deletions_and_still_share_their_own(tmp_path):
+    store = EncryptedStore(DirectoryStore(f"file://{tmp_path}", create=False), BackupKey(bytes(32)))
+    announced = set()
+    for id in ("first", "second"):
+        announced |= await back_up(store, id)
+        with pytest.raises(asyncio.CancelledError):
+            async with announcing_removal(store, announced):
+                raise asyncio.CancelledError
+    assert [item.size async for item in store.list("cleaning/")] == [0, 0]
+    needed = await back_up(store, "third")
+    assert needed.isdisjoint(announced)
+    assert await catalog.delete(store, "first") == (len(CONTENTS), 0)
+    assert await back_up(store, "fourth") == needed
 
 
 @in_virtual_time

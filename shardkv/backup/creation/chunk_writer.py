@@ -18,6 +18,7 @@ import asyncio
 from collections.abc import Collection
 
 from shardkv.backup.manifest import BackupError, Manifest
+from shardkv.backup.retention.removal_notices import AnnouncedRemovals
 from shardkv.backup.stores.store import Store, chunk_name, compress
 
 # This bounds the memory for chunks that are being compressed and uploaded.
@@ -35,6 +36,11 @@ class ChunkWriter:
         self._reused = set[str]()  # The names of the chunks that were already in the store.
         self._unread_manifests: list[str] = []  # Their names, with the newest last.
         self._manifest_lock = asyncio.Lock()
+        self._removals = AnnouncedRemovals()
+
+    async def find_removals(self) -> None:
+        """List the chunks to avoid. This must precede all other calls (`retention/removal_notices.py`)."""
+        self._removals = await AnnouncedRemovals.read(self._store)
 
     async def find_existing(self) -> None:
         """List what the store has. Without this call, the chunks of earlier runs are written again."""
@@ -44,7 +50,7 @@ class ChunkWriter:
     async def write(self, content: bytes) -> tuple[str, int]:
         """Store a chunk. Returns its digest and the number of written bytes, which is 0 if it was reused."""
         async with self._uploads:
-            digest = await asyncio.to_thread(self._store.digest, content)
+            digest, content = await asyncio.to_thread(self._removals.avoid, self._store, content)
             name = chunk_name(digest)
             exists = name in self._sizes
             if exists and await self._is_known_to_be_whole(name):
@@ -77,6 +83,11 @@ class ChunkWriter:
             self._reused.add(name)  # A concurrent backup has written it with another compressor.
         await self._store.sync(self._reused)
         return sum(sizes[chunk_name(digest)] for digest in digests)
+
+    async def find_missing(self, digests: Collection[str]) -> list[str]:
+        """The names of those of these chunks that the store lacks now."""
+        sizes = await self._list_sizes()
+        return sorted(name for name in map(chunk_name, digests) if name not in sizes)
 
     async def _list_sizes(self) -> dict[str, int]:
         return {found.name: found.size async for found in self._store.list("chunks/")}

@@ -108,6 +108,7 @@ class Backup:
         await check_store_key(self._store, writing=True)
         id = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
         async with gc_lock.pending_backup(self._store, id):
+            await self._chunks.find_removals()
             if not rewrite:
                 await self._chunks.find_existing()
             return await self._create(id)
@@ -136,6 +137,12 @@ class Backup:
             raise BackupError(
                 f"{self._store.url}: backup aborted: a concurrent `backup delete` considered it abandoned and "
                 "may have removed its chunks. Run the backup again"
+            )
+        # A deletion gives no notice of its removals if it has no room for one, or is of a release up to 0.11.
+        if missing := await self._chunks.find_missing(manifest.digests()):
+            await self._store.delete(manifest_name(manifest.id))
+            raise BackupError(
+                f"{self._store.url}: backup aborted: {missing[0]} was deleted meanwhile. Run the backup again"
             )
 
     async def _store_users(self) -> str:

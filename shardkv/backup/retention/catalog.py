@@ -29,6 +29,7 @@ from shardkv.backup.manifest import (
 )
 from shardkv.backup.release_0_1 import INCARNATION
 from shardkv.backup.retention.gc_lock import GcLock, acquire_gc_lock
+from shardkv.backup.retention.removal_notices import CHUNKS_PER_NOTICE, announcing_removal
 from shardkv.backup.stores.clusters import group_by_cluster, had_left_before
 from shardkv.backup.stores.encryption import check_store_key, require_unencrypted
 from shardkv.backup.stores.store import MAX_BULK_DELETE, Store, chunk_name, log_entries
@@ -184,15 +185,22 @@ async def collect_garbage(store: Store) -> tuple[int, int] | None:
         if errors:
             return None
         needed = {chunk_name(digest) for manifest in remaining for digest in manifest.digests()}
-        chunks = 0
-        for item in [item async for item in store.list("chunks/")]:
-            if item.name not in needed:
-                await lock.check()
-                await store.delete(item.name)
-                chunks += 1
-        await lock.check_no_new_backup()
+        garbage = [item.name async for item in store.list("chunks/") if item.name not in needed]
+        await _delete_chunks(store, garbage, lock)
         await prune_records(store, remaining)
-        return chunks, await _prune_archive(store, remaining, lock)
+        return len(garbage), await _prune_archive(store, remaining, lock)
+
+
+async def _delete_chunks(store: Store, names: list[str], lock: GcLock) -> None:
+    """`removal_notices.py` explains why this order is safe wherever the deletion is suspended."""
+    for start in range(0, len(names), CHUNKS_PER_NOTICE):
+        batch = names[start : start + CHUNKS_PER_NOTICE]
+        async with announcing_removal(store, batch):
+            await lock.check_no_new_backup()
+            for name in batch:
+                await lock.check()
+                await store.delete(name)
+    await lock.check_no_new_backup()
 
 
 async def _prune_archive(store: Store, remaining: list[Manifest], lock: GcLock) -> int:

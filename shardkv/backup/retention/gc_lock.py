@@ -16,8 +16,7 @@ A full store has no space for `cleaning/now`. Until it has, a deletion checks be
 no backup has begun or ended.
 
 A store cannot make a removal depend on the lock. So a deletion that is suspended between a check and its
-removal still removes that one chunk. Its next check then warns of any backup that may have run meanwhile
-(docs/backups.md).
+removal still removes that one chunk. `removal_notices.py` keeps new backups from needing it.
 """
 
 from __future__ import annotations
@@ -48,7 +47,9 @@ WAIT_TIMEOUT_SECONDS = 600.0  # A run fails after waiting this long for a deleti
 HEARTBEAT_POLL_SECONDS = 1.0  # A schedule reads the heartbeats of pending backups at this interval.
 # The content of a `pending/<id>`. Versions before 0.9 write another one, and have no heartbeat.
 HAS_HEARTBEAT = b"has a heartbeat"
-VERIFY_ADVICE = "A backup from that time may lack a chunk, so check it with `shardkv backup verify`"
+VERIFY_ADVICE = (
+    "If the store was full, or an older version made a backup meanwhile, run `shardkv backup verify`"
+)
 SPACE_ADVICE = "The next deletion of a backup frees the remaining space"
 
 
@@ -201,7 +202,7 @@ class GcLock:
             await self._renew()
 
     async def check_no_new_backup(self) -> None:
-        """Raise BackupError if a backup may have run during a removal. Call this after the last one."""
+        """Raise BackupError if a backup has begun without waiting for this lock. This needs no clock."""
         if not await self.is_held():
             await self._check_no_backup_has_run()
 
@@ -229,7 +230,7 @@ class GcLock:
     async def _has_backup_started(self) -> bool:
         """Whether a backup is running, or has ended since `record_backups`."""
         # A backup writes its manifest before it removes its flag, so this order cannot miss both.
-        if await _is_any_pending(self._store, remove_old=False):
+        if await _list_flags(self._store):
             return True
         return not self._known_manifests.issuperset(await self._list_manifests())
 
@@ -249,7 +250,7 @@ async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
     lock = GcLock(store)
     await lock.acquire()
     try:
-        if await _is_any_pending(store, remove_old=True):
+        if await _is_any_pending(store):
             yield None
         else:
             await lock.record_backups()
@@ -260,11 +261,11 @@ async def acquire_gc_lock(store: Store) -> AsyncIterator[GcLock | None]:
                 await store.delete(LOCK_NAME)
 
 
-async def _is_any_pending(store: Store, remove_old: bool) -> bool:
+async def _is_any_pending(store: Store) -> bool:
+    """Whether a backup is running. If none is, this has removed all flags, so any later one is new."""
     oldest = datetime.now(UTC) - MAX_PENDING_AGE
     for item in await _list_flags(store):
         if item.modified_at > oldest:
             return True
-        if remove_old:
-            await _remove_flag(store, item.name)
+        await _remove_flag(store, item.name)
     return False

@@ -8,6 +8,7 @@ A store has these objects:
     pending/schedule        a scheduled backup is running, so another schedule must wait
     cleaning/now            a deletion is running, so a backup must wait
     cleaning/heartbeat-<id> changes while the backup with that id is running (gc_lock.py)
+    cleaning/removing-…     chunks that a deletion is about to remove (removal_notices.py)
     holds/<incident>.json   a backup that the schedule keeps after a recovery or a loss (holds.py)
     corrupt/<id>            a backup that has failed its verification (corrupt_backups.py)
     encryption.json         the id of the key, if the other objects are encrypted (encryption.py)
@@ -61,7 +62,7 @@ except ImportError:
 TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds", "corrupt")
 OBJECT_NAME = re.compile(
     r"chunks/[0-9a-f]{2}/[0-9a-f]{64}|backups/[\w-]+\.json|pending/[\w-]+|cleaning/now"
-    r"|cleaning/heartbeat-[\w-]+|holds/[\w-]+\.json|corrupt/[\w-]+"
+    r"|cleaning/(heartbeat|removing)-[\w-]+|holds/[\w-]+\.json|corrupt/[\w-]+"
     r"|accounts/[^/]+/[0-9a-f]{16}-[0-9a-f]{16}-[0-9a-f]{64}"
     r"|archive/[^/]+/\d+(-[0-9a-f]+)*/(watermark|[0-9a-f]+-[0-9a-f]+-[0-9a-f]+)",
     re.ASCII,
