@@ -233,6 +233,7 @@ class BackupStatus(Document):
     period_ms: int = 0  # The interval at which the archiver should succeed, or 0 if nothing is expected.
     period_age_ms: int | None = None  # The time since `period_ms` was last announced.
     until_ms: TimeMs = 0  # The time that the latest success has reached. Releases up to 0.10 do not report it.
+    unfinished_groups: list[int] = []  # The archive then lacked the ends of these groups' logs.
 
     @property
     def silent_ms(self) -> int:

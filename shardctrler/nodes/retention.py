@@ -16,8 +16,8 @@ UNARCHIVED = PlannerLine("an archiver has not read all of its log")
 class ArchiverRecord(NamedTuple):
     """What the controllers know about the archiver. A group knows only of one that has called its processes."""
 
-    # These groups have left since the last complete round of an archiver that has run within the last day. A
-    # later round proves that the archiver has found the group, and calls it for as long as it needs its log.
+    # These groups have left since the last complete round of an archiver that has run within the last day, or
+    # that round has not read their logs to the end. The controllers store this, so it outlasts all restarts.
     departed_since: Collection[Gid] = ()
     is_forgotten: bool = False  # `shardkv backup forget-archiver` has declared that none will come.
 

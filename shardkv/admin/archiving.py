@@ -115,7 +115,13 @@ class ArchiveRunner:
             self._on_note("the archive has a gap after every backup: run `shardkv backup create`")
             return
         until_ms = self.archiver.covered_ms
-        await report_backup(self._session.dialer, self._session.controller.addresses, "archive", until_ms)
+        await report_backup(
+            self._session.dialer,
+            self._session.controller.addresses,
+            "archive",
+            until_ms,
+            unfinished_groups=self.archiver.unfinished_gids,
+        )
 
     async def _wait_for_next_round(self) -> None:
         """Wait for the rest of the interval, so that waiting for a slow group does not postpone the others."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.observe.collecting.backup_times import FILE, BackupTimes
+from shardkv.wire.status import ReplicaStatus
 
 
 def test_a_controller_keeps_the_newest_times_over_a_restart(tmp_path: Path) -> None:
@@ -21,3 +22,32 @@ def test_a_controller_keeps_the_newest_times_over_a_restart(tmp_path: Path) -> N
     assert known.until_ms == BackupTimes(tmp_path).until_ms == {"backup": 5, "archive": 9}
     (tmp_path / FILE).write_bytes(b"\0")
     assert BackupTimes(tmp_path).until_ms == {"backup": 0, "archive": 0}
+
+
+def test_the_unfinished_groups_are_those_of_the_last_round_also_after_a_restart(tmp_path: Path) -> None:
+    for payload, expected in (
+        (b'{"archive": 5, "archive_unfinished": [1, 2]}', [1, 2]),
+        (b'{"backup": 6, "archive_period": 10}', [1, 2]),
+        (b'{"archive": 7}', []),
+        (b'{"archive": 8, "archive_unfinished": [1]}', [1]),
+        (b'{"archive_period": 0}', []),
+    ):
+        asyncio.run(BackupTimes(tmp_path).record(payload))
+        assert BackupTimes(tmp_path).status()["archive"].unfinished_groups == expected
+    for wrong in (b"1", b"[0]", b"[true]", b'["1"]'):
+        with pytest.raises(ValueError):
+            asyncio.run(BackupTimes(tmp_path).record(b'{"archive": 9, "archive_unfinished": %s}' % wrong))
+    assert BackupTimes(tmp_path).status()["archive"].is_forgotten
+
+
+def test_a_controller_inherits_the_newest_record_unless_it_has_one(tmp_path: Path) -> None:
+    def start() -> BackupTimes:
+        return BackupTimes(tmp_path, lambda: 100.0, lambda: 0.0)
+
+    record = {"has_succeeded": True, "age_ms": 9000, "until_ms": 5, "period_ms": 10, "unfinished_groups": [2]}
+    older, newer = (
+        ReplicaStatus.parse({"backups": {"archive": record | {"period_age_ms": age}}}) for age in (2000, 1000)
+    )
+    for peers in ([ReplicaStatus()], [older, newer, ReplicaStatus()], [older]):
+        asyncio.run(start().inherit_archive(peers))
+    assert start().status() == newer.backups

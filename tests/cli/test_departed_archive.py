@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from shardkv.admin.archiving import ArchiveRunner
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.source import wall_clocks
-from shardkv.observe.collecting.backup_times import report_backup
+from shardkv.observe.collecting.backup_times import inherit_from_peers, report_backup
 from shardkv.server.backups import BackupService
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.wire.status import ReplicaStatus
 from tests.backup.in_memory import InMemory
 from tests.cli.status_output import CAN_STOP
-from tests.sim.backups.archiver import Reports
+from tests.sim.backups.archiver import Reports, SlowMigrations
 from tests.sim.backups.writers import true_ms
 from tests.sim.cluster.hosts import service_of
 from tests.sim.loop import world_time
@@ -70,11 +73,96 @@ async def test_an_archiver_that_has_stopped_ends_the_wait_and_its_next_run_relea
     assert CAN_STOP in (await console.type("status")).stdout
 
 
+def keep_reports(world, reports):
+    host = world.of(0)[0].server.host
+    host.record_backup, host.status = reports.record, lambda: ReplicaStatus(backups=reports.status())
+
+
 async def report_round(world, age=0.0):
     """Tell only the controller of a round, as if the groups had started since."""
-    host, reports = world.of(0)[0].server.host, Reports()
-    host.record_backup, host.status = reports.record, lambda: ReplicaStatus(backups=reports.status())
+    keep_reports(world, Reports())
     await report_backup(world._dialer, world.controllers, "archive", true_ms(), age)
+
+
+async def archive_once(world, store):
+    await asyncio.sleep(5)
+    session = SimpleNamespace(controller=world.controller, dialer=world._dialer)
+    runner = ArchiveRunner(session, store, 1, lambda: None, print, print)
+    runner.archiver = Archiver(world.controller, world._dialer, store, true_ms)
+    await runner.run_once()
+
+
+async def is_needed_after_a_restart(world):
+    """Whether `status` and the planner of nodes, which must agree, keep group 2 for the archiver."""
+    world.kill(world.of(2)[0])
+    await world.start(world.of(2)[0])
+    await asyncio.sleep(5)
+    is_needed = 2 in world.of(0)[0].server.nodes.executor.archiver_record().departed_since
+    assert (NEEDED if is_needed else CAN_STOP) in (await Console(world).type("status")).stdout
+    return is_needed
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("end", ["a round", "a day", "forget-archiver"])
+def test_a_group_that_was_still_draining_in_the_last_round_stays_needed_across_restarts(end):
+    @two_groups
+    async def scenario(world):
+        store, migrations = InMemory(), SlowMigrations(world)
+        keep_reports(world, Reports())
+        migrations.are_stalled = True
+        await world.leave(2)
+        await archive_once(world, store)
+        migrations.are_stalled = False
+        await world.settle()
+        assert await is_needed_after_a_restart(world)
+
+        inherited = Reports()  # A new controller knows no peers at first.
+        await inherit_from_peers(inherited, world._dialer, mock.Mock(side_effect=[[], world.controllers]))
+        keep_reports(world, inherited)
+        inherited._progress["archive"].done_at = world_time() - OPTIONS.archiver_seconds + 20
+        assert await is_needed_after_a_restart(world)
+
+        if end == "a round":
+            await archive_once(world, store)
+        elif end == "a day":
+            await asyncio.sleep(20)
+        else:
+            await Console(world).type("backup", "forget-archiver")
+        assert not await is_needed_after_a_restart(world)
+
+    scenario()
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("was_read", [False, True])
+def test_rounds_while_a_drained_group_is_down_do_not_change_whether_it_is_needed(was_read):
+    @two_groups
+    async def scenario(world):
+        store = InMemory()
+        keep_reports(world, Reports())
+        await archive_once(world, store)
+        await world.leave(2)
+        await world.settle()
+        if was_read:
+            await archive_once(world, store)
+        world.kill(world.of(2)[0])
+        await archive_once(world, store)
+        await world.start(world.of(2)[0])
+        assert await is_needed_after_a_restart(world) != was_read
+
+    scenario()
+
+
+@pytest.mark.costly
+@two_groups
+async def test_a_group_that_has_left_between_a_round_and_its_report_is_needed(world):
+    keep_reports(world, Reports())
+    until_ms = true_ms()
+    await asyncio.sleep(5)
+    await world.leave(2)
+    await world.settle()
+    await report_backup(world._dialer, world.controllers, "archive", until_ms)
+    assert await is_needed_after_a_restart(world)
 
 
 @pytest.mark.costly

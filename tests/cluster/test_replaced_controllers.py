@@ -51,8 +51,11 @@ def test_every_part_finds_the_new_controller(tmp_path: Path) -> None:
         until(Path(old.data, "backed-up.json").exists, describe=lambda: "the archiver does not start")
 
         live.run("admin", "member", "replace", "0", "1", f"2={new}")
+        record = tmp_path / "new/backed-up.json"
+        until(record.exists, describe=lambda: "the new controller has no record of the archive")
+        first_record = record.read_bytes()  # It may be a copy of the old controller's.
         until(
-            (tmp_path / "new/backed-up.json").exists,
+            lambda: record.read_bytes() != first_record,
             describe=lambda: "the archiver does not report to the new controller",
         )
         for replica in replicas:

@@ -266,6 +266,18 @@ class Archiver:
         return self._watermarks.covered_ms(self._roster.at(Stage.NEW, Stage.OPEN))
 
     @property
+    def unfinished_gids(self) -> set[int]:
+        """The groups whose logs are not archived up to their drain, including all that are still in the map."""
+        members = self._roster.at(Stage.NEW, Stage.OPEN, Stage.CLOSED)
+        return {each.name.gid for each in members if not each.is_replaced and not self._is_finished(each)}
+
+    def _is_finished(self, member: Member) -> bool:
+        if member.is_read_to_end:
+            return True
+        watermark = self._watermarks.get(member.name)  # An earlier run may have read the log.
+        return member.stage is Stage.CLOSED and watermark is not None and not watermark.unread_from_ms
+
+    @property
     def is_copying(self) -> bool:
         """Whether the task of any group has outlasted the last round."""
         return bool(self._tasks)

@@ -14,7 +14,7 @@ import asyncio
 import json
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +22,8 @@ from pathlib import Path
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.rpc.retries import CallResult, ReplicaCaller
-from shardkv.wire.status import BackupStatus
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.status import BackupStatus, ReplicaStatus
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
 from shardkv.wire.util.loggers import logger_with_aliases
@@ -33,10 +34,12 @@ log = logger_with_aliases("shardkv.observe.backup_times", "shardkv.observe.backe
 
 KINDS = ("backup", "archive")
 FIELDS = ("saved", *(kind + suffix for kind in KINDS for suffix in ("", "_age", "_period", "_period_age")))
+UNFINISHED = "archive_unfinished"
 # This timeout is short, because an unreachable controller must not delay the backup command.
 REPORT_TIMEOUT_SECONDS = 2.0
 FILE = "backed-up.json"
 ANNOUNCE_SECONDS = 30.0  # An archiver repeats its periods at this interval, for controllers that missed them.
+INHERIT_POLL_SECONDS = 0.5  # A new controller looks for its peers at this interval.
 MAX_AHEAD_MS = 60_000  # A reported time that is further ahead of what its age implies is not exported.
 
 
@@ -56,6 +59,8 @@ class BackupTimes:
 
     A report is a JSON object with any of KIND (a Unix time), KIND_age and KIND_period, all in milliseconds. The
     file adds KIND_period_age, and the time at which it was `saved`. Versions before 0.9 use only KIND.
+
+    The archive's time comes with `UNFINISHED`, a list of groups (`BackupStatus.unfinished_groups`).
     """
 
     def __init__(
@@ -66,9 +71,11 @@ class BackupTimes:
     ) -> None:
         self._path, self._wall, self._monotonic = directory / FILE, wall, monotonic
         self._progress = {kind: _Progress() for kind in KINDS}
+        self._unfinished_groups: list[int] = []
         self._store_lock = asyncio.Lock()
         try:
-            self._load(_parse(self._path.read_bytes()))
+            fields, self._unfinished_groups = _parse(self._path.read_bytes())
+            self._load(fields)
         except FileNotFoundError:
             pass
         except (OSError, ValueError) as error:
@@ -90,6 +97,8 @@ class BackupTimes:
             status = BackupStatus(has_succeeded=bool(progress.time_ms), age_ms=self._age_ms(progress.done_at))
             if progress.time_ms:
                 status.until_ms = self.until_ms[kind]
+                if kind == "archive" and self._unfinished_groups:
+                    status.unfinished_groups = self._unfinished_groups
             if progress.announced_at is not None:
                 status.period_ms = progress.period_ms
                 status.period_age_ms = self._age_ms(progress.announced_at)
@@ -99,12 +108,31 @@ class BackupTimes:
 
     async def record(self, payload: bytes) -> None:
         """Merge a report, and store the result. Raises ValueError."""
-        report = _parse(payload)
+        report, unfinished_groups = _parse(payload)
+        if report.get("archive"):
+            self._unfinished_groups = unfinished_groups
         for kind in KINDS:
             if f"{kind}_period" in report:
                 self._set_period(kind, report[f"{kind}_period"])
             if report.get(kind):
                 self._advance(kind, report[kind], report.get(f"{kind}_age"))
+        await self._save()
+
+    async def inherit_archive(self, peers: Iterable[ReplicaStatus]) -> None:
+        """Copy the newest record of the archive from other controllers, unless this one has its own."""
+        records = [peer.backups["archive"] for peer in peers if "archive" in peer.backups]
+        if not records or "archive" in self.status():
+            return
+        newest = min(records, key=lambda record: record.silent_ms)
+        now = self._monotonic()
+        progress = _Progress(newest.until_ms, done_at=now - newest.age_ms / 1000, period_ms=newest.period_ms)
+        if newest.period_age_ms is not None:
+            progress.announced_at = now - newest.period_age_ms / 1000
+        self._progress["archive"] = progress
+        self._unfinished_groups = newest.unfinished_groups
+        await self._save()
+
+    async def _save(self) -> None:
         async with self._store_lock:
             # The disk may hang, which must not block the controller.
             await asyncio.to_thread(self._store, self._encode())
@@ -156,7 +184,7 @@ class BackupTimes:
             fields[f"{kind}_age"] = status.age_ms
             if status.period_age_ms is not None:
                 fields |= {f"{kind}_period": status.period_ms, f"{kind}_period_age": status.period_age_ms}
-        return json.dumps(fields).encode()
+        return json.dumps({**fields, UNFINISHED: self._unfinished_groups}).encode()
 
     def _store(self, data: bytes) -> None:
         try:
@@ -165,21 +193,46 @@ class BackupTimes:
             log.warning("%s cannot be written: %s", self._path, error)
 
 
-def _parse(data: bytes) -> dict[str, int]:
-    """The known fields of a report or of the file. Raises ValueError."""
+def _parse(data: bytes) -> tuple[dict[str, int], list[int]]:
+    """The known times of a report or of the file, and its unfinished groups. Raises ValueError."""
     document = parse_json(data)
     if isinstance(document, dict):
         fields = {name: document[name] for name in FIELDS if name in document}
-        if all(isinstance(value, int) and 0 <= value <= MAX_TIME_MS for value in fields.values()):
-            return fields
+        gids = document.get(UNFINISHED, [])
+        are_times = all(isinstance(value, int) and 0 <= value <= MAX_TIME_MS for value in fields.values())
+        are_gids = isinstance(gids, list) and all(type(gid) is int and gid > 0 for gid in gids)
+        if are_times and are_gids:
+            return fields, gids
     raise ValueError("malformed report of backup times")
 
 
+async def inherit_from_peers(times: BackupTimes, dialer: Dialer, peers: Callable[[], Iterable[str]]) -> None:
+    """Give a new controller the others' record of the archive, as soon as it knows and reaches any of them.
+
+    Otherwise it would know of no archiver while that is down, and as the leader delete groups with unread logs.
+    """
+    while "archive" not in times.status():
+        replies = await asyncio.gather(*(fetch_status(dialer, address, "ctl.status") for address in peers()))
+        statuses = [status for status in replies if status is not None]
+        if statuses:
+            await times.inherit_archive(statuses)
+            return
+        await asyncio.sleep(INHERIT_POLL_SECONDS)
+
+
 async def report_backup(
-    dialer: Dialer, controllers: Sequence[str], kind: str, until_ms: int, age: float = 0.0
+    dialer: Dialer,
+    controllers: Sequence[str],
+    kind: str,
+    until_ms: int,
+    age: float = 0.0,
+    unfinished_groups: Collection[int] = (),
 ) -> None:
     """Report that a backup, or the archive, is complete up to `until_ms`, which was `age` seconds ago."""
-    await _send(dialer, controllers, {kind: until_ms, f"{kind}_age": max(0, round(age * 1000))})
+    report: dict[str, object] = {kind: until_ms, f"{kind}_age": max(0, round(age * 1000))}
+    if unfinished_groups:
+        report[UNFINISHED] = sorted(unfinished_groups)
+    await _send(dialer, controllers, report)
 
 
 async def announce_periods(dialer: Dialer, controllers: Sequence[str], periods: Mapping[str, float]) -> None:
@@ -218,7 +271,7 @@ async def forget_archiver(dialer: Dialer, controller: ControllerClient, timeout:
         raise ControllerUnavailable("no controller has accepted the change: repeat the command")
 
 
-async def _send(dialer: Dialer, controllers: Sequence[str], report: dict[str, int]) -> list[CallResult]:
+async def _send(dialer: Dialer, controllers: Sequence[str], report: Mapping[str, object]) -> list[CallResult]:
     """Send a report to every reachable controller, and return the result of each call."""
     payload = json.dumps(report).encode()
     caller = ReplicaCaller(dialer)

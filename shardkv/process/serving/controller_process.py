@@ -13,7 +13,7 @@ from shardkv.access.payloads import parse
 from shardkv.gateway.controller import ControllerService
 from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.health import CONTROLLER
-from shardkv.observe.collecting.backup_times import BackupTimes
+from shardkv.observe.collecting.backup_times import BackupTimes, inherit_from_peers
 from shardkv.observe.collecting.controller_view import ControllerView
 from shardkv.observe.exporting.metrics import placement_metrics
 from shardkv.process.cluster_wide.preflight import PreflightChecks
@@ -67,6 +67,8 @@ class ControllerProcess(ServerProcess):
         self._tasks += users.tasks
 
         self._backups = BackupTimes(options.data)
+        if options.address not in voters(replica):  # This controller is joining the others.
+            self._tasks.append(asyncio.create_task(self._inherit_archive_record()))
         self._client = ControllerClient(server.controllers, resources.dialer, interfaces.rng)
         self._view = ControllerView(
             self._client, resources.dialer, lambda: server.machine.config, partial(voters, replica)
@@ -84,6 +86,12 @@ class ControllerProcess(ServerProcess):
             batch_handler=None,
             controls_nodes=lambda: bool(server.machine.nodes.founding),
         )
+
+    async def _inherit_archive_record(self) -> None:
+        def peers() -> set[str]:
+            return set(voters(self._replica)) - {self._resources.options.address}
+
+        await inherit_from_peers(self._backups, self._resources.dialer, peers)
 
     async def _prefetch_hosts(self) -> None:
         """Keep the groups' addresses at hand, since this replica may become the leader during a DNS outage."""
