@@ -14,9 +14,7 @@ from shardkv.observe.collecting.overview import (
     wait_until_served,
 )
 from shardkv.observe.diagnosing.departed import DepartedGroup
-from shardkv.observe.diagnosing.diagnosis import (
-    unserved_reasons,
-)
+from shardkv.observe.diagnosing.diagnosis import unserved_reasons
 from shardkv.observe.diagnosing.migrations import MoveProgress
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change, Shard

@@ -5,13 +5,9 @@ from __future__ import annotations
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.double_owners import add_double_owners
-from shardkv.observe.collecting.overview import (
-    Overview,
-)
+from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.departed import DepartedGroup, find_departed
-from shardkv.observe.diagnosing.diagnosis import (
-    diagnose_controllers,
-)
+from shardkv.observe.diagnosing.diagnosis import diagnose_controllers
 
 
 async def collect_status(

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from shardkv.cli.options import find_local_cluster
-from shardkv.cli.output import (
-    print_line,
-)
+from shardkv.cli.output import print_line
 from shardkv.observe.diagnosing.departed import DepartedGroup
 
 

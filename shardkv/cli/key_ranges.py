@@ -7,9 +7,7 @@ import shlex
 import click
 
 from shardkv.cli.keys import key_bytes
-from shardkv.cli.output import (
-    print_line,
-)
+from shardkv.cli.output import print_line
 from shardkv.client import ShardClerk
 from shardkv.client.requests import key_range
 

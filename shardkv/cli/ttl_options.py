@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import click
 
-from shardkv.cli.common import (
-    Duration,
-)
+from shardkv.cli.common import Duration
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 
 TTL_SECONDS = Duration(MIN_TTL_MS / 1000, MAX_TTL_MS // 1000)

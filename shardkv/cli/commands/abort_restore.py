@@ -9,9 +9,7 @@ from shardkv.cli.common import (
     output_option_with,
 )
 from shardkv.cli.options import controllers_option
-from shardkv.cli.output import (
-    print_result,
-)
+from shardkv.cli.output import print_result
 from shardkv.cli.session import with_session
 from shardkv.wire.util.text import plural
 

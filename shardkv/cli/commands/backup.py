@@ -11,9 +11,7 @@ from pathlib import Path
 from random import Random
 
 import click
-from rich.progress import (
-    Progress,
-)
+from rich.progress import Progress
 
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, create_store
 from shardkv.admin.put_back import PutBackRequest, PutBackRun

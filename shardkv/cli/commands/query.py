@@ -21,9 +21,7 @@ from shardkv.cli.output import (
     print_table,
 )
 from shardkv.cli.session import with_session
-from shardkv.observe.collecting.overview import (
-    has_many_shards,
-)
+from shardkv.observe.collecting.overview import has_many_shards
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.util.key_text import escape_key
 from shardkv.wire.util.text import plural

@@ -26,9 +26,7 @@ from shardkv.cli.output import (
 from shardkv.cli.session import with_session
 from shardkv.cli.status_table import print_groups, print_replicas
 from shardkv.observe.collecting.node_reports import report_rows
-from shardkv.observe.collecting.overview import (
-    Overview,
-)
+from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.departed import DepartedGroup
 from shardkv.observe.diagnosing.diagnosis import (
     diagnose_controllers,
