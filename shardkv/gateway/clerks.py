@@ -61,8 +61,8 @@ ERROR_CODES: dict[type[ShardKVError], ErrorCode] = {
     PermissionDenied: ErrorCode.DENIED,
     ChangesLost: ErrorCode.CHANGES_LOST,
     Busy: ErrorCode.BUSY,
-    DeadlineExceeded: ErrorCode.LATE,
-    Unavailable: ErrorCode.LATE,
+    DeadlineExceeded: ErrorCode.NOT_REACHABLE,
+    Unavailable: ErrorCode.NOT_REACHABLE,
 }
 # Snapshots have more specific reasons. `Txn` and `Watch` report these as REFUSED, on which programs depend.
 SNAPSHOT_ERROR_CODES = ERROR_CODES | {

@@ -63,7 +63,7 @@ class ControllerService:
 
     async def Query(self, request: pb.QueryRequest, context: Any) -> bytes:
         attempt = partial(self._server.query, request, may_shed=False)  # gRPC callers do not retry.
-        reply = await self._with_leader(attempt, context.time_remaining(), ErrorCode.LATE)
+        reply = await self._with_leader(attempt, context.time_remaining(), ErrorCode.NOT_REACHABLE)
         if reply is None:
             raise CallFailed(ErrorCode.NOT_FOUND, f"there is no configuration {request.num} yet")
         _, config = parse_reply(reply)

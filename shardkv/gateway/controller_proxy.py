@@ -44,7 +44,7 @@ class ControllerProxy:
         except BadQuery as error:
             raise CallFailed(ErrorCode.NOT_FOUND, str(error)) from error
         except (AccessDenied, ControllerUnavailable) as error:
-            raise CallFailed(ErrorCode.LATE, str(error)) from error
+            raise CallFailed(ErrorCode.NOT_REACHABLE, str(error)) from error
 
     async def Admin(self, request: pb.AdminRequest, context: Any) -> pb.AdminReply:
         """The request has a session, so the controllers apply it once however often it is sent."""

@@ -279,7 +279,7 @@ class _Execution:
             if not await self._back_off(failures, awaited):
                 break
         for operation in pending:
-            operation.fail(operation.error or CallFailed(ErrorCode.LATE, "the deadline has passed"))
+            operation.fail(operation.error or CallFailed(ErrorCode.NOT_REACHABLE, "the deadline has passed"))
 
     async def _back_off(self, failures: int, awaited: Obstacle | None) -> bool:
         """Wait for the next round. Returns False at once if there is to be none."""
@@ -352,7 +352,7 @@ class _Execution:
         if self._forwarder.denial and not self._dispatcher.has_replica:
             operation.fail(CallFailed(ErrorCode.DENIED, self._forwarder.denial))
         else:
-            operation.error = operation.error or CallFailed(ErrorCode.LATE, NO_ROUTE)
+            operation.error = operation.error or CallFailed(ErrorCode.NOT_REACHABLE, NO_ROUTE)
 
     def _own_group_target(self) -> Target | None:
         """The target for the keys that this replica's group serves, or None if this replica cannot tell."""
@@ -484,7 +484,9 @@ class _Execution:
     def _on_unavailable(self, target: Target, frame: _Frame, reason: str, was_sent: bool) -> None:
         self._unavailable_frames += 1
         self._on_route_failed(target)
-        error = CallFailed(ErrorCode.LATE, f"group {target.gid} did not serve the call in time: {reason}")
+        error = CallFailed(
+            ErrorCode.NOT_REACHABLE, f"group {target.gid} did not serve the call in time: {reason}"
+        )
         for operation in frame.operations:
             if not operation.is_done:
                 operation.error = error
@@ -508,7 +510,9 @@ class _Execution:
         if reply.status is not frames.SectionStatus.OK or Status.WRONG_SHARD in reply.statuses:
             self._forwarder.on_wrong_group(shard, target.gid, reply.gid, reply.addresses)
             self._on_route_failed(target)
-            error = CallFailed(ErrorCode.LATE, f"shard {shard} is moving, and no group served it in time")
+            error = CallFailed(
+                ErrorCode.NOT_REACHABLE, f"shard {shard} is moving, and no group served it in time"
+            )
             for operation in members:
                 operation.error = error
             if not reply.statuses:
@@ -559,7 +563,7 @@ class _Execution:
         elif status == Status.LOCKED:
             operation.error = CallFailed.from_status(status)
         elif status == Status.NOT_YET:
-            operation.error = CallFailed(ErrorCode.LATE, f"{NOT_YET_REASON}, or try again")
+            operation.error = CallFailed(ErrorCode.NOT_REACHABLE, f"{NOT_YET_REASON}, or try again")
         elif status == Status.NOT_ANSWERED and operation.seq < self._identity.acked_below + MAX_SEQ_WINDOW:
             pass  # The frame has used up its budget, and the next round continues.
         elif status in frames.UNRECORDED_STATUSES or status > max(Status):

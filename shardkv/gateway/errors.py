@@ -27,7 +27,7 @@ class ErrorCode(Enum):
     """A machine-readable reason why a call failed. It is sent in the trailer `shardkv-error`."""
 
     UNKNOWN = "outcome-unknown"  # The write may have been applied.
-    LATE = "not-reachable"  # No group served the call before its deadline.
+    NOT_REACHABLE = "not-reachable"  # No group served the call before its deadline.
     LOCKED = "locked"
     RESTORING = "restoring"
     BUSY = "busy"
@@ -48,6 +48,7 @@ class ErrorCode(Enum):
     UNIMPLEMENTED = "unimplemented"
     REFUSED = "refused"
     INTERNAL = "internal"
+    LATE = NOT_REACHABLE  # Programs may use this released name.
 
 
 class Scope(Enum):
@@ -61,11 +62,11 @@ class Scope(Enum):
 # These reasons already leave the outcome open.
 INCONCLUSIVE = (ErrorCode.UNKNOWN, ErrorCode.SESSION_EXPIRED, ErrorCode.INTERNAL)
 # These reasons invite the caller to try again, so they cannot be final for an identity.
-TEMPORARY = (ErrorCode.LATE, ErrorCode.LOCKED, ErrorCode.RESTORING)
+TEMPORARY = (ErrorCode.NOT_REACHABLE, ErrorCode.LOCKED, ErrorCode.RESTORING)
 
 GRPC_CODES = {
     ErrorCode.UNKNOWN: grpc.StatusCode.UNAVAILABLE,
-    ErrorCode.LATE: grpc.StatusCode.UNAVAILABLE,
+    ErrorCode.NOT_REACHABLE: grpc.StatusCode.UNAVAILABLE,
     ErrorCode.LOCKED: grpc.StatusCode.UNAVAILABLE,
     ErrorCode.RESTORING: grpc.StatusCode.UNAVAILABLE,
     ErrorCode.BUSY: grpc.StatusCode.RESOURCE_EXHAUSTED,

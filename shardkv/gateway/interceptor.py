@@ -208,7 +208,9 @@ def _check(rejection: str) -> None:
     if rejection is LOGIN_NOT_UNDERSTOOD:
         raise CallFailed(ErrorCode.DENIED, rejection, status=grpc.StatusCode.UNAUTHENTICATED)
     if rejection:
-        raise CallFailed(ErrorCode.LATE if rejection is USERS_NOT_LOADED else ErrorCode.DENIED, rejection)
+        raise CallFailed(
+            ErrorCode.NOT_REACHABLE if rejection is USERS_NOT_LOADED else ErrorCode.DENIED, rejection
+        )
 
 
 async def _abort_with(context: Any, path: str, error: Exception, request: Any = None) -> None:

@@ -197,7 +197,7 @@ class OpenCalls:
     def check_not_overdue(self) -> None:
         """Raise CallFailed if a call must make no further attempt, so that its error still arrives."""
         if asyncio.get_running_loop().time() >= self._stopping_since + LIMITS.call_grace_seconds:
-            raise CallFailed(ErrorCode.LATE, "this process is stopping: call another one")
+            raise CallFailed(ErrorCode.NOT_REACHABLE, "this process is stopping: call another one")
 
     @asynccontextmanager
     async def until_stop(self) -> AsyncIterator[None]:
@@ -210,7 +210,9 @@ class OpenCalls:
         except TimeoutError:
             if not timeout.expired():
                 raise
-            raise CallFailed(ErrorCode.LATE, "this process is stopping: watch again at another one") from None
+            raise CallFailed(
+                ErrorCode.NOT_REACHABLE, "this process is stopping: watch again at another one"
+            ) from None
         finally:
             self._stream_timeouts.remove(timeout)
 

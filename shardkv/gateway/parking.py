@@ -92,7 +92,7 @@ class OpenCall:
             calls.running.pop(self, None)
         # As in `asyncio.timeout`, a cancellation that also has another cause is passed on.
         if self.is_evicted and not self.task.uncancel() and isinstance(error, asyncio.CancelledError):
-            failure = CallFailed(ErrorCode.LATE, EVICTED)
+            failure = CallFailed(ErrorCode.NOT_REACHABLE, EVICTED)
             raise (failure.as_unknown() if self._is_write() else failure) from None
 
     def park(self) -> None:

@@ -42,7 +42,7 @@ def unauthenticated(text: str) -> CallFailed:
 
 
 def deadline_exceeded(text: str) -> CallFailed:
-    return CallFailed(ErrorCode.LATE, text, status=StatusCode.DEADLINE_EXCEEDED)
+    return CallFailed(ErrorCode.NOT_REACHABLE, text, status=StatusCode.DEADLINE_EXCEEDED)
 
 
 def _code_of(error: CallFailed) -> StatusCode:

@@ -181,7 +181,7 @@ class HttpProxy(Proxy[HttpClerk]):
         except asyncio.CancelledError:
             if not exchange.connection.resume_interrupted_request():
                 raise
-            code = ErrorCode.UNKNOWN if exchange.has_sent_write else ErrorCode.LATE
+            code = ErrorCode.UNKNOWN if exchange.has_sent_write else ErrorCode.NOT_REACHABLE
             failure = CallFailed(code, "this proxy is stopping, and the request has not finished")
         except Exception:
             log.exception("an HTTP request failed unexpectedly")
@@ -262,12 +262,14 @@ class HttpProxy(Proxy[HttpClerk]):
             with exchange.waiting():
                 clerk = await self._logins.log_in(login, exchange.timeout)
         except NotVerified as error:
-            raise CallFailed(ErrorCode.LATE, str(error)) from None
+            raise CallFailed(ErrorCode.NOT_REACHABLE, str(error)) from None
         if clerk is None:
             raise self._reject_login(exchange, route, login)
         if clerk.needs_check and not route.calls_groups:
             self.release_clerk(clerk)
-            raise CallFailed(ErrorCode.LATE, "no server has confirmed that the login is still valid: try again")
+            raise CallFailed(
+                ErrorCode.NOT_REACHABLE, "no server has confirmed that the login is still valid: try again"
+            )
         return clerk
 
     async def _on_denied(self, exchange: Exchange, route: Route, reason: str) -> None:
@@ -297,13 +299,13 @@ class HttpProxy(Proxy[HttpClerk]):
         """It does not depend on the cluster, whose outage must not make a supervisor restart every proxy."""
         Query(exchange.query)
         if self._is_draining:
-            raise CallFailed(ErrorCode.LATE, STOPPING)
+            raise CallFailed(ErrorCode.NOT_REACHABLE, STOPPING)
         return response(200, json_line({"ok": True}))
 
     async def _serve_ready(self, exchange: Exchange) -> web.StreamResponse:
         Query(exchange.query)
         if reason := await self.monitoring.unready_reason():
-            raise CallFailed(ErrorCode.LATE, reason)
+            raise CallFailed(ErrorCode.NOT_REACHABLE, reason)
         return response(200, json_line({"ok": True}))
 
     async def _serve_metrics(self, exchange: Exchange) -> web.StreamResponse:

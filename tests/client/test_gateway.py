@@ -165,7 +165,7 @@ def test_a_watcher_with_only_a_certificate_gets_the_keys_of_the_group_that_it_ca
         here.is_stalled = True
         with pytest.raises(CallFailed, match="watch again at another one") as stalled:
             await anext(gateway.watch(b"a", b"b", ""))
-        assert stalled.value.code is ErrorCode.LATE
+        assert stalled.value.code is ErrorCode.NOT_REACHABLE
         await gateway.close()
 
     run(main())

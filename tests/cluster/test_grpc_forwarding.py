@@ -177,7 +177,12 @@ class Callers:
         try:
             return await getattr(self._services[server], method)(request, Context(self._rng.choice((0.02, 3))))
         except CallFailed as error:
-            if error.code not in (ErrorCode.UNKNOWN, ErrorCode.LATE, ErrorCode.LOCKED, ErrorCode.CONFLICT):
+            if error.code not in (
+                ErrorCode.UNKNOWN,
+                ErrorCode.NOT_REACHABLE,
+                ErrorCode.LOCKED,
+                ErrorCode.CONFLICT,
+            ):
                 raise
             return None
 

@@ -128,7 +128,7 @@ def test_neither_timeouts_nor_slow_healthy_calls_hide_a_stall(seconds):
 
         async def keep_calling():
             while True:
-                callers.start(1, seconds, error=ErrorCode.LATE)
+                callers.start(1, seconds, error=ErrorCode.NOT_REACHABLE)
                 await asyncio.sleep(0.05)
 
         trouble = asyncio.create_task(keep_calling())
