@@ -39,7 +39,7 @@ START_IF_STOPPED = "start it if it has stopped. If it runs, it is frozen or cut 
 
 
 class ProblemKind(StrEnum):
-    """The kinds of problems. `tests/cli/test_advice.py` causes each one, and follows its advice."""
+    """The kinds of problems. `tests/cli/test_status_remedies.py` causes each one, and follows its advice."""
 
     ARCHIVE_STOPPED = auto()
     BACKUP_OVERDUE = auto()
