@@ -3,29 +3,49 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import NotRequired, TypedDict
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
-from shardkv.shardctrler.shard_map import Gid
+from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import Code
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.util.bounded_json import parse_json
 
-# One prepared participant of a transaction, as a leader reports it in JSON.
-Participant = dict[str, Any]
+
+class Participant(TypedDict):
+    """One prepared participant of a transaction. Leaders send it as JSON, and `admin tx` prints it as JSON."""
+
+    transaction: NotRequired[str]  # `group_by_transaction` replaces this field with the next one.
+    group: NotRequired[Gid]
+    shard: ShardId
+    part: int  # Its number among the transaction's participants, from 1.
+    parts: int  # The number of those participants.
+    seconds: float  # The age of the transaction.
+    key: str  # Its first key, which may be shortened.
+    keys: int  # The number of keys and ranges that it has locked.
+    heard: dict[str, str]  # The known statuses of the other participants, by their numbers.
+    why: str  # Why it still waits, or "" if the leader has found no reason yet.
+
+
+class UndecidedReply(TypedDict):
+    """A leader's reply to `kv.undecided` (`shardkv/server/transaction_recovery.py`)."""
+
+    count: int  # The number of its prepared participants.
+    parts: list[Participant]  # The oldest of them.
+    decided: list[str]  # The names of the decisions that this request has led to, such as "COMMIT".
 
 
 async def query_undecided(
     session: Session, name: str, timeout: float
-) -> tuple[dict[Gid, dict[str, Any]], list[Gid]]:
+) -> tuple[dict[Gid, UndecidedReply], list[Gid]]:
     """Query each leader for its undecided transactions. Each also resolves the one with `name`, if any.
 
     Returns the replies by group, and the groups whose leader did not reply.
     """
     overview = await session.overview(timeout)
 
-    async def query(gid: Gid) -> dict[str, Any] | None:
+    async def query(gid: Gid) -> UndecidedReply | None:
         leader = overview.leader(gid)
         if leader is None:
             return None
@@ -45,10 +65,12 @@ async def query_undecided(
     return replies, [gid for gid in gids if gid not in replies]
 
 
-def group_by_transaction(replies: dict[Gid, dict[str, Any]]) -> dict[str, list[Participant]]:
+def group_by_transaction(replies: dict[Gid, UndecidedReply]) -> dict[str, list[Participant]]:
     """Group the waiting participants by transaction, the oldest transaction first."""
     found: dict[str, list[Participant]] = {}
-    parts = [{"group": gid, **participant} for gid, reply in replies.items() for participant in reply["parts"]]
+    parts: list[Participant] = [
+        {"group": gid, **participant} for gid, reply in replies.items() for participant in reply["parts"]
+    ]
     for participant in sorted(parts, key=lambda participant: -participant["seconds"]):
         found.setdefault(participant.pop("transaction"), []).append(participant)
     return found

@@ -148,7 +148,7 @@ def admin_tx() -> None:
 def _wait_reason(participant: Participant) -> str:
     """Return why a participant is still waiting."""
     if participant["why"]:
-        return str(participant["why"])
+        return participant["why"]
     return (
         "its client is at work"
         if participant["seconds"] < COORDINATOR_SECONDS
