@@ -105,8 +105,7 @@ def _same_process_state():
     adopt orphans. The detached servers of later tests would then remain as zombies, and never seem to stop.
     """
     if (options := sys.modules.get("shardkv.cli.options")) is not None:
-        options._tls_files.clear()
-        options._login.clear()
+        options.forget_options()
     umask = os.umask(0o077)
     os.umask(umask)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}

@@ -51,8 +51,7 @@ def parsed(arguments: list[str], environment: dict[str, str] | None = None) -> d
     finally:
         os.environ.clear()
         os.environ.update(known)
-        cli_options._tls_files.clear()  # The options cache these for the lifetime of a process.
-        cli_options._login.clear()
+        cli_options.forget_options()
         for kind, existed in zip(checks, before, strict=True):
             kind.exists = existed
 

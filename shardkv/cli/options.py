@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -34,17 +35,36 @@ DEFAULT_DATA = "data"
 CLEAN_UP_SECONDS = 1.0  # How long cancelled work may clean up after Ctrl-C.
 CONTROLLERS_VARIABLE = "SHARDKV_CONTROLLERS"
 TLS_FILES = {"cert", "key", "ca", "crl"}
-# The TLS files from the command line or the environment, by their names in `TLS_FILES`.
-_tls_files: dict[str, Path] = {}
-# The login options by parameter name, the flags "elsewhere" and "ignores_options", and the warnings so far.
-_login: dict[str, Any] = {}
+
+
+@dataclass(slots=True)
+class ConnectionOptions:
+    """What the command line and the environment say about the running command's connections."""
+
+    tls_files: dict[str, Path] = field(default_factory=dict)  # By their names in `TLS_FILES`.
+    # These three have the names of their options' parameters.
+    user: str | None = None
+    token_file: Path | None = None
+    secret_file: Path | None = None
+    is_secret_forced: bool = False  # `use_secret` has replaced the login options.
+    is_other_cluster: bool = False  # `find_controllers` was given another cluster than the one in ./data.
+    printed_warnings: set[str] = field(default_factory=set)
+
+
+# click's context cannot hold this, because it is local to a thread, and sessions connect in another one.
+_options = ConnectionOptions()
+
+
+def forget_options() -> None:
+    """Let this process run another command, as tests do."""
+    global _options
+    _options = ConnectionOptions()
 
 
 def _warn_once(text: str) -> None:
     """A command may look up its settings many times."""
-    printed = _login.setdefault("warnings", set())
-    if text not in printed:
-        printed.add(text)
+    if text not in _options.printed_warnings:
+        _options.printed_warnings.add(text)
         print_line(f"shardkv: {text}", err=True)
 
 
@@ -84,7 +104,7 @@ def find_controllers(given: str | None) -> tuple[str, ...]:
             hint = "" if given.strip() else ": leave the option out for the cluster in ./data"
             raise click.UsageError(f"--controllers: {error}{hint}") from None
         # The secret in ./data belongs to the cluster in ./data, and must not be used to log in to another one.
-        _login["elsewhere"] = not _is_local_cluster(addresses)
+        _options.is_other_cluster = not _is_local_cluster(addresses)
         return addresses
     # This happens when a script fills the variable from one that is not set.
     is_empty = os.environ.get(CONTROLLERS_VARIABLE) == ""
@@ -126,7 +146,7 @@ def find_local_cluster(given: str | None) -> Cluster | None:
 
 def _store_tls_option(context: click.Context, parameter: click.Parameter, value: Path | None) -> None:
     if value is not None and parameter.name is not None:
-        _tls_files[parameter.name.removeprefix("tls_")] = value
+        _options.tls_files[parameter.name.removeprefix("tls_")] = value
 
 
 def tls_options(command: Callable[..., T], must_exist: bool = True) -> Callable[..., T]:
@@ -153,17 +173,18 @@ def tls_options(command: Callable[..., T], must_exist: bool = True) -> Callable[
 
 def use_tls(files: dict[str, str]) -> None:
     """Use a manifest's TLS files for this command, unless the options or the environment name any."""
-    if not _tls_files:
-        _tls_files.update({name: Path(path) for name, path in files.items()})
+    if not _options.tls_files:
+        _options.tls_files.update({name: Path(path) for name, path in files.items()})
 
 
 def given_tls() -> Tls | None:
     """Return the TLS configuration from the options and the environment, or None if they have none."""
-    if _tls_files and (
-        missing := [f"--tls-{name}" for name in ("cert", "key", "ca") if name not in _tls_files]
-    ):
+    files = _options.tls_files
+    if not files:
+        return None
+    if missing := [f"--tls-{name}" for name in ("cert", "key", "ca") if name not in files]:
         raise click.UsageError(f"TLS needs --tls-cert, --tls-key and --tls-ca: add {', '.join(missing)}")
-    return Tls(**_tls_files) if _tls_files else None
+    return Tls(**files)
 
 
 def find_tls() -> Tls | None:
@@ -190,7 +211,7 @@ def read_token(path: Path) -> str:
 
 def _store_login_option(context: click.Context, parameter: click.Parameter, value: object) -> None:
     if value is not None and parameter.name is not None:
-        _login[parameter.name] = value
+        setattr(_options, parameter.name, value)
 
 
 def login_options(command: Callable[..., T]) -> Callable[..., T]:
@@ -223,8 +244,9 @@ def login_options(command: Callable[..., T]) -> Callable[..., T]:
 
 def use_secret(file: Path) -> None:
     """Log in as the operator with this secret, and ignore the login options."""
-    _login.clear()
-    _login.update(secret_file=file, ignores_options=True)
+    _options.user = _options.token_file = None
+    _options.secret_file = file
+    _options.is_secret_forced = True
 
 
 def find_login() -> Login | Operator | None:
@@ -232,7 +254,7 @@ def find_login() -> Login | Operator | None:
 
     The default is the secret of the cluster in ./data, if it is readable.
     """
-    user, file = _login.get("user"), _login.get("token_file")
+    user, file = _options.user, _options.token_file
     exported_token = os.environ.get("SHARDKV_TOKEN", "").strip()
     if user:
         token = read_token(file) if file is not None else exported_token
@@ -249,12 +271,12 @@ def find_login() -> Login | Operator | None:
     if file is not None:
         raise click.UsageError("--token-file needs --user")
     found = find_secret_file()
-    if exported_token and not _login.get("ignores_options"):
+    if exported_token and not _options.is_secret_forced:
         instead = f", so this command acts as the operator, with {found}" if found else ""
         _warn_once(f"SHARDKV_TOKEN is ignored without --user or SHARDKV_USER{instead}")
     if found is None:
         return None
-    if "secret_file" not in _login and (holder := _user_of_certificate()):
+    if _options.secret_file is None and (holder := _user_of_certificate()):
         _warn_once(
             f"this command acts as the operator, with {found}, and not as the certificate's user {holder}: "
             "to act as that user, run it in another directory with --controllers"
@@ -279,12 +301,11 @@ def encryption_login() -> Login | Operator | None:
 
 def find_secret_file() -> Path | None:
     """Return the secret file from the options, the environment, or ./data. Returns None if there is none."""
-    given: Path | None = _login.get("secret_file")
-    if given is not None:
-        return given
+    if _options.secret_file is not None:
+        return _options.secret_file
     default = Path(DEFAULT_DATA) / SECRET
     ours = os.path.exists(default.with_name(MANIFEST)) and os.access(default, os.R_OK)
-    return default if ours and not _login.get("elsewhere") else None
+    return default if ours and not _options.is_other_cluster else None
 
 
 def controllers_option(command: Callable[..., T]) -> Callable[..., T]:

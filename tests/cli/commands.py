@@ -29,8 +29,7 @@ COMMANDS = dict(leaves(main))
 
 
 def forget() -> None:
-    options._tls_files.clear()
-    options._login.clear()
+    options.forget_options()
 
 
 def run(cluster: ThrowawayCluster, *arguments: str, given: bytes | None = None) -> Result:

@@ -422,8 +422,7 @@ def test_a_data_directory_of_another_program_matters_only_without_controllers(tm
         return real(path, *arguments, **options)
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(options, "_login", {})
-    monkeypatch.setattr(options, "_tls_files", {})
+    monkeypatch.setattr(options, "_options", options.ConnectionOptions())
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "cluster.json").write_text("[]")
     for stat_function in (os.stat, stat):  # Root can read every file, so the second error is simulated.
