@@ -8,23 +8,34 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager
 from typing import Protocol, TypeVar
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
-from shardkv.admin.startup import departed_replicas, reasons_to_keep
+from shardkv.admin.spread import Show, spread_shards
+from shardkv.admin.startup import (
+    READY_TIMEOUT_SECONDS,
+    departed_replicas,
+    reasons_to_keep,
+    run_smoke_test,
+    wait_ready,
+)
+from shardkv.client import ShardClerk, ShardKVError
 from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.process.local_cluster import PROXIES, Cluster, ClusterError, Interrupted, Process, sync_members
 from shardkv.process.lost_disks import lost_replicas, repair_advice
 from shardkv.process.secret_file import BadSecretFile
-from shardkv.process.supervision import ExitMonitor, stop_started
+from shardkv.process.supervision import ExitMonitor, describe_exits, stop_started, wait_listening
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
+from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
 from shardkv.wire.security.tls import BadCertificate
 
 MEMBERS_TIMEOUT_SECONDS = 2.0  # The timeout for querying the current members before the cluster is stopped.
 POLL_SECONDS = 0.5  # The interval at which `up` checks for processes that have exited.
+SPLIT_SECONDS = 20.0  # The timeout of each step that splits a shard for a new group.
 # After one of these errors, the plan is not updated. So even a cluster whose secret is lost can be stopped.
 QUERY_ERRORS = (ControllerUnavailable, AccessDenied, BadSecretFile, BadCertificate, Failed)
 
@@ -37,6 +48,37 @@ class SessionRunner(Protocol):
     def __call__(self, work: Callable[[Session], Awaitable[T]]) -> T: ...
 
 
+class Connector(Protocol):
+    """Connects to the cluster with the command's TLS files and login."""
+
+    @property
+    def with_session(self) -> SessionRunner: ...
+
+    def if_reachable(self, work: Callable[[Session], Awaitable[T]]) -> T | None:
+        """Like `with_session`, but returns None after one of `QUERY_ERRORS`, or for unusable TLS options."""
+
+    def open_clerk(self) -> ShardClerk: ...
+
+
+class StartDisplay(Protocol):
+    """Shows the steps of a start, in this order. It decides nothing."""
+
+    def show_started(self, started: int, already_running: int) -> None: ...
+
+    def waiting(self) -> AbstractContextManager[Callable[[Overview], None]]:
+        """Provide a function that shows what the start waits for."""
+
+    def splitting(self) -> AbstractContextManager[Show]:
+        """Provide a function that shows the progress of `spread_shards`."""
+
+    def show_changes(self, changes: Sequence[Change]) -> None:
+        """These changes of the map have added groups to an existing cluster."""
+
+    def show_cluster(self, overview: Overview) -> None: ...
+
+    def show_success(self, overview: Overview, started: list[Process], smoke_test_ms: float) -> None: ...
+
+
 class NeedsRepair(Failed):
     """The cluster does not serve every key. Its processes keep running, because a repair needs them."""
 
@@ -44,31 +86,14 @@ class NeedsRepair(Failed):
 class Lifecycle:
     """The start and the stop of one local cluster."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        with_session: SessionRunner,
-        usage_error: type[Exception],
-        notify: Callable[[str], None],
-    ) -> None:
-        """`with_session` raises `usage_error` for unusable TLS options. `notify` shows a warning."""
+    def __init__(self, cluster: Cluster, connector: Connector, notify: Callable[[str], None]) -> None:
+        """`notify` shows a warning."""
         self.cluster = cluster
-        self._with_session = with_session
-        self._query_errors = (*QUERY_ERRORS, usage_error)
+        self._connector = connector
         self._notify = notify
 
-    def start(
-        self,
-        interrupted: Callable[[], bool],
-        on_started: Callable[[int, int], None],
-        verify: Callable[[list[Process], set[int]], None],
-    ) -> list[Process]:
-        """Start the processes that are down, and return them. Raises Failed, NeedsRepair, Interrupted.
-
-        `on_started` gets the number of started processes, and the number that were running already. `verify`
-        waits until the cluster serves. It gets the list of started processes, to which it adds any that it
-        starts, and a set, to which it adds each group before it lets that group join.
-        """
+    def start(self, interrupted: Callable[[], bool], display: StartDisplay) -> list[Process]:
+        """Start the processes that are down, and return them. Raises Failed, NeedsRepair, Interrupted."""
         cluster = self.cluster
         if all(process.running for process in cluster.replicas("controller", 0)):
             running = {process.gid for process in cluster.members if process.running}
@@ -78,13 +103,13 @@ class Lifecycle:
         admitted = set[int]()  # The groups that have joined during this start, and so may own shards.
         try:
             started = cluster.start_all()
-            on_started(len(started), len(cluster.members) - len(down))
-            departed = self._with_session(
+            display.show_started(len(started), len(cluster.members) - len(down))
+            departed = self._connector.with_session(
                 lambda session: departed_replicas(session, cluster, started, interrupted)
             )
             lost = lost_replicas(cluster)
             try:
-                verify(started, admitted)
+                self._wait_and_verify(interrupted, display, started, admitted)
             except (Failed, ControllerUnavailable):
                 # Include departed groups, because a migration may still be waiting for their data.
                 self._advise_repair(lost)
@@ -104,6 +129,37 @@ class Lifecycle:
             ) from None
         return started + departed
 
+    def _wait_and_verify(
+        self, interrupted: Callable[[], bool], display: StartDisplay, started: list[Process], admitted: set[int]
+    ) -> None:
+        """Wait until every shard is served, and run a smoke test.
+
+        `wait_ready` adds to `started` and `admitted`. Raises ClusterError, Failed, ControllerUnavailable.
+        """
+        cluster = self.cluster
+
+        async def on_join(session: Session, num: int) -> None:
+            with display.splitting() as show:
+                last = await spread_shards(session, num, SPLIT_SECONDS, SPLIT_SECONDS, show, self._notify)
+            display.show_changes(await session.changes_between(num - 1, last, READY_TIMEOUT_SECONDS))
+
+        with display.waiting() as on_poll:
+            overview = self._connector.with_session(
+                lambda session: wait_ready(session, cluster, started, interrupted, admitted, on_poll, on_join)
+            )
+        update_members(cluster, overview, self._notify)
+        cluster.save()  # The manifest now records which directories have data.
+        wait_listening([process for process in started if process.role in PROXIES])  # Their URLs must work.
+        display.show_cluster(overview)
+        try:
+            with self._connector.open_clerk() as clerk:
+                took_ms = run_smoke_test(clerk)
+        except ShardKVError as error:
+            ended = describe_exits(cluster, [process for process in started if not process.running])
+            lines = [f"the first put and get failed: {error}", *problems(overview), *ended]
+            raise Failed("\n! ".join(lines)) from None
+        display.show_success(overview, started, took_ms)
+
     def monitor(self, interrupted: Callable[[], bool]) -> None:
         """Report processes that exit, until Ctrl-C. Another `up` can restart them."""
         monitor = ExitMonitor(self.cluster)
@@ -117,8 +173,8 @@ class Lifecycle:
         cluster = self.cluster
         retired = 0
         if any(process.running for process in cluster.members):
-            with suppress(*self._query_errors):
-                overview = self._with_session(lambda session: session.overview(MEMBERS_TIMEOUT_SECONDS))
+            overview = self._connector.if_reachable(lambda session: session.overview(MEMBERS_TIMEOUT_SECONDS))
+            if overview is not None:
                 retired = update_members(cluster, overview, self._notify)
                 self._note_departed([gid for gid in cluster.gids() if gid not in overview.config.groups])
         return retired + cluster.stop_all()
@@ -128,7 +184,7 @@ class Lifecycle:
         cluster = self.cluster
         if gid not in cluster.gids():
             raise Failed(f"the cluster in {cluster.directory} has no group {gid}")
-        reasons = self._with_session(
+        reasons = self._connector.with_session(
             lambda session: reasons_to_keep(session, [gid], INTERACTIVE_TIMEOUT_SECONDS)
         )
         if reasons[gid]:
@@ -146,10 +202,10 @@ class Lifecycle:
         gids = [gid for gid in gids if gid not in skipped]
         if not gids:
             return
-        with suppress(*self._query_errors):
-            reasons = self._with_session(
-                lambda session: reasons_to_keep(session, gids, MEMBERS_TIMEOUT_SECONDS)
-            )
+        reasons = self._connector.if_reachable(
+            lambda session: reasons_to_keep(session, gids, MEMBERS_TIMEOUT_SECONDS)
+        )
+        if reasons is not None:
             cluster.left += [gid for gid in gids if not reasons[gid]]
 
     def _restart_empty(self, departed: Sequence[Process]) -> None:

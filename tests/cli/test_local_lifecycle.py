@@ -3,7 +3,7 @@
 import asyncio
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import click
 import pytest
@@ -11,6 +11,7 @@ import pytest
 from shardkv.admin import local_lifecycle
 from shardkv.admin.errors import Failed
 from shardkv.admin.local_lifecycle import Lifecycle, NeedsRepair
+from shardkv.cli.commands import up
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.local_cluster import Cluster, ClusterError, Process
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -30,7 +31,8 @@ class Machine:
         self.joined = {1, 2}
         self.session_error = None
         self.notes = []
-        self.lifecycle = Lifecycle(self.cluster, self._with_session, click.UsageError, self.notes.append)
+        self.lifecycle = Lifecycle(self.cluster, up._Connector(self.cluster), self.notes.append)
+        monkeypatch.setattr(up, "with_session", self._with_session)
         monkeypatch.setattr(Process, "running", property(lambda process: process.gid in self.running))
         monkeypatch.setattr(Cluster, "start", lambda _, process: self.running.add(process.gid))
         monkeypatch.setattr(Cluster, "stop", self._stop)
@@ -38,12 +40,8 @@ class Machine:
 
     def start(self, error=None):
         """Return the groups that were started. `error` is the result of the wait for the shards."""
-
-        def verify(started, admitted):
-            if error is not None:
-                raise error
-
-        started = self.lifecycle.start(lambda: False, lambda *_: None, verify)
+        self.lifecycle._wait_and_verify = Mock(side_effect=error)
+        started = self.lifecycle.start(lambda: False, Mock())
         return [process.gid for process in started]
 
     def lose_disk(self, gid):
@@ -54,7 +52,7 @@ class Machine:
         self.running -= stopped
         return len(stopped)
 
-    def _with_session(self, work):
+    def _with_session(self, controllers, work):
         assert 0 in self.running, "a query would wait for a controller that does not run"
         if self.session_error is not None:
             raise self.session_error
@@ -90,11 +88,8 @@ def test_a_group_that_has_exited_is_restarted_unless_it_has_left(machine, joined
 @pytest.mark.parametrize(("running", "counts"), [((), (3, 0)), ((0, 1), (1, 2)), ((0, 1, 2), (0, 3))])
 def test_a_start_reports_the_started_and_the_running_processes_before_it_waits(machine, running, counts):
     machine.running, events = set(running), []
-    machine.lifecycle.start(
-        interrupted=lambda: False,
-        on_started=lambda *reported: events.append(reported),
-        verify=lambda *_: events.append("wait"),
-    )
+    machine.lifecycle._wait_and_verify = lambda *_: events.append("wait")
+    machine.lifecycle.start(lambda: False, Mock(show_started=lambda *reported: events.append(reported)))
     assert events == [counts, "wait"]
 
 

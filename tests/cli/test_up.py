@@ -23,7 +23,8 @@ from click.testing import CliRunner, Result
 
 from bench.live import attempt, free_port_base
 from shardkv.admin.errors import Failed
-from shardkv.cli.commands.up import _wait_ready
+from shardkv.admin.local_lifecycle import Lifecycle
+from shardkv.cli.commands.up import _attach_to, _StartDisplay
 from shardkv.cli.main import main
 from shardkv.client import ShardClerk, Unavailable
 from shardkv.observe.collecting.overview import Overview, fetch_overview
@@ -383,7 +384,7 @@ def test_a_cluster_with_data_keeps_running_if_it_cannot_serve_everything(
 
     monkeypatch.setattr(Cluster, "start_all", lambda cluster: list(cluster.members))
     monkeypatch.setattr(Cluster, "stop", lambda _, processes: stopped.extend(processes))
-    monkeypatch.setattr("shardkv.cli.commands.up._wait_and_verify", no_put)
+    monkeypatch.setattr(Lifecycle, "_wait_and_verify", no_put)
     monkeypatch.setattr("shardkv.admin.local_lifecycle.lost_replicas", lambda cluster: [])
     monkeypatch.setattr("shardkv.admin.startup.lost_groups", lambda cluster: [])
     result = up(cluster.directory, "--detach")
@@ -410,13 +411,18 @@ def test_a_new_group_that_has_joined_keeps_running_if_the_start_fails(
 
     monkeypatch.setattr(Cluster, "start_all", lambda cluster: list(cluster.members))
     monkeypatch.setattr(Cluster, "stop", lambda _, processes: stopped.extend(processes))
-    monkeypatch.setattr("shardkv.cli.commands.up._wait_and_verify", never_serves)
+    monkeypatch.setattr(Lifecycle, "_wait_and_verify", never_serves)
     monkeypatch.setattr("shardkv.admin.local_lifecycle.lost_replicas", lambda cluster: [])
     monkeypatch.setattr("shardkv.admin.startup.lost_groups", lambda cluster: [])
     result = up(cluster.directory, "--detach")
     is_reported = "group 3 may have shards by now, and goes on" in result.stderr
     assert (result.exit_code, is_reported) == (1, not is_first)
     assert [process.gid for process in stopped] == ([0, 1, 2, 3] if is_first else [2])
+
+
+def wait_for(cluster: Cluster, admitted: set[int]) -> None:
+    """Wait as `up` does after it has started no process."""
+    _attach_to(cluster)._wait_and_verify(lambda: False, _StartDisplay(cluster, "table"), [], admitted)
 
 
 def test_a_new_group_counts_as_joined_if_the_reply_to_its_join_is_lost(
@@ -445,7 +451,7 @@ def test_a_new_group_counts_as_joined_if_the_reply_to_its_join_is_lost(
     )
     let_in = set[int]()
     with pytest.raises(ControllerUnavailable):
-        _wait_ready(cluster, [], lambda: False, let_in)
+        wait_for(cluster, let_in)
     assert let_in == {2}
 
 
@@ -470,11 +476,11 @@ def test_up_does_not_advise_a_recovery_that_was_already_done(
             (Path(process.data) / "identity.json").touch()
     cluster.save()
 
-    def serves_alone(cluster: Cluster, *_: object) -> None:
-        sync_members(cluster, {1: {1: cluster.addresses("group", 1)[0]}})
+    def serves_alone(lifecycle: Lifecycle, *_: object) -> None:
+        sync_members(lifecycle.cluster, {1: {1: cluster.addresses("group", 1)[0]}})
 
     monkeypatch.setattr(Cluster, "start_all", lambda cluster: [])
-    monkeypatch.setattr("shardkv.cli.commands.up._wait_and_verify", serves_alone)
+    monkeypatch.setattr(Lifecycle, "_wait_and_verify", serves_alone)
     result = up(cluster.directory, "--detach")
     assert result.exit_code == 0 and "recover" not in result.stderr, result.output
     assert result.stderr.count("shardkv admin member add 1") == 2, (
@@ -488,7 +494,7 @@ def test_up_does_not_wait_for_controllers_that_it_has_not_started(tmp_path: Path
         process.has_data = True
     # This fails at once, and not after a minute, because no controller has replied.
     with pytest.raises(Failed, match="not every shard serves"):
-        _wait_ready(cluster, [], lambda: False, set())
+        wait_for(cluster, set())
 
 
 @pytest.mark.parametrize("gid", [0, 1])
@@ -545,7 +551,7 @@ def test_up_does_not_wait_for_a_group_that_has_lost_the_disks_of_its_majority(
     monkeypatch.setattr("shardkv.admin.startup._check_quorums", lambda *_: None)
     monkeypatch.setattr("shardkv.admin.startup.READY_TIMEOUT_SECONDS", 5.0)
     with pytest.raises(Failed, match=r"it has no majority: .*shardkv recover") as raised:
-        _wait_ready(cluster, [], lambda: False, set())
+        wait_for(cluster, set())
     assert ("group 1" in str(raised.value)) == (gid == 1)
 
 

@@ -8,16 +8,16 @@ from __future__ import annotations
 import shlex
 import sys
 import time
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
 from shardkv.admin.errors import REJECTED, Failed, convert_errors
-from shardkv.admin.local_lifecycle import Lifecycle, NeedsRepair, update_members
+from shardkv.admin.local_lifecycle import QUERY_ERRORS, Lifecycle, NeedsRepair
 from shardkv.admin.local_plan import (
     MAX_PROCESSES,
     PlanOptions,
@@ -27,8 +27,8 @@ from shardkv.admin.local_plan import (
     prepare_plan,
 )
 from shardkv.admin.session import Session
-from shardkv.admin.spread import spread_shards
-from shardkv.admin.startup import READY_TIMEOUT_SECONDS, SMOKE_TEST_VALUE, run_smoke_test, wait_ready
+from shardkv.admin.spread import Show
+from shardkv.admin.startup import SMOKE_TEST_VALUE
 from shardkv.cli.common import NonEmptyPath, Number, handle_errors, output_option_with
 from shardkv.cli.map_changes import changes_json, print_changes
 from shardkv.cli.options import (
@@ -44,9 +44,8 @@ from shardkv.cli.options import (
 from shardkv.cli.output import defer_json, print_deferred_json, print_result, print_table, warn
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.cli.session import with_session
-from shardkv.client import ShardClerk, ShardKVError
+from shardkv.client import ShardClerk
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.process.local_cluster import (
     PROXIES,
     Cluster,
@@ -62,8 +61,9 @@ from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.util.text import plural
 
 QUIET_SECONDS = 10.0  # A start that takes longer than this shows what it waits for.
-SPLIT_SECONDS = 20.0  # Timeout of each step that splits a shard for a new group.
 MAX_REPLICAS = 31  # The largest group. Every write is sent to all of its replicas.
+
+T = TypeVar("T")
 
 
 class Port(click.IntRange):
@@ -177,11 +177,7 @@ def up(data: Path, detach: bool, output: str, **plan_options: Any) -> None:
         cluster = _prepare(data, plan_options)
         lifecycle = _attach_to(cluster)
         try:
-            started = lifecycle.start(
-                interrupted,
-                on_started=partial(_print_started, cluster, output),
-                verify=partial(_wait_and_verify, cluster, interrupted, output),
-            )
+            started = lifecycle.start(interrupted, _StartDisplay(cluster, output))
         except NeedsRepair as error:
             if detach:
                 raise
@@ -241,12 +237,25 @@ def _attach_to(cluster: Cluster) -> Lifecycle:
     use_tls(cluster.tls)
     if cluster.secret_file.exists():
         use_secret(cluster.secret_file)
-    return Lifecycle(
-        cluster,
-        with_session=lambda work: with_session(_controllers(cluster), work),
-        usage_error=click.ClickException,
-        notify=warn,
-    )
+    return Lifecycle(cluster, _Connector(cluster), warn)
+
+
+class _Connector:
+    """The `Connector` of `local_lifecycle.py`. It looks up the addresses each time, as the plan may change."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+
+    def with_session(self, work: Callable[[Session], Awaitable[T]]) -> T:
+        return with_session(_controllers(self._cluster), work)
+
+    def if_reachable(self, work: Callable[[Session], Awaitable[T]]) -> T | None:
+        with suppress(*QUERY_ERRORS, click.ClickException):
+            return self.with_session(work)
+        return None
+
+    def open_clerk(self) -> ShardClerk:
+        return ShardClerk(self._cluster.addresses("controller", 0), tls=find_tls(), login=find_login())
 
 
 def _check_started(cluster: Cluster, started: list[Process]) -> None:
@@ -258,46 +267,6 @@ def _check_started(cluster: Cluster, started: list[Process]) -> None:
         raise Failed("the cluster serves, but not all of its processes run: see `shardkv status`")
 
 
-def _print_started(cluster: Cluster, output: str, started: int, already_running: int) -> None:
-    if output != "json":
-        others = f", {already_running} ran already" if already_running else ""
-        click.echo(
-            f"{started} of {len(cluster.members)} processes started{others}, data in {cluster.directory}"
-        )
-
-
-def _wait_and_verify(
-    cluster: Cluster,
-    interrupted: Callable[[], bool],
-    output: str,
-    started: list[Process],
-    admitted: set[int],
-) -> None:
-    """Wait until every shard is served, run a smoke test, and print the cluster.
-
-    The groups that join are added to `admitted`. Raises ClusterError, Failed, ControllerUnavailable.
-    """
-    overview, changes = _wait_ready(cluster, started, interrupted, admitted, output)
-    update_members(cluster, overview, warn)
-    cluster.save()  # The manifest now records which directories have data.
-    wait_listening([process for process in started if process.role in PROXIES])  # Their URLs must work.
-    if output != "json":
-        _print_cluster(cluster, overview)
-    try:
-        with ShardClerk(cluster.addresses("controller", 0), tls=find_tls(), login=find_login()) as clerk:
-            took_ms = run_smoke_test(clerk)
-    except ShardKVError as error:
-        ended = describe_exits(cluster, [process for process in started if not process.running])
-        lines = [f"the first put and get failed: {error}", *problems(overview), *ended]
-        raise Failed("\n! ".join(lines)) from None
-    if output == "json":
-        defer_json(_cluster_json(cluster, overview, started, took_ms) | changes_json(changes))
-    else:
-        click.echo(f"first put and get: {SMOKE_TEST_VALUE.decode()!r} in {took_ms:.1f} ms")
-        if cluster.directory.resolve() != Path(DEFAULT_DATA).resolve():
-            click.echo(f"for commands and programs: export {_format_environment(cluster)}")
-
-
 def _format_environment(cluster: Cluster) -> str:
     """Return the environment variables with which commands find a cluster that is not in ./data."""
     variables = {"CONTROLLERS": _controllers(cluster)}
@@ -307,46 +276,63 @@ def _format_environment(cluster: Cluster) -> str:
     return " ".join(f"SHARDKV_{name}={shlex.quote(value)}" for name, value in variables.items())
 
 
-def _wait_ready(
-    cluster: Cluster,
-    started: list[Process],
-    interrupted: Callable[[], bool],
-    admitted: set[int],
-    output: str = "table",
-) -> tuple[Overview, list[Change]]:
-    """Run `wait_ready` with a progress display. Raises Failed.
-
-    Returns the overview, and the changes of the map that added groups to an existing cluster.
-    """
-
-    changes: list[Change] = []
-    progress = ProgressLine(output)
-    quiet_until = time.monotonic() + QUIET_SECONDS
-
-    def on_poll(overview: Overview) -> None:
-        if changes or time.monotonic() >= quiet_until:
-            show_waiting(progress, overview, is_starting=all(process.running for process in cluster.members))
-
-    async def on_join(session: Session, num: int) -> None:
-        with ProgressLine(output) as splitting:
-            last = await spread_shards(session, num, SPLIT_SECONDS, SPLIT_SECONDS, splitting.show, warn)
-        changes.extend(await session.changes_between(num - 1, last, READY_TIMEOUT_SECONDS))
-        if output != "json":
-            print_changes(changes)
-
-    with progress:
-        overview = with_session(
-            _controllers(cluster),
-            lambda session: wait_ready(session, cluster, started, interrupted, admitted, on_poll, on_join),
-        )
-    return overview, changes
-
-
 def _controllers(cluster: Cluster) -> str:
     return ",".join(cluster.addresses("controller", 0))
 
 
-# ---- The output of `up` once the cluster serves
+# ---- The output of `up`
+
+
+class _StartDisplay:
+    """Prints each step of a start as text, or its result as one JSON document."""
+
+    def __init__(self, cluster: Cluster, output: str) -> None:
+        self._cluster = cluster
+        self._output = output
+        self._changes: Sequence[Change] = ()
+
+    def show_started(self, started: int, already_running: int) -> None:
+        cluster = self._cluster
+        if self._output != "json":
+            others = f", {already_running} ran already" if already_running else ""
+            click.echo(
+                f"{started} of {len(cluster.members)} processes started{others}, data in {cluster.directory}"
+            )
+
+    @contextmanager
+    def waiting(self) -> Iterator[Callable[[Overview], None]]:
+        quiet_until = time.monotonic() + QUIET_SECONDS
+
+        def on_poll(overview: Overview) -> None:
+            if self._changes or time.monotonic() >= quiet_until:
+                is_starting = all(process.running for process in self._cluster.members)
+                show_waiting(progress, overview, is_starting=is_starting)
+
+        with ProgressLine(self._output) as progress:
+            yield on_poll
+
+    @contextmanager
+    def splitting(self) -> Iterator[Show]:
+        with ProgressLine(self._output) as progress:
+            yield progress.show
+
+    def show_changes(self, changes: Sequence[Change]) -> None:
+        self._changes = changes
+        if self._output != "json":
+            print_changes(changes)
+
+    def show_cluster(self, overview: Overview) -> None:
+        if self._output != "json":
+            _print_cluster(self._cluster, overview)
+
+    def show_success(self, overview: Overview, started: list[Process], smoke_test_ms: float) -> None:
+        cluster = self._cluster
+        if self._output == "json":
+            defer_json(_cluster_json(cluster, overview, started, smoke_test_ms) | changes_json(self._changes))
+            return
+        click.echo(f"first put and get: {SMOKE_TEST_VALUE.decode()!r} in {smoke_test_ms:.1f} ms")
+        if cluster.directory.resolve() != Path(DEFAULT_DATA).resolve():
+            click.echo(f"for commands and programs: export {_format_environment(cluster)}")
 
 
 def _print_cluster(cluster: Cluster, overview: Overview) -> None:
