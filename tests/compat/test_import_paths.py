@@ -13,9 +13,12 @@ import pytest
 import shardkv
 from shardkv._former_paths import MOVED, MOVED_NAMES
 from shardkv.frames import Limits
+from shardkv.gateway.errors import ErrorCode
 from shardkv.process.local_cluster import Cluster, ClusterError, Process
 from shardkv.process.watchdog import Watchdog
+from shardkv.server.migration.options import MigrationOptions
 from shardkv.testing import ThrowawayCluster
+from shardkv.wire.util import extras
 from tests.check.sources import MOUNTED, PACKAGES, ROOT, Source
 from tests.compat.releases import code_of, run_with
 
@@ -52,6 +55,15 @@ REMOVED = {
     "shardkv.observe.replica_problems": {"format_local_time"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
     "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
+}
+# The search for a release's names must find at least these.
+SAMPLE_IMPORTS = {
+    "0.10": {
+        "import shardkv.backup.restore_run",
+        "import shardkv.wire.auth",
+        "from shardkv.cli.commands.admin import status",
+    },
+    "0.11": {"import shardkv.web.verdict", "from shardkv.resp.run import run_proxy"},
 }
 WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py", "tests/nursery.py")
 
@@ -111,6 +123,15 @@ def test_a_former_path_may_be_used_before_the_present_one(first_use):
     assert run_python(code) == "shardkv.observe.exporting.log_output\n"
 
 
+def test_released_constants_and_fields_keep_their_names():
+    entry_point = importlib.import_module("shardkv.__main__")
+    for name in ("CLI_PACKAGES", "EXTRAS", "SERVER_PACKAGES"):
+        assert getattr(entry_point, name) is getattr(extras, name)
+    assert not hasattr(entry_point, "install_advice")
+    assert MigrationOptions(min_table_bytes_per_ttl=400, ttl_sample_keys=32) == MigrationOptions()
+    assert ErrorCode.LATE is ErrorCode("not-reachable")
+
+
 def test_a_name_that_never_existed_is_still_an_error():
     package = importlib.import_module("shardkv.backup")
     assert not hasattr(package, "nothing")
@@ -134,8 +155,9 @@ def test_the_client_imports_no_module_for_the_sake_of_a_former_path():
 
 
 @pytest.mark.processes
-def test_every_module_of_0_10_still_imports_with_its_functions_and_classes(tmp_path_factory):
-    code = code_of("0.10", tmp_path_factory)
+@pytest.mark.parametrize(("release", "samples"), SAMPLE_IMPORTS.items(), ids=SAMPLE_IMPORTS)
+def test_every_released_module_still_imports_with_its_functions_and_classes(tmp_path_factory, release, samples):
+    code = code_of(release, tmp_path_factory)
     statements = []
     for file in sorted(code.rglob("*.py")):
         path = file.relative_to(code).with_suffix("").as_posix()
@@ -146,8 +168,7 @@ def test_every_module_of_0_10_still_imports_with_its_functions_and_classes(tmp_p
         statements += [
             f"from {module} import {name}" for name in defined if name not in REMOVED.get(module, ())
         ]
-    assert {"import shardkv.backup.restore_run", "import shardkv.wire.auth"} < set(statements)
-    assert "from shardkv.cli.commands.admin import status" in statements
+    assert samples < set(statements)
     # The program is too long for a command line.
     program = tmp_path_factory.mktemp("imports") / "program.py"
     program.write_text("\n".join(statements))
