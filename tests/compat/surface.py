@@ -10,6 +10,7 @@ File formats are not in the list: `test_stored.py` has the data that must open.
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import inspect
 import json
@@ -24,6 +25,7 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import EnumType
+from importlib.resources import files
 from pathlib import Path
 from typing import get_overloads
 
@@ -31,6 +33,7 @@ import click
 from google.protobuf.descriptor import FieldDescriptor
 
 from shardkv import AsyncShardClerk, ShardClerk
+from shardkv.http.proxy import HttpProxy
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from tests.check.sources import PACKAGES, ROOT
@@ -98,6 +101,8 @@ def static() -> set[str]:
         facts += (f"environment {each}" for each in re.findall(r"\bSHARDKV(?:_[A-Z]+)+\b", path.read_text()))
         if name.endswith("_pb2"):
             facts += _protobuf(name if name.startswith("shardkv.") else f"shardkv.{name}")
+    facts += _proxy_routes()
+    facts += _proxy_parameters()
     facts += _url_options({fact for fact in facts if fact.startswith("environment ")})
     return {_tidy(fact) for fact in facts}
 
@@ -193,6 +198,30 @@ def _redis_commands(port: int) -> Iterator[str]:
             reply = proxy.recv(4096)
         if reply[:1] not in (b"", b"-") or re.search(rb"wrong number|without MULTI", reply):
             yield f"redis {word}"
+
+
+def _proxy_routes() -> Iterator[str]:
+    """The methods and paths that the HTTP proxy serves, including those of the Connect protocol."""
+
+    async def create() -> HttpProxy:  # It needs an event loop, but is never opened.
+        return HttpProxy(["127.0.0.1:1"], timeout=1)
+
+    for path, route in asyncio.run(create()).routes.items():
+        yield from (f"proxy {method} {path}" for method in route.methods)
+
+
+def _proxy_parameters() -> Iterator[str]:
+    """The parameters and headers that the HTTP proxy's OpenAPI document declares."""
+    document = json.loads(files("shardkv.http").joinpath("openapi.json").read_bytes())
+    components = document["components"]["parameters"]
+    by_reference = {f"#/components/parameters/{name}": each for name, each in components.items()}
+    for path, operations in document["paths"].items():
+        common = operations.pop("parameters", [])
+        for method, operation in operations.items():
+            for declared in common + operation.get("parameters", []):
+                parameter = by_reference.get(declared.get("$ref"), declared)
+                fact = f"proxy {method.upper()} {path} takes {parameter['name']} in {parameter['in']}"
+                yield f"{fact} is required" if parameter.get("required") else fact
 
 
 def _signature(name: str, function: object) -> Iterator[str]:
