@@ -80,6 +80,7 @@ MOVED = {
     "client.coordination.locks": "client.locks",
     "client.coordination.mirror": "client.mirror",
     "client.coordination.watch_iterators": "client.watching",
+    "client.transport.shard_search": "shardctrler.shard_search",
     "observe.availability": "observe.diagnosing.availability",
     "observe.backup_problems": "observe.symptoms.backup_problems",
     "observe.backup_times": "observe.collecting.backup_times",
