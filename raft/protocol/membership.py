@@ -252,6 +252,14 @@ class MembershipHistory:
                 return False
         return False
 
+    def is_sole_possible_leader(self, node: NodeId) -> bool:
+        """Whether `node` is the only voter, and no voter that was just removed may still lead.
+
+        A leader that removes itself leads until the end of the joint membership is committed (thesis §4.2.2).
+        """
+        is_or_follows_joint = any(membership.is_joint for _, membership in self._history[-2:])
+        return self.current.voters == {node} and not is_or_follows_joint
+
     def extend(self, entries: Iterable[Entry]) -> bool:
         """Record entries that were appended to the log. Returns whether they changed the membership."""
         before = self.index

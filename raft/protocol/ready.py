@@ -56,6 +56,8 @@ class Options:
     max_awaited_sync_ticks: int = 100
     # Consecutive terms without a leader double the election timeout at most this often.
     max_timeout_doublings: int = 3
+    # The `lease_seconds` that an earlier run of this replica may have had (`Raft.keep_earlier_promise`).
+    earlier_lease_seconds: float = 0.0
 
 
 @immutable
