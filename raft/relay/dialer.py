@@ -1,4 +1,4 @@
-"""The dialer with which a replica calls other groups. It finds and uses routes around broken links.
+"""The dialer with which a replica or a node calls a group. It finds and uses routes around broken links.
 
 A call takes a route only while there is no stream to its callee, and only after a probe has come back on that
 route. So a healthy cluster sends no probes, and a call to a process that is down fails as it does without this
@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from itertools import product
+from typing import Any
 
 from shardkv.raft.relay.request import PROBE, RelayedCall, Route
 from shardkv.raft.replica import Replica, all_addresses
@@ -40,16 +41,19 @@ class _Search:
 
 
 class RelayingDialer:
-    """Wraps a replica's dialer. Implements `Dialer`, and what callers may use besides, such as `rtt`."""
+    """Wraps a process's dialer. Implements `Dialer`, and what callers may use besides, such as `rtt`."""
 
     def __init__(
         self,
-        replica: Replica,
+        replica: Replica | None,
         dialer: Dialer,
         methods: Collection[str],
         replicas_with: Callable[[str], Sequence[str]] = lambda address: (),
     ) -> None:
-        """Only `methods` take routes. `replicas_with` returns the known replicas of an address's group."""
+        """Only `methods` take routes. `replicas_with` returns the known replicas of an address's group.
+
+        A node's supervisor has no `replica`.
+        """
         self._replica, self._dialer, self._methods, self._replicas_with = (
             replica,
             dialer,
@@ -59,6 +63,7 @@ class RelayingDialer:
         self._routes: dict[str, Route] = {}
         self._redirected_by: dict[str, str] = {}  # The replica that has last named each address as its leader.
         self._searches: dict[str, _Search] = {}
+        self._own_tasks: set[asyncio.Task[None]] = set()  # The searches of a process without a replica.
         self._rtt = rtt_lookup_of(dialer)
         self.resolver = lookups.resolver_of(dialer)
         self.adopt_founding = adopt_founding_of(dialer)
@@ -68,7 +73,7 @@ class RelayingDialer:
         if method not in self._methods or isinstance(address, Candidate):
             return await self._dialer.call(address, method, payload, timeout)
         call = RelayedCall(address, method, payload, timeout)
-        if attempts.is_connected(self._dialer, address) or address in all_addresses(self._replica):
+        if attempts.is_connected(self._dialer, address) or address in self._own_group():
             self._routes.pop(address, None)
             reply = await self._dialer.call(*call)
         elif address in self._routes:
@@ -95,7 +100,7 @@ class RelayingDialer:
         deadline = loop.time() + call.timeout
         if address not in self._searches:
             self._searches[address] = _Search()
-            self._replica.node.spawn(self._search(address, self._searches[address]))
+            self._spawn(self._search(address, self._searches[address]))
         search = self._searches[address]
         direct = loop.create_task(self._call_directly(call, search))
         found = loop.create_task(search.has_found.wait())
@@ -151,12 +156,30 @@ class RelayingDialer:
             await cancel_and_wait(*probes)
 
     def _possible_routes(self, address: str) -> list[Route]:
-        own_address = self._replica.core.membership.addresses.get(self._replica.id)
-        relays = [each for each in all_addresses(self._replica) if each != own_address]
+        relays = self._relays()
         known = dict.fromkeys([self._redirected_by.get(address, ""), *self._replicas_with(address)])
         forwarders = [each for each in known if each not in ("", address) and not isinstance(each, Candidate)]
         routes = [Route(relay, forwarder) for forwarder, relay in product(["", *forwarders], ["", *relays])]
         return [route for route in routes if route.first_hop]
+
+    # ---- The caller's own replica, if it has one
+
+    def _own_group(self) -> Sequence[str]:
+        return () if self._replica is None else all_addresses(self._replica)
+
+    def _relays(self) -> list[str]:
+        if self._replica is None:
+            return []
+        own_address = self._replica.core.membership.addresses.get(self._replica.id)
+        return [each for each in self._own_group() if each != own_address]
+
+    def _spawn(self, search: Coroutine[Any, Any, None]) -> None:
+        if self._replica is not None:
+            self._replica.node.spawn(search)
+            return
+        task = asyncio.create_task(search)
+        self._own_tasks.add(task)
+        task.add_done_callback(self._own_tasks.discard)
 
     # ---- The state of the stream that a call to an address would use
 
@@ -185,4 +208,5 @@ class RelayingDialer:
         lookups.confirm_group(self._dialer, [address], group)
 
     async def close(self) -> None:
-        """The wrapped dialer belongs to the process, and the searches end with the replica."""
+        """The wrapped dialer belongs to the process, and a replica ends its searches itself."""
+        await cancel_and_wait(*self._own_tasks)

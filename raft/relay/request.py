@@ -22,7 +22,8 @@ GROUP_CALLS = frozenset([*_TO_GROUPS, *_TO_CONTROLLERS])  # A group makes these,
 CONTROLLER_CALLS = frozenset(
     ["kv.status", "kv.holdings", "kv.transfer", "raft.report", "raft.members", "node.users"]
 )
-RELAYED_CALLS = GROUP_CALLS | CONTROLLER_CALLS | {PROBE}
+SUPERVISOR_CALLS = frozenset(["ctl.heartbeat"])
+RELAYED_CALLS = GROUP_CALLS | CONTROLLER_CALLS | SUPERVISOR_CALLS | {PROBE}
 
 _HEADER = struct.Struct("<IHB")  # The timeout in milliseconds, and the lengths of the address and the method.
 

@@ -34,6 +34,8 @@ from shardkv.process.file_names import FOUNDING, NODE_FILE
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.errors import StorageError
 from shardkv.raft.interfaces import Directory
+from shardkv.raft.relay.dialer import RelayingDialer
+from shardkv.raft.relay.request import SUPERVISOR_CALLS
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import (
@@ -124,8 +126,9 @@ class NodeAgent:
         self.controllers = ControllerAddresses(join)  # Other controller clients of this process may share it.
         if stored.controllers:
             self.controllers.update(stored.controllers, have_moved=True)
-        self._dialer = dialer
-        self._client = ControllerClient(self.controllers, dialer, rng)
+        # If the link to the controllers' leader is broken, another controller forwards the heartbeats.
+        self._dialer = RelayingDialer(None, dialer, SUPERVISOR_CALLS, self._controllers_with)
+        self._client = ControllerClient(self.controllers, self._dialer, rng)
         self.problem = ""  # Why the last heartbeat or its orders have failed.
         self.is_exposed = False  # Whether other machines can reach the node's ports, for `init`.
         self._written = stored  # The contents of the file, which may lag behind `_stored`.
@@ -215,6 +218,11 @@ class NodeAgent:
     def retired_nodes(self) -> Sequence[str]:
         """The addresses of the nodes that were decommissioned while this one belonged to the cluster."""
         return self._stored.retired_nodes
+
+    def _controllers_with(self, address: str) -> Sequence[str]:
+        """All controllers, if one of them is at `address`. Heartbeats are also sent to the ports of nodes."""
+        voters = self.controllers.voters
+        return voters if address in voters else ()
 
     async def _list_nodes(self) -> pb.NodeList:
         return await list_nodes(self._client, self._options.call_seconds)
@@ -327,6 +335,7 @@ class NodeAgent:
             await self._stop(list(self._processes))
             await cancel_and_wait(*tasks)
             await self.notices.close()
+            await self._dialer.close()
 
     async def _wait_for_notices(self) -> None:
         """Wait until all other nodes have replied or failed, but not for long. A later notice counts too."""

@@ -13,6 +13,7 @@ from math import inf
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import EntryKind
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.relay.request import FORWARD, RelayedCall
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.wire.calls import Code
@@ -236,6 +237,11 @@ class NodeRules:
     # ---- Actions of nodes
 
     def on_arrival(self, what, source, target, payload):
+        if what == FORWARD:
+            what = RelayedCall.unpack(payload).method
+        elif what == f"answer to {FORWARD}" and payload[0] == Code.OK and len(payload) > 2:
+            # A node forwards only heartbeats and probes, and a successful reply to a probe has no body.
+            what, payload = "answer to ctl.heartbeat", payload[1:]
         if what == "ctl.heartbeat" and (node := self._world.node_by_address.get(source)):
             if node.spare_bytes:
                 self._had_space_at[source] = world_time()
