@@ -74,8 +74,8 @@ class CorruptLog(StorageError):
     """The log is corrupt before its end, so the replica cannot start."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
-        # `shardctrler/nodes/corrupt_logs.py` parses this sentence.
-        self.finding = f"{file}: corrupt at byte {offset}: {reason}"
+        self.detail = f"corrupt at byte {offset}: {reason}"
+        self.finding = f"{file}: {self.detail}"  # Controllers before 0.12 parse this sentence.
         super().__init__(
             f"{self.finding}. The replica may have lost votes or entries. Move its data directory away, start "
             "the replica on an empty directory with its usual command, and add it again with "

@@ -241,16 +241,26 @@ class Heartbeat(_message.Message):
     def __init__(self, founding: _Optional[int] = ..., generation: _Optional[int] = ..., node: _Optional[_Union[Node, _Mapping]] = ..., settings: _Optional[_Union[Settings, _Mapping]] = ..., replicas: _Optional[_Iterable[_Union[LocalReplica, _Mapping]]] = ..., spare_bytes: _Optional[int] = ..., failure: _Optional[str] = ..., nodes_checksum: _Optional[int] = ..., tls_problems: _Optional[_Iterable[str]] = ..., timers: _Optional[_Union[Timers, _Mapping]] = ..., old_machines: _Optional[_Iterable[_Union[OldMachine, _Mapping]]] = ...) -> None: ...
 
 class LocalReplica(_message.Message):
-    __slots__ = ("assignment", "is_missing", "failure", "bytes")
+    __slots__ = ("assignment", "is_missing", "failure", "bytes", "corrupt_log")
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     IS_MISSING_FIELD_NUMBER: _ClassVar[int]
     FAILURE_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
+    CORRUPT_LOG_FIELD_NUMBER: _ClassVar[int]
     assignment: Assignment
     is_missing: bool
     failure: str
     bytes: int
-    def __init__(self, assignment: _Optional[_Union[Assignment, _Mapping]] = ..., is_missing: bool = ..., failure: _Optional[str] = ..., bytes: _Optional[int] = ...) -> None: ...
+    corrupt_log: LogCorruption
+    def __init__(self, assignment: _Optional[_Union[Assignment, _Mapping]] = ..., is_missing: bool = ..., failure: _Optional[str] = ..., bytes: _Optional[int] = ..., corrupt_log: _Optional[_Union[LogCorruption, _Mapping]] = ...) -> None: ...
+
+class LogCorruption(_message.Message):
+    __slots__ = ("file", "reason")
+    FILE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    file: str
+    reason: str
+    def __init__(self, file: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Orders(_message.Message):
     __slots__ = ("founding", "generation", "cluster", "controllers", "settings", "replicas", "state", "nodes", "timers")
@@ -553,7 +563,7 @@ class LineFields(_message.Message):
     def __init__(self, kind: _Optional[_Union[LineFields.Kind, str]] = ..., gids: _Optional[_Iterable[int]] = ..., short_text: _Optional[str] = ...) -> None: ...
 
 class NodeStatus(_message.Message):
-    __slots__ = ("node", "is_reachable", "silent_ms", "replicas", "used_slots", "leaders", "spare_bytes", "problems", "problem_kinds")
+    __slots__ = ("node", "is_reachable", "silent_ms", "replicas", "used_slots", "leaders", "spare_bytes", "problems", "problem_kinds", "corrupt_logs")
     class ProblemKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         OTHER: _ClassVar[NodeStatus.ProblemKind]
@@ -562,6 +572,13 @@ class NodeStatus(_message.Message):
     OTHER: NodeStatus.ProblemKind
     NO_REPLY_TO_CALLS: NodeStatus.ProblemKind
     NEW_DISK: NodeStatus.ProblemKind
+    class CorruptLogsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: LogCorruption
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[LogCorruption, _Mapping]] = ...) -> None: ...
     NODE_FIELD_NUMBER: _ClassVar[int]
     IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     SILENT_MS_FIELD_NUMBER: _ClassVar[int]
@@ -571,6 +588,7 @@ class NodeStatus(_message.Message):
     SPARE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_KINDS_FIELD_NUMBER: _ClassVar[int]
+    CORRUPT_LOGS_FIELD_NUMBER: _ClassVar[int]
     node: Node
     is_reachable: bool
     silent_ms: int
@@ -580,4 +598,5 @@ class NodeStatus(_message.Message):
     spare_bytes: int
     problems: _containers.RepeatedScalarFieldContainer[str]
     problem_kinds: _containers.RepeatedScalarFieldContainer[NodeStatus.ProblemKind]
-    def __init__(self, node: _Optional[_Union[Node, _Mapping]] = ..., is_reachable: bool = ..., silent_ms: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., used_slots: _Optional[int] = ..., leaders: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., problem_kinds: _Optional[_Iterable[_Union[NodeStatus.ProblemKind, str]]] = ...) -> None: ...
+    corrupt_logs: _containers.MessageMap[int, LogCorruption]
+    def __init__(self, node: _Optional[_Union[Node, _Mapping]] = ..., is_reachable: bool = ..., silent_ms: _Optional[int] = ..., replicas: _Optional[_Iterable[_Union[Assignment, _Mapping]]] = ..., used_slots: _Optional[int] = ..., leaders: _Optional[int] = ..., spare_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., problem_kinds: _Optional[_Iterable[_Union[NodeStatus.ProblemKind, str]]] = ..., corrupt_logs: _Optional[_Mapping[int, LogCorruption]] = ...) -> None: ...

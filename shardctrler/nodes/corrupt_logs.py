@@ -1,14 +1,17 @@
 """Recognises a replica whose Raft log is corrupt, and finds such replicas in the planner's history. Pure.
 
-Such a replica exits at its start with the text of `raft/errors.py::CorruptLog`. Nodes of all releases pass that
-text on as the replica's failure, and the history has only text too. So this module owns both phrases,
-and `tests/compat/test_phrases.py` pins them.
+Such a replica gives its node a `LogCorruption` as it exits (`shardkv/process/exit_report.py`). Heartbeats and
+the list of nodes pass that on, so no message needs a certain wording. Releases before 0.12 send only their
+messages, which the `_legacy` functions read.
+
+An event of the history is replicated state, in which a new field would make older controllers diverge. So the
+event's reason is a *record* in the fixed format that all releases store. Only this module writes and reads it.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from shardkv.shardctrler import nodes_pb2 as pb
@@ -16,11 +19,11 @@ from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.shard_map import Gid
 
 HAS_CORRUPT_LOG = "has a corrupt log"
-# The first sentence of the error. A node may have truncated it.
-FAILURE = re.compile(r"wal-\S+\.log: corrupt at byte \d+: .*?(?=\. |$)")
-FINDING = re.compile(
-    rf"replica (?P<replica>\d+) of (?:group (?P<gid>\d+)|the controller group) at (?P<address>\S+) "
-    rf"{HAS_CORRUPT_LOG}: (?P<file>\S+): (?P<reason>.*)"
+# The first sentence of an older replica's error. A node may have truncated it.
+_LEGACY_FAILURE = re.compile(r"(?P<file>wal-\S+\.log): (?P<reason>corrupt at byte \d+: .*?)(?=\. |$)")
+_RECORD = re.compile(
+    r"replica (?P<replica>\d+) of (?:group (?P<gid>\d+)|the controller group) at (?P<address>\S+) "
+    r"has a corrupt log: (?P<file>\S+): (?P<reason>.*)"
 )
 
 
@@ -36,20 +39,55 @@ class CorruptLogFinding:
     is_replaced: bool
 
 
+def corruption_of(local: pb.LocalReplica | None) -> pb.LogCorruption | None:
+    """What a node reports about a replica's log, or None if the log is not to blame."""
+    if local is None:
+        return None
+    return local.corrupt_log if local.HasField("corrupt_log") else _legacy_corruption(local.failure)
+
+
 def describe_corrupt_log(local: pb.LocalReplica | None) -> str:
     """A phrase that follows the replica's name and address, or an empty string if the log is not to blame."""
-    found = FAILURE.search(local.failure) if local is not None else None
-    return f"{HAS_CORRUPT_LOG}: {found[0]}" if found else ""
+    corruption = corruption_of(local)
+    return "" if corruption is None else f"{HAS_CORRUPT_LOG}: {corruption.file}: {corruption.reason}"
 
 
 def find_corrupt_logs(listed: pb.NodeList, history: Iterable[pb.NodeEvent]) -> list[CorruptLogFinding]:
     """The corrupt logs that the planner's history names, followed by those that only the nodes report yet."""
     running = {each.replica for node in listed.nodes for each in node.replicas if each.state in RUNNING}
-    texts = [(event.at_ms, event.reason) for event in history]
-    texts += [(0, problem) for node in listed.nodes for problem in node.problems]
+    findings = _read_records(history, running)
+    for node in listed.nodes:
+        reported = _reported_findings(node) or _legacy_findings(node, running)
+        for number, finding in reported.items():
+            findings.setdefault(number, finding)
+    return list(findings.values())
+
+
+def _reported_findings(node: pb.NodeStatus) -> dict[int, CorruptLogFinding]:
+    return {
+        each.replica: CorruptLogFinding(
+            each.gid, each.address, corruption.file, corruption.reason, planned_ms=0, is_replaced=False
+        )
+        for each in node.replicas
+        if (corruption := node.corrupt_logs.get(each.replica)) is not None
+    }
+
+
+# ---- The records in the history
+
+
+def history_record(gid: Gid, member: pb.MemberReport, corruption: pb.LogCorruption) -> str:
+    """The stored reason for the replacement of a voter. This is a format, and must not be reworded."""
+    group = f"group {gid}" if gid else "the controller group"
+    replica = f"replica {member.replica} of {group} at {member.address}"
+    return f"{replica} has a corrupt log: {corruption.file}: {corruption.reason}"
+
+
+def _read_records(events: Iterable[pb.NodeEvent], running: Collection[int]) -> dict[int, CorruptLogFinding]:
+    """The first record of each replica, by its number."""
     findings: dict[int, CorruptLogFinding] = {}
-    for at_ms, text in texts:
-        found = FINDING.fullmatch(text)
+    for event in events:
+        found = _RECORD.fullmatch(event.reason)
         if found is None:
             continue
         number = int(found["replica"])
@@ -58,8 +96,21 @@ def find_corrupt_logs(listed: pb.NodeList, history: Iterable[pb.NodeEvent]) -> l
             address=found["address"],
             file=found["file"],
             reason=found["reason"],
-            planned_ms=at_ms,
+            planned_ms=event.at_ms,
             is_replaced=number not in running,
         )
         findings.setdefault(number, finding)
-    return list(findings.values())
+    return findings
+
+
+# ---- Releases before 0.12
+
+
+def _legacy_corruption(failure: str) -> pb.LogCorruption | None:
+    found = _LEGACY_FAILURE.search(failure)
+    return pb.LogCorruption(file=found["file"], reason=found["reason"]) if found else None
+
+
+def _legacy_findings(node: pb.NodeStatus, running: Collection[int]) -> dict[int, CorruptLogFinding]:
+    """Older controllers word a node's problem like a record."""
+    return _read_records([pb.NodeEvent(reason=text) for text in node.problems], running)

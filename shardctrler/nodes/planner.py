@@ -52,6 +52,7 @@ from dataclasses import dataclass, field
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.bookkeeping import Edits, reconcile, register, retire
+from shardkv.shardctrler.nodes.corrupt_logs import history_record
 from shardkv.shardctrler.nodes.domains import Domain
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP, Observations
@@ -64,6 +65,7 @@ from shardkv.shardctrler.nodes.verdicts import (
     death,
     has_failed_to_start,
     hindrance,
+    log_corruption,
     max_down_seconds,
     symptom,
 )
@@ -544,6 +546,9 @@ class _Round:
         replica.abandoned = group.report.abandoned
         group.voters[replica.replica] = target
         what = "is added" if number == NO_REPLICA else f"replaces replica {number}"
+        corruption = log_corruption(self._survey, group, number)
+        if corruption is not None:
+            reason = history_record(group.gid, group.members[number], corruption)
         self._edits.record(f"{describe_replica(replica)} {what}", reason)
         self._report_addition(replica)
         return True

@@ -18,7 +18,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
-from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log
+from shardkv.shardctrler.nodes.corrupt_logs import corruption_of, describe_corrupt_log
 from shardkv.shardctrler.nodes.executor import Executor
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.monitor import Observations
@@ -186,6 +186,7 @@ class NodeService:
                 spare_bytes=site.heartbeat.spare_bytes if site.heartbeat else 0,
                 problems=problems,
                 problem_kinds=[each.kind for each in problems],
+                corrupt_logs=_corrupt_logs_among(survey, replicas),
             )
         return reply
 
@@ -394,6 +395,13 @@ def _obstacle_of(survey: Survey, site: Site) -> NodeProblem | None:
         return survey.closed_ports.get(site.node.id)
     kind = pb.NodeStatus.NEW_DISK if site.obstacle == NEW_DISK else pb.NodeStatus.OTHER
     return NodeProblem(site.obstacle, kind)
+
+
+def _corrupt_logs_among(survey: Survey, replicas: Collection[pb.Assignment]) -> dict[int, pb.LogCorruption]:
+    """The corrupt logs of those replicas that should run, by number."""
+    due = [each.replica for each in replicas if each.state in RUNNING and not survey.is_missing(each)]
+    reported = {number: corruption_of(survey.local.get(number)) for number in due}
+    return {number: corruption for number, corruption in reported.items() if corruption is not None}
 
 
 def _reported_problems(survey: Survey, site: Site) -> list[str]:

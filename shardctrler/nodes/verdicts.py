@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log
+from shardkv.shardctrler.nodes.corrupt_logs import corruption_of, describe_corrupt_log
 from shardkv.shardctrler.nodes.monitor import WHOLE_GROUP
 from shardkv.shardctrler.nodes.options import REPLICAS
 from shardkv.shardctrler.nodes.placement import Site, conflict
@@ -68,18 +68,18 @@ def _blocks_writes(survey: Survey, group: PlacedGroup, number: int) -> bool:
     return is_read_only and number in lacking and group.members[number].is_reached
 
 
-def _corrupt_log(survey: Survey, group: PlacedGroup, number: int) -> str:
-    """What is wrong with the log of a voter that cannot start because of it, or an empty string."""
+def log_corruption(survey: Survey, group: PlacedGroup, number: int) -> pb.LogCorruption | None:
+    """What is wrong with the log of a voter that cannot start because of it."""
     member = group.members.get(number)
     # A node reports a failure until the process has run for a while, as it may after its disk has returned.
     if member is None or not member.is_voter or member.is_reached:
-        return ""
-    return describe_corrupt_log(survey.local.get(number))
+        return None
+    return corruption_of(survey.local.get(number))
 
 
 def max_down_seconds(survey: Survey, group: PlacedGroup, number: int) -> float:
     """For how long a replica may be down before it counts as dead."""
-    if _blocks_writes(survey, group, number) or _corrupt_log(survey, group, number):
+    if _blocks_writes(survey, group, number) or log_corruption(survey, group, number) is not None:
         return min(survey.options.unreachable_seconds, survey.replace_after)
     return survey.replace_after
 
@@ -94,10 +94,9 @@ def death(survey: Survey, group: PlacedGroup, number: int) -> str:
         return "has lost its directory"
     if down < max_down_seconds(survey, group, number):
         return ""
-    corrupt_log = _corrupt_log(survey, group, number)
-    if corrupt_log:
-        return f"at {group.members[number].address} {corrupt_log}"  # `find_corrupt_logs` reads this.
     local = survey.local.get(number)
+    if log_corruption(survey, group, number) is not None:
+        return f"at {group.members[number].address} {describe_corrupt_log(local)}"
     if local is not None and local.failure:
         return f"keeps failing: {local.failure}"
     if _blocks_writes(survey, group, number):

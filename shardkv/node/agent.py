@@ -30,6 +30,7 @@ from shardkv.node.abandonment import QUESTION, Channel, NoticeReceiver, ReplicaF
 from shardkv.node.witness import Witness
 from shardkv.observe.collecting.node_reports import report_of
 from shardkv.process.directory.identity import CannotStart, Identity, claim_directory
+from shardkv.process.exit_report import ExitReason
 from shardkv.process.file_names import FOUNDING, NODE_FILE
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.errors import StorageError
@@ -88,7 +89,7 @@ class Machine(ReplicaFiles, Protocol):
 
     async def run(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> str | None:
         """Run the replica's process until it exits, and return the reason. When this is cancelled, it stops the
-        process gracefully, and waits for it.
+        process gracefully, and waits for it. The reason is an `ExitReason` if the process could be started.
 
         It also stops the process for a pause (`process/directory/pauses.py`), and returns None once that has
         ended.
@@ -378,10 +379,12 @@ class NodeAgent:
             old_machines=self.witness.old_machines(),
         )
         for replica in stored.replicas:
+            failure = self._failures.get(replica.replica, "")
             heartbeat.replicas.add(
                 assignment=replica,
                 is_missing=not self._is_intact(replica),
-                failure=self._failures.get(replica.replica, ""),
+                failure=failure[:MAX_FAILURE_LENGTH],
+                corrupt_log=failure.corrupt_log if isinstance(failure, ExitReason) else None,
                 bytes=machine.used_bytes(replica),
             )
         return heartbeat
@@ -592,7 +595,7 @@ class NodeAgent:
             log.warning("%s has exited: %s", describe_replica(replica), reason)
             exits += 1
             if exits >= options.failing_exits:
-                self._failures[replica.replica] = reason[:MAX_FAILURE_LENGTH] or "it exits"
+                self._failures[replica.replica] = reason or "it exits"
             await asyncio.sleep(delay_after(exits - 1, options.restart_seconds))
 
 

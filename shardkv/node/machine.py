@@ -29,6 +29,7 @@ from shardkv.process.child import (
 )
 from shardkv.process.directory.identity import Identity
 from shardkv.process.directory.pauses import DirectoryLock, is_pause_requested
+from shardkv.process.exit_report import EXIT_REPORT_VARIABLE, ExitReason, ExitReportPipe
 from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.file_permissions import DIRECTORY_MODE, FILE_MODE
@@ -149,7 +150,8 @@ class RealMachine:
     async def run(self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]) -> str | None:
         path = self._path(replica)
         if not is_pause_requested(path):
-            reason = await self._run_process(replica, cluster, controllers)
+            with ExitStack() as stack:
+                reason = await self._run_process(replica, cluster, controllers, stack)
             # A process that was still starting may have exited because the requester had locked its files.
             if reason is not None and not is_pause_requested(path):
                 return reason
@@ -166,9 +168,12 @@ class RealMachine:
         await asyncio.Event().wait()
 
     async def _run_process(
-        self, replica: pb.Assignment, cluster: str, controllers: Sequence[str]
+        self, replica: pb.Assignment, cluster: str, controllers: Sequence[str], stack: ExitStack
     ) -> str | None:
-        """Returns why the process has exited, or None if it was stopped for a pause."""
+        """Returns why the process has exited, or None if it was stopped for a pause.
+
+        `stack` gets what must be closed afterwards.
+        """
         path, loop = self._path(replica), asyncio.get_running_loop()
         command = self.command(replica, cluster, controllers)
         variables = self._variables | {FOUNDING_VARIABLE: str(self.founding())}
@@ -179,6 +184,9 @@ class RealMachine:
             if replica.gid:
                 inherited.append(handoff.enter_context(self.grpc_port.add_replica()))
                 variables[HANDOFF_VARIABLE] = str(inherited[0])
+            report = stack.enter_context(closing(ExitReportPipe()))
+            inherited.append(report.write_end)
+            variables[EXIT_REPORT_VARIABLE] = str(report.write_end)
             child = spawn(command, path, path, variables, self._die_with_parent, inherited)
         except OSError as error:
             handoff.close()
@@ -200,7 +208,7 @@ class RealMachine:
                     with suppress(asyncio.CancelledError):  # The first cancellation is still on its way.
                         await asyncio.wait([exited])
                 timer.cancel()
-        return exit_reason(child.returncode, path, "fewer --slots need less")
+        return ExitReason(exit_reason(child.returncode, path, "fewer --slots need less"), report.read())
 
 
 @lru_cache(maxsize=4096)

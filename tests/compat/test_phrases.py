@@ -8,7 +8,12 @@ import pytest
 
 from shardkv.raft.errors import CorruptLog
 from shardkv.shardctrler import nodes_pb2
-from shardkv.shardctrler.nodes.corrupt_logs import describe_corrupt_log, find_corrupt_logs
+from shardkv.shardctrler.nodes.corrupt_logs import (
+    corruption_of,
+    describe_corrupt_log,
+    find_corrupt_logs,
+    history_record,
+)
 from shardkv.shardctrler.shard_map import quote_key
 from shardkv.shardctrler.visibility import QUOTED_KEY
 from shardkv.wire import calls, upgrades
@@ -78,7 +83,7 @@ def test_keys_in_balancer_messages_are_quoted_so_that_they_can_be_hidden() -> No
 
 
 def test_a_corrupt_log_is_recognised_in_the_released_wording() -> None:
-    """A node reports only the last line of a replica's log, and the planner's history stores only text."""
+    """Nodes and controllers before 0.12 send only text, and the planner's history stores only text."""
     finding = "wal-1.log: corrupt at byte 7: a bad batch"
     assert CorruptLog("wal-1.log", 7, "a bad batch").finding == finding
 
@@ -88,6 +93,9 @@ def test_a_corrupt_log_is_recognised_in_the_released_wording() -> None:
     stored = nodes_pb2.NodeEvent(reason=f"replica 13 of group 1 at a:1 has a corrupt log: {finding}")
     (found,) = find_corrupt_logs(nodes_pb2.NodeList(), [stored])
     assert (found.gid, found.address, found.file) == (1, "a:1", "wal-1.log")
+    assert find_corrupt_logs(nodes_pb2.NodeList(nodes=[{"problems": [stored.reason]}]), []) == [found]
+    member = nodes_pb2.MemberReport(replica=13, address="a:1")
+    assert history_record(1, member, corruption_of(local)) == stored.reason
 
 
 RELEASED_REJECTIONS = [

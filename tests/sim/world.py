@@ -21,6 +21,7 @@ from unittest.mock import Mock
 
 from shardkv.client import AsyncShardClerk
 from shardkv.process.directory.identity import Identity, claim_directory
+from shardkv.process.exit_report import ExitReason, as_corruption
 from shardkv.process.options import IDENTITY, ProcessOptions
 from shardkv.process.serving import wiring
 from shardkv.process.serving.user_sources import GroupUsers
@@ -184,7 +185,7 @@ class World(Inspection):
             return
         except CorruptLog as error:  # A restart would not help.
             self.note(f"{process.address} refuses to start: {error.file}")
-            process.exit_reason = f"shardkv: {error}"
+            process.exit_reason = ExitReason(f"shardkv: {error}", as_corruption(error))
             self.kill(process, power=False)
             self.on_refused(process)
             return

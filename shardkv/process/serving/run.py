@@ -26,6 +26,7 @@ from shardkv.observe.exporting.log_output import configure
 from shardkv.observe.exporting.metrics import Metrics, replica_metrics
 from shardkv.process.directory.identity import CannotStart, Identity, claim_directory, learn_cluster, open_data
 from shardkv.process.directory.level_guard import LevelGuard, check_recorded_level
+from shardkv.process.exit_report import report_to_node
 from shardkv.process.options import CONTROLLER_GROUP, LOG_FILE, ProcessOptions
 from shardkv.process.secret_file import BadSecretFile, read_secrets
 from shardkv.process.serving.address_space import fit_address_space
@@ -266,6 +267,7 @@ def run(options: ProcessOptions) -> None:
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             runner.run(serve(options))
     except CorruptLog as error:
+        report_to_node(error)
         # The error's own advice is for a replica that was started by hand.
         under_node = f"{error.finding}. The planner replaces this replica if its group has a majority"
         raise CannotServe(type(error).__name__, under_node if options.founding else str(error)) from None

@@ -8,6 +8,8 @@ from unittest import mock
 
 import pytest
 
+from shardkv.raft.errors import CorruptLog
+from shardkv.shardctrler.nodes import corrupt_logs
 from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.nodes.corrupt_logs import find_corrupt_logs
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
@@ -20,6 +22,13 @@ from tests.sim.workloads.console import Console
 pytestmark = pytest.mark.costly
 
 with_default_wait = mock.patch.object(node_world, "REPLACE_AFTER", REPLACE_AFTER_SECONDS)
+
+
+@pytest.fixture(autouse=True)
+def reworded_messages(monkeypatch):
+    """Nothing may depend on the words of the replica's error, or on those of the controllers' messages."""
+    monkeypatch.setattr(CorruptLog, "__str__", lambda error: "the journal is unreadable")
+    monkeypatch.setattr(corrupt_logs, "HAS_CORRUPT_LOG", "cannot read its journal")
 
 
 async def findings(world):
