@@ -84,7 +84,7 @@ from shardkv.client.transport.lanes import TTL_KINDS, LaneSelector, update_lane
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.overflow import Overflow
 from shardkv.client.transport.replica_selector import ReplicaSelector
-from shardkv.client.transport.router import Router
+from shardkv.client.transport.router import HEDGE_SECONDS, Router
 from shardkv.client.transport.slow_calls import SlowCallMonitor
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import ReservationClient
@@ -170,6 +170,7 @@ class ClerkCore:
         self._controller = ControllerClient(controllers, dialer, rng)
         self._router = Router(self._controller)
         self._router.on_prune = self._prune
+        self._router.on_found = self._reroute_queued
         self.limits = LimitLearner(dialer, self._shard_map)
         self._clerk_id = rng.randbytes(16)
         self._sessions: dict[ShardId, Session] = {}
@@ -780,6 +781,19 @@ class ClerkCore:
                     (moving if must_move else batcher.queue).append(operation)
         self._route_all(moving)
 
+    def _reroute_queued(self, gid: Gid) -> None:
+        """Route the operations that are queued for a group again, because some of its shards are elsewhere."""
+        queued: list[Operation] = []
+        for (batcher_gid, _), batcher in self._batchers.items():
+            if batcher_gid == gid:
+                queued += batcher.drain()
+        self._route_all(queued)
+
+    def _report_overdue_replies(self, now: float) -> None:
+        for (gid, _), batcher in self._batchers.items():
+            if batcher.unanswered_seconds(now) >= HEDGE_SECONDS:
+                self._router.on_reply_overdue(gid, [batcher.last_shard])
+
     def _wait_for_limits(self, operation: Operation) -> None:
         """Hold back an operation that exceeds the limits known so far, or fail it if they are current."""
         if self.limits.is_refreshing():
@@ -880,6 +894,7 @@ class ClerkCore:
             ]
             self._next_part_deadline = min(deadlines, default=inf)
         self._route_all(unparked)
+        self._report_overdue_replies(now)
         self._overflow.forget_counts()
         seconds = SWEEP_SECONDS * (1 + len(outstanding) // SWEEP_OPERATIONS)
         self._sweep_timer = self.loop.call_later(seconds, self._sweep) if outstanding else None

@@ -197,7 +197,11 @@ class Place:
                 address = untried[0] if leader.choose_among(addresses) in tried else leader.address
             tried.add(address)
             untried = [other for other in untried if other != address]
-            result = await self._call(address, action, wait, deadline)
+            hedge = client.router.start_hedge(gid, hold_seconds=wait)
+            try:
+                result = await self._call(address, action, wait, deadline)
+            finally:
+                hedge.cancel()
             denial = client.certificate_rejections.record(result, addresses, self._loop.time())
             if denial:
                 raise PermissionDenied(f"{quoted(self._lock[0])}: {denial}")

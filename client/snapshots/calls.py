@@ -134,7 +134,11 @@ class GroupCalls:
         self.check_open()
         stall_seconds = max(self.options.call_seconds, min_seconds)
         replicas = self.router.addresses(gid)
-        result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)
+        hedge = self.router.start_hedge(gid, hold_seconds=min_seconds)
+        try:
+            result = await self._caller.call(address, method, payload, stall_seconds, deadline, replicas)
+        finally:
+            hedge.cancel()
         confirm_group(self._dialer, [address], gid)
         if result.code is Code.OK:
             return result.body

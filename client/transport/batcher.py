@@ -101,6 +101,8 @@ class Batcher:
         self._replies = ReplyHandler(
             clerk, gid, kind, rng, replicas, self.flow, options, self._release_slot, is_bulk
         )
+        self._busy_since = 0.0  # When a frame was last sent while no other was in flight.
+        self.last_shard = NO_SHARD  # A shard of the last frame that was sent.
         self._is_first_frame = True
         self._is_flush_scheduled = False
         self._is_pacing = False  # Whether the next frame to a slow group must wait (`_begin_pacing`).
@@ -120,6 +122,12 @@ class Batcher:
         if not self._is_flush_scheduled and self._may_send():
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
+
+    def drain(self) -> list[Operation]:
+        """Empty the queue, and return its operations."""
+        queued = list(self.queue)
+        self.queue.clear()
+        return queued
 
     def _shed_if_late(self, operation: Operation) -> bool:
         """Shed the operation if it would wait too long behind the queue, and return whether it was shed.
@@ -157,6 +165,10 @@ class Batcher:
             return WaitCause.SLOW_COMMITS
         is_late = flow.expected_latency - flow.min_rtt > options.target_delay_seconds
         return WaitCause.OVERLOAD if self.queue or is_late else None
+
+    def unanswered_seconds(self, now: float) -> float:
+        """For how long frames have been in flight without any result."""
+        return now - max(self._busy_since, self.flow.last_reply_at) if self.flow.frames_in_flight else 0.0
 
     # ---- Forming frames
 
@@ -312,6 +324,9 @@ class Batcher:
 
         now = self._clock()
         first, last = operations[0], operations[-1]
+        self.last_shard = first.shard
+        if flow.frames_in_flight == 1:
+            self._busy_since = now
         remaining = max(first.deadline, last.deadline) - now
         # A retry reports no timeout, so that its caller ends up with the original reason for the rejection, and
         # not with "too late". A stalled replica also relies on this to recognize the retry of a stale read, and
@@ -405,6 +420,12 @@ class LoadBatcher(Batcher):
 
     def extend_deadline(self, write: LoadWrite) -> None:
         write.extend_deadline(self.flow.last_reply_at, self._last_served_at)
+
+    def drain(self) -> list[Operation]:
+        for operation in self.queue:
+            if type(operation) is LoadWrite:
+                self.extend_deadline(operation)  # Its next batcher may have had no reply yet.
+        return super().drain()
 
     def _release_slot(self, operations: tuple[Operation, ...]) -> None:
         if any(operation.waiter is None for operation in operations):

@@ -8,6 +8,9 @@ A group without a leader gives no redirect. If it stays unavailable, the clerk s
 serve its shards (`shardctrler/shard_search.py`). The redirects that a search finds outlast brief failures and
 unrelated changes of the map, because each return to the unavailable group would cost the callers seconds. A
 search may also find that a group has other shard boundaries than the map (`reported_shards.py`).
+
+Each attempt at a group that hangs takes seconds to fail. So a search also runs in parallel with an attempt that
+has no reply, like a hedged request. It only reads statuses: no operation is resent before its attempt ends.
 """
 
 from __future__ import annotations
@@ -37,6 +40,9 @@ MAX_REJECTIONS = 3  # After this many rejections without a redirect, the clerk s
 OUTAGE_SECONDS = 1.5
 # Failures that are further apart belong to different outages. An attempt at a frozen replica takes less.
 OUTAGE_GAP_SECONDS = 5.0
+# A wait of this length for a reply causes a search. An attempt at a frozen replica takes longer to fail, so the
+# next attempt can use the result.
+HEDGE_SECONDS = 1.0
 SEARCH_SECONDS = 0.5  # The minimum interval between two rounds of the search for the shards of one group.
 SHARED_MAP_SECONDS = 0.25  # A new router waits this long for the controllers if a shared map is at hand.
 STALE_SECONDS = 30.0  # Even an idle clerk refreshes this often, because replicas and controllers may move.
@@ -80,6 +86,7 @@ class Router:
         # The addresses of earlier groups are only looked up, for example by a watch that was paused.
         self._former_addresses: dict[Gid, tuple[str, ...]] = {}
         self.on_prune: Callable[[Config], None] = lambda config: None  # The clerk then prunes its own state.
+        self.on_found: Callable[[Gid], None] = lambda gid: None  # A search has routed shards away from `gid`.
         self._seen_num = 0  # The configuration as of our last refresh. A shared map may be ahead of it.
         self._redirects: dict[ShardId, Gid] = {}  # These shards are sent to another group than the map says.
         self._leaders: dict[Gid, LeaderTracker] = {}
@@ -88,6 +95,7 @@ class Router:
         # Each shard's rejections without a redirect, since they last caused a search.
         self._rejections: dict[ShardId, int] = {}
         self._rejected_in: dict[Gid, int] = {}  # The configuration of the last search that they have caused.
+        self._hedged_in: dict[Gid, int] = {}  # The same for the last search that a late reply has caused.
         self._reported = ReportedShards()
         self._renewing: asyncio.Task[None] | None = None  # It asks their groups for new reports.
         self._outages: dict[Gid, _Outage] = {}  # The last outage of each group.
@@ -156,7 +164,7 @@ class Router:
             if now - self._departed_at[gid] >= DEPARTED_SECONDS and not self._is_searching(gid):
                 self._former_addresses[gid] = self._addresses.pop(gid)
                 del self._departed_at[gid]
-                for by_group in self._outages, self._rejected_in, self._searches, self._rounds:
+                for by_group in self._outages, self._rejected_in, self._hedged_in, self._searches, self._rounds:
                     by_group.pop(gid, None)
 
     def is_former(self, gid: Gid) -> bool:
@@ -341,6 +349,19 @@ class Router:
             self.search(gid, outage.shards, failed=outage.shards)
             outage.shards = set()
 
+    def on_reply_overdue(self, gid: Gid, shards: Collection[ShardId] = ()) -> None:
+        """Record that an attempt at these shards has waited for `HEDGE_SECONDS`.
+
+        The group may merely be slow, so this starts only one round of the search for each configuration.
+        """
+        if self.config is not None and self._hedged_in.get(gid) != self.config.num:
+            self._hedged_in[gid] = self.config.num
+            self.search(gid, shards)
+
+    def start_hedge(self, gid: Gid, hold_seconds: float = 0.0) -> asyncio.TimerHandle:
+        """Time a call, which the group may hold for `hold_seconds`. Cancel the timer when the call ends."""
+        return asyncio.get_running_loop().call_later(hold_seconds + HEDGE_SECONDS, self.on_reply_overdue, gid)
+
     def search(
         self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId] = (), asks_group: bool = False
     ) -> None:
@@ -403,16 +424,20 @@ class Router:
         if candidate not in self.config.groups:
             self._addresses[candidate] = with_voters([*self.addresses(candidate), address], status)
         self._record_boundaries(candidate, address, status)
+        has_new_route = False
         for shard in shards:
             is_served = shard.id in status.shards and status.shards[shard.id].is_served
             # A refresh may have changed the shard, or another replica may have reported it, in the meantime.
             is_found = shard.id in self._found and self._route_of(shard) != gid
             if is_served and not is_found and self.config.by_id.get(shard.id) == shard:
                 if self._route_of(shard) != candidate:
+                    has_new_route = True
                     self._searches[gid].reset_backoff(candidate)
                     # Another guess might be a frozen replica.
                     self.leader(candidate, self._controller.rng).on_reply(address)
                 self._redirect_to_found(shard, candidate)
+        if has_new_route:
+            self.on_found(gid)
 
     def _record_boundaries(self, gid: Gid, address: str, status: ReplicaStatus) -> None:
         assert self.config is not None

@@ -28,7 +28,7 @@ from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.security.auth import Login
 from shardkv.wire.status import ReplicaStatus, leader_among
 from shardkv.wire.util.shield import shielded
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 LOAD_SECONDS = 8.0  # The timeout of one attempt to load the shard map.
 STATUS_SECONDS = 0.5  # The timeout for a replica's status, and the time for which the reply is reused.
@@ -147,11 +147,13 @@ class Forwarder:
         is_bulk: bool,
     ) -> bytes:
         reader = None
+        is_routed = not address  # Any other call must not create the router.
         if not address and method == READ:  # As for a clerk, a follower serves it if the leader is unreachable.
             reader = self._reader_of(gid)
             address, method = reader.select(self._addresses_of(gid))
         address = address or self._router.leader(gid, self._rng).choose_among(self._addresses_of(gid))
         login = principal.login
+        hedge = self._router.start_hedge(gid) if is_routed else None
         try:
             with nullcontext(self._own_dialer) if login is None else self._logins.use(login) as dialer:
                 reply = await (BulkDialer(dialer) if is_bulk else dialer).call(address, method, frame, timeout)
@@ -162,6 +164,8 @@ class Forwarder:
                 reader.on_failure(self._router.addresses(gid), address, is_unreachable=True)
             self._on_failure(gid, address, "", frame)
             raise
+        finally:
+            cancel(hedge)
         # The dispatcher parses the reply. Here only its first byte, the code, is needed to track the leader.
         if reply[:1] in (bytes([Code.NOT_LEADER]), bytes([Code.STOPPED])):
             hint = reply[1:].decode(errors="replace") if reply[0] == Code.NOT_LEADER else ""

@@ -5,12 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from functools import partial
+from unittest import mock
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import ShardKVError
-from shardkv.client.transport.router import OUTAGE_GAP_SECONDS, OUTAGE_SECONDS, STALE_SECONDS, Router
+from shardkv.client.transport.router import (
+    HEDGE_SECONDS,
+    OUTAGE_GAP_SECONDS,
+    OUTAGE_SECONDS,
+    STALE_SECONDS,
+    Router,
+)
 from shardkv.shardctrler import previous_owners, shard_search
 from shardkv.shardctrler import shardctrler_pb2 as controller_pb
 from tests.cases import cases
@@ -181,6 +188,27 @@ def test_every_caller_reaches_the_source_while_the_target_has_no_majority(fault,
         await assert_all_succeed(calls)
 
     scenario()
+
+
+@in_world(**SETTINGS)
+async def test_every_caller_waits_for_only_one_attempt_at_a_target_that_hangs(world: World):
+    calls = await prepare_calls(world, "running") | await prepare_calls(world, "new")
+    await lose_target(world, "frozen")
+    await asyncio.sleep(STALE_SECONDS + 2)
+    waits = await asyncio.gather(*[seconds_of(call()) for call in calls.values()])
+    assert not {name: seconds for name, seconds in zip(calls, waits, strict=True) if seconds > 2}
+
+
+@in_world(**SETTINGS)
+async def test_writes_that_queue_for_a_target_that_hangs_are_applied_once_and_in_order(world: World):
+    await lose_target(world, "frozen")
+    clerk, keys = world.clerk(TIMEOUT), [f"0/key/{number}" for number in range(400)]
+    appends = [clerk.append(key, letter) for letter in "abc" for key in keys]
+    assert await seconds_of(asyncio.gather(*appends)) < 2
+    for process in world.of(TARGET):  # The target now receives the first attempts.
+        process.host.resume()
+    await world.settle()
+    assert set((await clerk.multi_get(keys)).values()) == {b"abc"}
 
 
 @in_world(**SETTINGS)
@@ -395,6 +423,24 @@ async def test_only_failures_that_go_on_cause_a_search_and_a_finished_source_is_
         await asyncio.sleep(1)
         assert counts == {("ctl.changes", 0): 1, ("kv.status", SOURCE): 3}
     await router.close()
+
+
+@in_world(**SETTINGS)
+async def test_a_slow_group_causes_one_round_of_a_search_and_gets_each_write_once(world: World):
+    await world.move(1, TARGET)
+    await world.settle()
+    clerk = world.clerk(TIMEOUT)
+    await clerk.put("0/key", "value")
+    caller, server = world.host_of(clerk).name, (await world.leader(TARGET)).address
+    counts, router = count_calls(world, caller), clerk._core._router
+    with mock.patch.object(router, "search", wraps=router.search) as search:
+        for delay, rounds in ((HEDGE_SECONDS - 0.1, 0), (3 * HEDGE_SECONDS, 1)):
+            world.network.slow[server, caller] = delay
+            for _ in range(3):
+                await asyncio.sleep(HEDGE_SECONDS)  # Idle time is no wait for a reply.
+                await clerk.put("0/key", "value")
+            assert search.call_count == rounds
+    assert counts["kv.write", TARGET] == 6
 
 
 @in_world(**SETTINGS)

@@ -20,6 +20,7 @@ from shardkv.state.ownership import Ownership
 
 def a_reply_without_a_leader_counts_as_a_working_group(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Router, "on_unavailable", lambda self, gid, shards=(): None)
+    patch.setattr(Router, "on_reply_overdue", lambda self, gid, shards=(): None)
 
 
 def a_redirected_shard_does_not_return_to_its_source(patch: pytest.MonkeyPatch) -> None:
