@@ -32,6 +32,8 @@ HIGHEST_LIMITS = Limits(key_bytes=65_535, value_bytes=MAX_VALUE_BYTES, frame_byt
 FRESH_SECONDS = 30.0  # For this long, the clerk rejects oversized data without asking the servers again.
 # The backoff after a round without a reply, and the wait for more replies after the first.
 RETRY_SECONDS = 0.25
+# An awaited call on a builder waits this long for the limits, so that an outage hardly delays its size error.
+BUILDER_WAIT_SECONDS = 1.0
 
 Recheck = Callable[[float | None], Limits]  # Its argument is the timeout of the call, or None for the clerk's.
 
@@ -71,6 +73,13 @@ def rechecked_limits(
 def for_builders(limits: Limits) -> Limits:
     """The limits for batches and transactions, which reject an oversized write when it is added."""
     return limits.for_builders if isinstance(limits, LearnedLimits) else limits
+
+
+def exceeds_assumed_limits(limits: Limits, key_bytes: int, value_bytes: int) -> bool:
+    """Whether a builder would reject these sizes without the servers' word. Raises like `rechecked_limits`."""
+    if key_bytes <= limits.key_bytes and value_bytes <= limits.value_bytes:
+        return False
+    return isinstance(rechecked_limits(for_builders(limits), key_bytes, value_bytes), AssumedLimits)
 
 
 def limits_for_tasks(learner: Callable[[], LimitLearner | None]) -> LearnedLimits:

@@ -50,7 +50,7 @@ from shardkv.client.queues.store import Store
 from shardkv.client.queues.worker import TakenJob, log_burial
 from shardkv.client.queues.workers import Workers
 from shardkv.client.requests import Key, Ttl, check_key, check_seconds, quoted
-from shardkv.client.transactions import AsyncAtomic
+from shardkv.client.transactions import AsyncAtomic, fetch_limits_for
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 T = TypeVar("T")
@@ -220,6 +220,7 @@ class AsyncQueue(Generic[ValueT]):
         if within is None:
             await self._clerk.put(key, data, ttl=expires, timeout=timeout)
         else:
+            await fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
             writer_behind(within).put(key, data, ttl=expires)
         return job_id
 
@@ -330,11 +331,13 @@ class AsyncQueue(Generic[ValueT]):
             raise ValueError(
                 f"job {job.id} cannot be reinstated: this worker has not finished it, or has undone that"
             )
+        key, data = claim.job, stored_payload_of(job)
         if within is None:
-            await self._clerk.put(claim.job, stored_payload_of(job), ttl=claim.job_ttl, timeout=timeout)
+            await self._clerk.put(key, data, ttl=claim.job_ttl, timeout=timeout)
             claim.can_reinstate = False
         else:
-            writer_behind(within).put(claim.job, stored_payload_of(job), ttl=claim.job_ttl)
+            await fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
+            writer_behind(within).put(key, data, ttl=claim.job_ttl)
         self._workers.rewind()
 
     # ---- Inspecting and repairing

@@ -14,7 +14,7 @@ import warnings
 from typing import Self, TypeVar
 
 from shardkv.client.errors import TransactionClosed, TransactionTooLarge
-from shardkv.client.limits import for_builders, rechecked_limits
+from shardkv.client.limits import for_builders, limits_hint, rechecked_limits
 from shardkv.client.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.requests import (
     Key,
@@ -158,9 +158,11 @@ def check_body(limits: Limits, body: Body) -> Body:
         )
     max_bytes = MAX_SIZE_IN_VALUES * limits.value_bytes
     if size > max_bytes:  # The servers may allow more than the clerk has learned so far.
-        max_bytes = MAX_SIZE_IN_VALUES * rechecked_limits(limits).value_bytes
+        limits = rechecked_limits(limits)
+        max_bytes = MAX_SIZE_IN_VALUES * limits.value_bytes
     if size > max_bytes:
-        raise TransactionTooLarge(f"the transaction has {size} bytes: it may have at most {max_bytes}")
+        rule = f"it may have at most {max_bytes}{limits_hint(limits)}"
+        raise TransactionTooLarge(f"the transaction has {size} bytes: {rule}")
     return body
 
 

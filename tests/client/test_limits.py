@@ -14,12 +14,22 @@ from unittest import mock
 import pytest
 import redis
 
-from shardkv.client import AsyncShardClerk, KeyTooLarge, ShardClerk, Unavailable, ValueTooLarge
-from shardkv.client.limits import FRESH_SECONDS
+from shardkv.backup.restoring.put_back import put_back
+from shardkv.client import (
+    AsyncShardClerk,
+    KeyTooLarge,
+    ShardClerk,
+    TransactionTooLarge,
+    Unavailable,
+    ValueTooLarge,
+)
+from shardkv.client.limits import BUILDER_WAIT_SECONDS, FRESH_SECONDS
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.transactions import AsyncTransaction
+from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
+from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.frames import Limits
 from tests.client.one_group import OneGroup
 from tests.sim import loop
@@ -190,6 +200,63 @@ def test_an_async_clerk_learns_limits_and_keeps_the_order_of_writes() -> None:
             async with clerk.batch() as batch:
                 batch.put("batch", bytes(2 * MIB))
             assert group.value(b"batch") == bytes(2 * MIB)
+
+    loop.run(scenario(), 1000)
+
+
+async def read_a_long_key(clerk):
+    async with clerk.transaction() as tx:
+        tx.put("k" * 5000, await tx.get("k" * 5000, b"new"))
+
+
+async def read_the_entry_of_a_long_key(clerk):
+    async with clerk.transaction() as tx:
+        assert await clerk.namespace("n/").within(tx).get_entry("k" * 5000) is None
+
+
+async def add_a_large_job(clerk):
+    async with clerk.batch() as batch:
+        await clerk.queue("q").put(bytes(MIB + 1), within=batch)
+
+
+@pytest.mark.parametrize("call", [read_a_long_key, read_the_entry_of_a_long_key, add_a_large_job])
+def test_an_awaited_call_on_a_builder_fetches_the_limits_before_it_rejects_a_size(call) -> None:
+    async def call_with_a_new_clerk(group: OneGroup) -> None:
+        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+            await asyncio.wait_for(call(clerk), BUILDER_WAIT_SECONDS + 0.1)
+
+    async def scenario() -> None:
+        group = OneGroup()
+        with pytest.raises((KeyTooLarge, ValueTooLarge), match=r"\d$"):
+            await call_with_a_new_clerk(group)
+        group.limits = RAISED
+        await call_with_a_new_clerk(group)
+        group.call = mock.AsyncMock(side_effect=Unreachable("the cluster is down"))
+        with pytest.raises((KeyTooLarge, ValueTooLarge), match="If the servers allow more"):
+            await call_with_a_new_clerk(group)
+
+    loop.run(scenario(), 1000)
+
+
+def test_a_commit_above_the_assumed_limits_says_how_to_fetch_them() -> None:
+    async def scenario() -> None:
+        async with AsyncShardClerk(["c:1"], dialer=OneGroup(), rng=Random(1)) as clerk:
+            atomic = clerk.atomic()
+            for number in range(MAX_SIZE_IN_VALUES + 1):
+                atomic.put(str(number), bytes(MIB))
+            with pytest.raises(TransactionTooLarge, match=r"call `await clerk.limits\(\)`"):
+                await atomic.commit()
+
+    loop.run(scenario(), 1000)
+
+
+def test_a_value_above_the_default_limit_is_put_back_from_a_backup() -> None:
+    async def scenario() -> None:
+        group = OneGroup()
+        group.limits = RAISED
+        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+            await put_back(clerk, iter([(b"k", bytes(2 * MIB))]), lambda start, end: iter(()), dry_run=False)
+        assert group.value(b"k") == bytes(2 * MIB)
 
     loop.run(scenario(), 1000)
 

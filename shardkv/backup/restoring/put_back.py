@@ -71,6 +71,7 @@ async def put_back(
         counts.missing += len(missing)
         counts.other += sum(value not in (None, window[key]) for key, value in current.items())
         if missing and not dry_run:
+            await clerk.limits()  # A batch cannot fetch them, and the servers' may be above the defaults.
             async with clerk.batch() as batch:
                 for key in missing:
                     batch.put_if_absent(
