@@ -3,9 +3,9 @@
 Applications use `from shardkv import ShardClerk`. In a checkout, `from client import ShardClerk` gives the same
 class.
 
-The API. Begin with `clerk.py`:
+The API. Begin with `keys.py`, and follow its `put` through the layers below:
 
-    clerk.py            `AsyncShardClerk`, which inherits the calls of the next five lines
+    clerk.py            `AsyncShardClerk`, which only adds `namespace` to the calls of the next five lines
     keys.py             get, put, scan and the other calls on keys and ranges
     transactions.py     transactions
     snapshots/api.py    read snapshots

@@ -9,13 +9,14 @@ Any number of tasks may share a clerk.
 This file defines only `namespace`. The other calls come from a chain of base classes, each of which adds one
 feature to the one below it. So `AsyncQueues` is the direct base only because it is the last link.
 The paths are those of the handwritten sources in `client/`, from which the blocking classes are generated.
+To see how a call works, begin with `put` in `keys.py`.
 
 - `AsyncQueues` (`queues/api.py`): queue.
 - `AsyncKeys` (`keys.py`): get, put, delete, cas, scan, batch, watch, history, lock and all other calls on keys.
 - `AsyncUndo` (`undo/api.py`): undo.
 - `AsyncTransactions` (`transactions.py`): atomic, transaction, transact, transactional, read_atomic, settle.
 - `AsyncSnapshots` (`snapshots/api.py`): snapshot.
-- `AsyncDriver` (`_async/driver.py`, handwritten for each kind of clerk): close.
+- `AsyncDriver` (`_async/driver.py`, handwritten for each kind of clerk): close, limits, answered_by_group.
 - `ClerkBase` (`endpoint.py`): the constructor's settings, from_url, from_env.
 
 *Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
@@ -30,7 +31,7 @@ from typing import Any, overload
 
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.generics import KeyT, ValueT
-from shardkv.client.keys import *  # noqa: F403  Programs import `AsyncBatch` and other names from this module.
+from shardkv.client.keys import *  # noqa: F403  This only keeps old imports, such as `AsyncBatch`, working.
 from shardkv.client.namespace_api import AsyncNamespace
 from shardkv.client.namespaces import Translator
 from shardkv.client.queues.api import AsyncQueues
