@@ -9,13 +9,14 @@ Any number of threads may share a clerk.
 This file defines only `namespace`. The other calls come from a chain of base classes, each of which adds one
 feature to the one below it. So `Queues` is the direct base only because it is the last link.
 The paths are those of the handwritten sources in `client/`, from which the blocking classes are generated.
+To see how a call works, begin with `put` in `keys.py`.
 
 - `Queues` (`queues/api.py`): queue.
 - `Keys` (`keys.py`): get, put, delete, cas, scan, batch, watch, history, lock and all other calls on keys.
 - `Undo` (`undo/api.py`): undo.
 - `Transactions` (`transactions.py`): atomic, transaction, transact, transactional, read_atomic, settle.
 - `Snapshots` (`snapshots/api.py`): snapshot.
-- `Driver` (`_sync/driver.py`, handwritten for each kind of clerk): close.
+- `Driver` (`_sync/driver.py`, handwritten for each kind of clerk): close, limits, answered_by_group.
 - `ClerkBase` (`endpoint.py`): the constructor's settings, from_url, from_env.
 
 *Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
@@ -30,7 +31,7 @@ from __future__ import annotations
 
 from typing import Any, overload
 
-from shardkv.client._sync.keys import *  # noqa: F403  Programs import `Batch` and other names from this module.
+from shardkv.client._sync.keys import *  # noqa: F403  This only keeps old imports, such as `Batch`, working.
 from shardkv.client._sync.namespaces import Namespace
 from shardkv.client._sync.queues import Queues
 from shardkv.client.codecs import BYTES, Codec

@@ -48,9 +48,20 @@ from shardkv.client.errors import (
     ValueTooLarge,
     claim_of,
 )
+from shardkv.client.limits import BUILDER_WAIT_SECONDS, exceeds_assumed_limits
 from shardkv.client.listing import ListPager
 from shardkv.client.operations import READ_TRAFFIC, InSeveralGroups, OutcomeQuery, TransactionOperation
-from shardkv.client.requests import K, Key, Ttl, check_key, check_keys, pack_increment, scan_range, with_ttl
+from shardkv.client.requests import (
+    K,
+    Key,
+    Ttl,
+    check_key,
+    check_keys,
+    pack_increment,
+    scan_range,
+    to_bytes,
+    with_ttl,
+)
 from shardkv.client.snapshots.calls import NO_SNAPSHOT, SnapshotsUnsupported
 from shardkv.client.txn.atomic import AtomicBuilder, Outcome, check_body
 from shardkv.client.txn.blocks import ends_block
@@ -404,6 +415,16 @@ class Transactions(Snapshots):
         return self._retry(execute, DEFAULT_ATTEMPTS, self._remaining(deadline), deadline)
 
 
+def fetch_limits_for(
+    clerk: Transactions, *, key_bytes: int, value_bytes: int = 0, timeout: float | None
+) -> None:
+    """Fetch the limits if a builder needs them for these sizes. Without a reply, the known ones stay."""
+    if exceeds_assumed_limits(clerk._limits, key_bytes, value_bytes):
+        seconds = min(clerk._remaining(clerk._deadline(timeout)), BUILDER_WAIT_SECONDS)
+        with suppress(ShardKVError):
+            clerk.limits(timeout=seconds)
+
+
 class Atomic(AtomicBuilder):
     """A one-shot transaction. Get one from `ShardClerk.atomic`."""
 
@@ -494,7 +515,7 @@ class Transaction(TransactionBase):
     def get_many(self, keys: Iterable[K]) -> dict[K, bytes | None]:
         """Return the values of several keys, read in one round trip. Absent keys map to None."""
         self._check_open()
-        encoded_keys = {key: check_key(key, self._limits) for key in check_keys(keys)}
+        encoded_keys = self._checked_keys(check_keys(keys))
         distinct_keys = dict.fromkeys(encoded_keys.values())
         wanted = [key for key in distinct_keys if self._buffer.needs_value(key)]
         if wanted:
@@ -539,7 +560,7 @@ class Transaction(TransactionBase):
     def get_entries(self, keys: Iterable[K]) -> dict[K, Entry | None]:
         """Like `get_entry` for many keys, in one round trip."""
         self._check_open()
-        encoded_keys = {key: check_key(key, self._limits) for key in check_keys(keys)}
+        encoded_keys = self._checked_keys(check_keys(keys))
         distinct_keys = dict.fromkeys(encoded_keys.values())
         wanted = [key for key in distinct_keys if self._buffer.needs_entry(key)]
         if wanted:
@@ -656,6 +677,15 @@ class Transaction(TransactionBase):
     def _is_safe_to_rerun(self) -> bool:
         """Whether another run would neither repeat the writes nor hide an exception that came from outside."""
         return not self._may_have_committed and not self._wait_guard.was_interrupted
+
+    def _checked_keys(self, keys: list[K]) -> dict[K, bytes]:
+        """Return each key of a read with its bytes. Raises TypeError or KeyTooLarge."""
+        try:
+            return {key: check_key(key, self._limits) for key in keys}
+        except KeyTooLarge:
+            key_bytes = max(len(to_bytes(key)) for key in keys)
+        fetch_limits_for(self._clerk, key_bytes=key_bytes, timeout=self._call_timeout())
+        return {key: check_key(key, self._limits) for key in keys}
 
     def _next_attempt(self) -> Transaction:
         tx = self._clerk.transaction(timeout=self._timeout)

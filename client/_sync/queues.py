@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
 from shardkv.client._sync.keys import Keys
-from shardkv.client.blocking_transactions import Atomic
+from shardkv.client.blocking_transactions import Atomic, fetch_limits_for
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict
@@ -222,6 +222,7 @@ class Queue(Generic[ValueT]):
         if within is None:
             self._clerk.put(key, data, ttl=expires, timeout=timeout)
         else:
+            fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
             writer_behind(within).put(key, data, ttl=expires)
         return job_id
 
@@ -332,11 +333,13 @@ class Queue(Generic[ValueT]):
             raise ValueError(
                 f"job {job.id} cannot be reinstated: this worker has not finished it, or has undone that"
             )
+        key, data = claim.job, stored_payload_of(job)
         if within is None:
-            self._clerk.put(claim.job, stored_payload_of(job), ttl=claim.job_ttl, timeout=timeout)
+            self._clerk.put(key, data, ttl=claim.job_ttl, timeout=timeout)
             claim.can_reinstate = False
         else:
-            writer_behind(within).put(claim.job, stored_payload_of(job), ttl=claim.job_ttl)
+            fetch_limits_for(self._clerk, key_bytes=len(key), value_bytes=len(data), timeout=timeout)
+            writer_behind(within).put(key, data, ttl=claim.job_ttl)
         self._workers.rewind()
 
     # ---- Inspecting and repairing
