@@ -116,6 +116,7 @@ class LimitLearner:
         self._views: list[Limits] = []
         self._learned_at = -inf
         self._refreshing: asyncio.Task[None] | None = None
+        self._first_attempt: asyncio.Future[None] | None = None  # It ends with that call of `learn`.
         self._timeout = 0.0
         self.max_operation_bytes = inf
         """A larger operation must not be sent: its frame could be rejected with all other operations in it."""
@@ -176,6 +177,19 @@ class LimitLearner:
         Raises Unavailable or PermissionDenied.
         """
         deadline = self._loop.time() + timeout
+        if self._first_attempt is not None:
+            # An attempt calls every replica, so concurrent callers share one. If that gets no reply, the rest
+            # of the timeout lets this caller find out the reason for its own error.
+            await asyncio.wait([self._first_attempt], timeout=timeout / 2)
+            return await self._learn_until(deadline)
+        self._first_attempt = self._loop.create_future()
+        try:
+            return await self._learn_until(deadline)
+        finally:
+            self._first_attempt.set_result(None)
+            self._first_attempt = None
+
+    async def _learn_until(self, deadline: float) -> Limits:
         while self._loop.time() - self._learned_at >= FRESH_SECONDS:
             try:
                 config = await self._config(deadline - self._loop.time())

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import socket
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
@@ -250,13 +251,46 @@ def test_a_commit_above_the_assumed_limits_says_how_to_fetch_them() -> None:
     loop.run(scenario(), 1000)
 
 
-def test_a_value_above_the_default_limit_is_put_back_from_a_backup() -> None:
+def count_calls(group: OneGroup) -> Counter[str]:
+    """Count the calls to the group by their methods. Each takes a moment, so that they can overlap."""
+    counts, call = Counter[str](), group.call
+
+    async def counted(address, method, payload, timeout):
+        counts[method] += 1
+        await asyncio.sleep(0.01)
+        return await call(address, method, payload, timeout)
+
+    group.call = counted
+    return counts
+
+
+def test_concurrent_callers_share_one_request_for_the_limits() -> None:
     async def scenario() -> None:
         group = OneGroup()
         group.limits = RAISED
+        counts = count_calls(group)
         async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
-            await put_back(clerk, iter([(b"k", bytes(2 * MIB))]), lambda start, end: iter(()), dry_run=False)
-        assert group.value(b"k") == bytes(2 * MIB)
+            for requests in (1, 2):
+                assert await asyncio.gather(*(clerk.limits() for _ in range(100))) == [RAISED] * 100
+                assert counts["kv.status"] == requests
+                await asyncio.sleep(FRESH_SECONDS + 1)
+
+    loop.run(scenario(), 1000)
+
+
+@pytest.mark.parametrize(("key_excess", "value_excess"), [(0, 0), (1, 0), (0, 1)])
+def test_put_back_fetches_the_limits_only_for_sizes_above_the_defaults(key_excess, value_excess) -> None:
+    key = b"k" * (Limits().key_bytes + key_excess)
+    value = bytes(Limits().value_bytes + value_excess)
+
+    async def scenario() -> None:
+        group = OneGroup()
+        group.limits = RAISED
+        counts = count_calls(group)
+        async with AsyncShardClerk(["c:1"], dialer=group, rng=Random(1)) as clerk:
+            await put_back(clerk, iter([(key, value)]), lambda start, end: iter(()), dry_run=False)
+        assert group.value(key) == value
+        assert counts["kv.status"] == key_excess + value_excess
 
     loop.run(scenario(), 1000)
 

@@ -21,6 +21,7 @@ from shardkv.backup.restoring.incident_times import DatedIncident
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import Store
 from shardkv.client import AsyncShardClerk
+from shardkv.client.limits import DEFAULT_LIMITS
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Gid, overlap
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
@@ -71,7 +72,8 @@ async def put_back(
         counts.missing += len(missing)
         counts.other += sum(value not in (None, window[key]) for key, value in current.items())
         if missing and not dry_run:
-            await clerk.limits()  # A batch cannot fetch them, and the servers' may be above the defaults.
+            if any(_exceeds_default_limits(key, window[key]) for key in missing):
+                await clerk.limits()  # A batch cannot fetch the servers' limits itself.
             async with clerk.batch() as batch:
                 for key in missing:
                     batch.put_if_absent(
@@ -80,6 +82,10 @@ async def put_back(
             counts.put_back += sum(result is True for result in batch.results)
         on_progress(size)
     return counts
+
+
+def _exceeds_default_limits(key: bytes, value: bytes) -> bool:
+    return len(key) > DEFAULT_LIMITS.key_bytes or len(value) > DEFAULT_LIMITS.value_bytes
 
 
 async def lost_groups(controller: ControllerClient, manifest: Manifest, timeout: float) -> list[Gid]:
