@@ -1,7 +1,6 @@
 """A deletion is suspended until its GC lock has expired, and a backup of the same data runs meanwhile."""
 
 import asyncio
-from contextlib import suppress
 from itertools import count
 from unittest.mock import AsyncMock
 
@@ -10,7 +9,7 @@ import pytest
 from shardkv.backup.creation.chunk_writer import ChunkWriter
 from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
 from shardkv.backup.retention import catalog, gc_lock
-from shardkv.backup.retention.removal_notices import announcing_removal
+from shardkv.backup.retention.removal_notices import NOTICE_PREFIX, announcing_removal
 from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv.backup.stores.store import DirectoryStore, StoreFull, chunk_name
 from shardkv.wire.util import platform
@@ -90,24 +89,28 @@ async def test_a_backup_keeps_its_chunks_wherever_the_deletion_is_suspended(lock
     monkeypatch.setattr(catalog, "CHUNKS_PER_NOTICE", 2)
     for suspended_request in count(1):
         store = SuspendingStore(suspended_request, lock)
-        with suppress(BackupError):
+        max_notices = 0
+        try:
             await catalog.collect_garbage(store)
+        except BackupError:
+            max_notices = 1
         if store.requests_left > 0:  # The deletion has ended without a backup.
             break
         assert store.needed and store.needed <= store.objects.keys(), suspended_request
-        assert not [name for name in store.objects if name.startswith("cleaning/")]
+        left = [name for name in store.objects if name.startswith("cleaning/")]
+        assert len(left) <= max_notices and all(name.startswith(NOTICE_PREFIX) for name in left)
     assert not store.objects
 
 
 @in_virtual_time
-async def test_backups_avoid_the_chunks_of_killed_deletions_and_still_share_their_own(tmp_path):
+async def test_backups_avoid_the_chunks_of_killed_or_failed_deletions_and_share_their_own(tmp_path):
     store = EncryptedStore(DirectoryStore(f"file://{tmp_path}", create=False), BackupKey(bytes(32)))
     announced = set()
-    for id in ("first", "second"):
+    for id, ending in (("first", asyncio.CancelledError), ("second", BackupError)):
         announced |= await back_up(store, id)
-        with pytest.raises(asyncio.CancelledError):
+        with pytest.raises(ending):
             async with announcing_removal(store, announced):
-                raise asyncio.CancelledError
+                raise ending("a removal is still in flight")
     assert [item.size async for item in store.list("cleaning/")] == [0, 0]
     needed = await back_up(store, "third")
     assert needed.isdisjoint(announced)

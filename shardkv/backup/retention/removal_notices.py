@@ -9,8 +9,8 @@ check may remove a chunk at any later time. A backup cannot prevent that, but it
   each announced chunk, which gives that another name.
 
 If a backup misses a notice, then either its removals have ended, or its check is yet to come and will find the
-backup. This needs no clock. A killed deletion looks like a suspended one, so its notice stays for good. Later
-backups then share the padded chunks.
+backup. This needs no clock. A deletion that is killed or fails leaves its notice for good, because its last
+removal may still arrive. Later backups then share the padded chunks.
 
 A notice is an empty object, for which even a full store usually has room. Its name has the start of each
 digest. A chunk that matches by chance is padded needlessly, which does no harm.
@@ -18,7 +18,6 @@ digest. A chunk that matches by chance is padded needlessly, which does no harm.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections.abc import AsyncIterator, Iterable, Set
 from contextlib import asynccontextmanager, suppress
@@ -42,15 +41,8 @@ async def announcing_removal(store: Store, chunk_names: Iterable[str]) -> AsyncI
     notice = f"{NOTICE_PREFIX}{secrets.token_hex(4)}-{'-'.join(starts)}"
     with suppress(StoreFull):  # Only removals can make room, so they must then rely on their checks alone.
         await store.plain.put(notice, b"")
-    has_ended = True
-    try:
-        yield
-    except asyncio.CancelledError:
-        has_ended = False  # A removal may still be in flight.
-        raise
-    finally:
-        if has_ended:
-            await store.delete(notice)
+    yield
+    await store.delete(notice)  # After an error the notice stays, because a removal may still be in flight.
 
 
 @dataclass(frozen=True)
