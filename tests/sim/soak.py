@@ -24,6 +24,7 @@ from shardkv.client import AsyncShardClerk
 from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.replica import LEASE_SECONDS
 from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.reports import load_reports
@@ -102,6 +103,7 @@ def settings_of(rng: Random) -> Settings:
             max_waiting_reads=rng.choice([3, 100_000]),
             max_apply_bytes=rng.choice([1, 1 << 20]),
             lease_seconds=lease,
+            earlier_lease_seconds=lease or LEASE_SECONDS,  # As in a server, a restart withholds votes.
         ),
         compact_bytes=rng.choice([500, 2000, 20_000, 1 << 20]),
         segment_bytes=rng.choice([500, 1000, 65_536]),
