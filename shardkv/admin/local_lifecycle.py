@@ -17,6 +17,7 @@ from shardkv.admin.spread import Show, spread_shards
 from shardkv.admin.startup import (
     READY_TIMEOUT_SECONDS,
     departed_replicas,
+    find_unarchived,
     reasons_to_keep,
     run_smoke_test,
     wait_ready,
@@ -202,11 +203,16 @@ class Lifecycle:
         gids = [gid for gid in gids if gid not in skipped]
         if not gids:
             return
-        reasons = self._connector.if_reachable(
-            lambda session: reasons_to_keep(session, gids, MEMBERS_TIMEOUT_SECONDS)
-        )
-        if reasons is not None:
-            cluster.left += [gid for gid in gids if not reasons[gid]]
+        running = {process.gid for process in cluster.members if process.running}
+
+        async def find_unneeded(session: Session) -> list[int]:
+            reasons = await reasons_to_keep(session, gids, MEMBERS_TIMEOUT_SECONDS)
+            unneeded = {gid for gid in gids if not reasons[gid]}
+            if stopped := unneeded - running:
+                unneeded -= stopped.intersection(await find_unarchived(session, MEMBERS_TIMEOUT_SECONDS))
+            return sorted(unneeded)
+
+        cluster.left += self._connector.if_reachable(find_unneeded) or []
 
     def _restart_empty(self, departed: Sequence[Process]) -> None:
         """Restart departed groups on their empty directories. All shards are served, so no data is missing."""

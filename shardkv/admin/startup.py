@@ -14,7 +14,7 @@ from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.client import ShardClerk
 from shardkv.observe.collecting.overview import Overview, fetch_controller_statuses, wait_until_served
-from shardkv.observe.diagnosing.departed import find_departed
+from shardkv.observe.diagnosing.departed import find_departed, unarchived_groups
 from shardkv.observe.diagnosing.diagnosis import problems, restore_problems
 from shardkv.observe.symptoms.backup_problems import backup_problems
 from shardkv.observe.symptoms.replica_problems import no_leader_problem
@@ -86,6 +86,11 @@ async def reasons_to_keep(session: Session, gids: Collection[int], timeout: floa
         found = await find_departed(overview, session.controller, session.dialer, timeout, departed)
         reasons |= {group.gid: str(group) for group in found if not group.can_stop}
     return {gid: reasons.get(gid, "") for gid in gids}
+
+
+async def find_unarchived(session: Session, timeout: float) -> Collection[int]:
+    """The departed groups that an archiver may still need. `reasons_to_keep` sees only those that run."""
+    return unarchived_groups(await session.overview(timeout, with_sizes=False))
 
 
 def _check_quorums(

@@ -29,6 +29,7 @@ class Machine:
         self.cluster.save()
         self.running = set()  # The numbers of the groups that run, with 0 for the controller.
         self.joined = {1, 2}
+        self.unarchived = set()
         self.session_error = None
         self.notes = []
         self.lifecycle = Lifecycle(self.cluster, up._Connector(self.cluster), self.notes.append)
@@ -37,6 +38,7 @@ class Machine:
         monkeypatch.setattr(Cluster, "start", lambda _, process: self.running.add(process.gid))
         monkeypatch.setattr(Cluster, "stop", self._stop)
         monkeypatch.setattr(local_lifecycle, "reasons_to_keep", self._reasons_to_keep)
+        monkeypatch.setattr(local_lifecycle, "find_unarchived", AsyncMock(return_value=self.unarchived))
 
     def start(self, error=None):
         """Return the groups that were started. `error` is the result of the wait for the shards."""
@@ -83,6 +85,14 @@ def test_a_group_stays_stopped_only_if_it_had_left_before_the_stop(machine, join
 def test_a_group_that_has_exited_is_restarted_unless_it_has_left(machine, joined, restarted):
     machine.running, machine.joined = {0, 1}, joined
     assert machine.start() == restarted
+
+
+def test_a_group_that_has_left_and_exited_is_restarted_for_an_archiver(machine):
+    machine.running, machine.joined = {0, 1}, {1}
+    machine.unarchived.add(2)
+    assert machine.start() == [2]
+    machine.lifecycle.stop()  # Now the group runs, and its own reply says that it is not needed.
+    assert machine.start() == [0, 1]
 
 
 @pytest.mark.parametrize(("running", "counts"), [((), (3, 0)), ((0, 1), (1, 2)), ((0, 1, 2), (0, 3))])

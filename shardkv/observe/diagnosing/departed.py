@@ -139,6 +139,12 @@ async def find_departed(
     ]
 
 
+def unarchived_groups(overview: Overview) -> Collection[Gid]:
+    """The departed groups whose logs an archiver may still need, as far as the controllers know."""
+    record, _ = _archiver_record(overview.controllers)
+    return record.departed_since
+
+
 def _archiver_record(controllers: Statuses) -> tuple[ArchiverRecord, float]:
     """The newest record of the archiver, and its age in seconds. Controllers miss reports while down."""
     informed = [status for status in reachable(controllers).values() if "archive" in status.backups]
