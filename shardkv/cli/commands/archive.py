@@ -91,7 +91,7 @@ def archive(
 
     `shardkv status` reports a problem if no round has succeeded for 3 times --interval, or no backup for 1.25
     times --backup-every, plus 30 seconds in both cases. A round succeeds if it reads every group that may have
-    shards, even one that has left, unless a gap follows every backup.
+    shards, even one that has left. It fails if the archive has a gap after the newest backup.
 
     Until it restarts, each replica keeps the log entries that the archiver has not copied yet. It keeps up to
     1 GiB or twice its data, whichever is more, but uses at most half of its free disk space above the reserve.

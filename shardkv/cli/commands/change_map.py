@@ -44,8 +44,9 @@ from shardkv.wire.util.text import plural
 wait_option = click.option(
     "--wait",
     is_flag=True,
-    help="Wait until every shard serves, except for those that begin to move later, and for unrelated ones "
-    "that a fault holds up. The command also succeeds if the map has its change already.",
+    help="Wait until every shard serves, except for those that begin to move later. Shards that are stuck "
+    "and unrelated to this change are skipped too. The command also succeeds if the map has its change "
+    "already.",
 )
 wait_timeout_option = click.option(
     "--wait-timeout",

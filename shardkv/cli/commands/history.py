@@ -43,8 +43,8 @@ MAX_SECONDS = 3650 * 24 * 3600
     "--for",
     "seconds",
     type=Duration(60, MAX_SECONDS),
-    help="How long to keep changes, such as 72h. A number without a unit means seconds, and never shortens "
-    "the time. Default: as before, or 24h.",
+    help="How long to keep changes, such as 72h. A number without a unit means seconds. To shorten the "
+    "retention, you must give a unit. Default: as before, or 24h.",
 )
 @click.option(
     "--max-mb",
