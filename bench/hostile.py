@@ -3,8 +3,7 @@
 It starts two local clusters in turn, one without TLS and one with it, each with access control, one controller
 and a group of three replicas. `hostile_side.py` lists the kinds of connections. Meanwhile one clerk puts in a
 closed loop, and new clerks connect. Then a Raft message of term 2^64 - 1 is sent by a user, by a user who poses
-as a cluster process, and by a cluster process. A run takes about three minutes; the results are in
-docs/performance.md.
+as a cluster process, and by a cluster process. A run takes about three minutes.
 """
 
 from __future__ import annotations

@@ -238,3 +238,16 @@ def test_the_command_reference_names_options_that_have_an_environment_variable()
         row for row in (ROOT / "docs/command-reference.md").read_text().splitlines() if "Environment:" in row
     ]
     assert rows and all(row.startswith("| `-") for row in rows)
+
+
+def test_each_ratio_to_etcd_follows_from_its_row_and_the_readme_only_repeats_them() -> None:
+    ratio = r"\d+\.\d+ \([\d.–]+\)"
+    page = (ROOT / "docs/performance.md").read_text()
+    rows = re.findall(rf"\S \| ([\d,]+) \| ([\d,]+) \| ({ratio})", page)
+    for etcd, ours, cell in rows:
+        printed, _ = cell.split()
+        _, decimals = printed.split(".")
+        quotient = int(ours.replace(",", "")) / int(etcd.replace(",", ""))
+        assert printed == f"{quotient:.{len(decimals)}f}"
+    repeated = set(re.findall(ratio, (ROOT / "README.md").read_text()))
+    assert repeated and repeated <= {cell for _, _, cell in rows}
