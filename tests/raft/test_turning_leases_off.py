@@ -49,6 +49,13 @@ def test_votes_are_withheld_for_one_promise_from_the_start(seconds, votes):
     assert (core.voted_for == 2) == votes
 
 
+def test_the_earlier_promise_does_not_shorten_that_of_a_longer_lease():
+    core = started(term=1, lease_seconds=1.1 * LEASE_SECONDS)
+    core.tick(STARTED_AT)
+    core.tick(STARTED_AT + PROMISE_SECONDS)
+    assert core.lease_promise.holds
+
+
 def test_a_new_replica_votes_at_once():
     core = started()
     core.deliver(2, RequestVote(False, 0, 0), 1)
