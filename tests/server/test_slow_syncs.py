@@ -181,6 +181,8 @@ def test_a_sudden_overload_of_a_slow_group_keeps_its_goodput_its_leader_and_its_
             await offer(put, capacity / 5, 3, Random(1))
             answered, errors = await offer(put, times * capacity, 20, Random(1))
             assert min(mean(answered[2:10]), mean(answered[10:])) > capacity / 2, answered
+            base_latency = (await world.leader(1)).group._writes._backlog.base_latency
+            assert base_latency < 2.5 * seconds, "the load was mistaken for slower syncs"
             assert errors["OutcomeUnknown"] < 0.02 * errors.total()
             assert lock.held and max(process.raft.term for process in world.of(1)) == term
             await asyncio.sleep(timeout + 1)

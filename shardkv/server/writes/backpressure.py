@@ -101,7 +101,7 @@ class WriteBacklog:
     def predicted_latency(self, now: float, size: int) -> float:  # Hot path: runs per frame.
         """Predict a new write's latency from the last completed one. Returns 0 if it is unknown or short."""
         if self.base_latency:
-            work_seconds = self._work_seconds()
+            work_seconds = self.work_seconds()
             if work_seconds > LATE_SECONDS:
                 return self.base_latency + work_seconds
         ahead = self._bytes + self.batched_bytes
@@ -116,7 +116,7 @@ class WriteBacklog:
     def sustained_delay(self, now: float) -> float:  # Hot path: runs per frame.
         """The delay for which all new writes are rejected, whatever their deadline, or 0 if there is none."""
         if self.base_latency:
-            work_seconds = self._work_seconds()
+            work_seconds = self.work_seconds()
             if work_seconds > max(self.base_latency, LATE_SECONDS):
                 return work_seconds
         for oldest, _, _ in self._waiting.values():  # This loop looks only at the first write.
@@ -127,7 +127,7 @@ class WriteBacklog:
         self._late_since = 0.0
         return 0.0
 
-    def _work_seconds(self) -> float:
+    def work_seconds(self) -> float:
         """Estimate the CPU time for applying all waiting writes."""
         costly_bytes = min(self._bytes + self.batched_bytes, len(self._waiting) * MAX_COSTLY_BYTES)
         return costly_bytes * self.apply_seconds_per_byte

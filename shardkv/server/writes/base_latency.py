@@ -69,6 +69,9 @@ class BaseLatencyMonitor:
         # The estimate rises before a wait ends, so that even the first slow sync rejects no write.
         running_seconds = self._idle_sync_seconds
         commit_seconds = min(self._idle_commit_seconds, max_commit_seconds)
+        # Followers that are busy applying delay a commit too. Counting that would admit more writes, which
+        # would make them busier still.
+        commit_seconds -= self._backlog.work_seconds()
         if commit_seconds > MIN_SLOW_COMMIT_SECONDS:
             running_seconds = max(running_seconds, commit_seconds)
         unexplained_seconds = running_seconds - waiting_bytes / SLOW_DISK_BYTES_PER_SECOND
