@@ -16,7 +16,7 @@ from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.server.holdings import holdings
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.client import AdminRefused
+from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.recovery import loss
 from shardkv.shardctrler.recovery.rebuild import pending_migrations
@@ -326,3 +326,14 @@ def test_no_accepted_command_hides_the_key(seed: int) -> None:
         await lose_group_3(world)
 
     scenario()
+
+
+@four_groups
+async def test_a_check_that_loses_the_controllers_leader_is_retried(world):
+    await stall(world)
+    server = world.of(0)[0].controller
+    fetch = mock.AsyncMock(side_effect=[ControllerUnavailable("an election"), await world.overview()])
+    server.host.preflight = PreflightChecks(server, SimDialer(world.network, "guard:1"), fetch).check
+    with pytest.raises(AdminRefused, match="With --force"):
+        await world.controller.admin(pb.AdminRequest(merge=pb.MergeShard(shard=1)), 30)
+    assert fetch.await_count == 2

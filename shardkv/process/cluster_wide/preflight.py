@@ -21,8 +21,10 @@ from shardkv.observe.diagnosing.node_summary import placement_problems
 from shardkv.observe.symptoms.login_problems import LOGIN_ADVICE
 from shardkv.process.cluster_wide.process_list import list_departed
 from shardkv.process.cluster_wide.revocation_checks import check_admin_remains, check_revocation
+from shardkv.raft.errors import Busy
 from shardkv.raft.replica import all_addresses, voters
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.machine import ANY_INCARNATION
 from shardkv.shardctrler.redirects import RedirectGuard
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
@@ -47,7 +49,7 @@ class PreflightChecks:
         self, server: ControllerServer, dialer: Dialer, fetch_overview: Callable[[], Awaitable[Overview]]
     ) -> None:
         """`fetch_overview` collects the status of every process."""
-        self._server, self._dialer, self._fetch_overview = server, dialer, fetch_overview
+        self._server, self._dialer, self._collect_overview = server, dialer, fetch_overview
 
     async def check(self, request: pb.AdminRequest) -> str:
         """Check a request. Returns a warning for the caller, which is usually empty. Raises AdminRejection."""
@@ -79,6 +81,13 @@ class PreflightChecks:
     @property
     def _config(self) -> Config:
         return self._server.machine.config
+
+    async def _fetch_overview(self) -> Overview:
+        """Raises Busy if the controllers lose their leader meanwhile, so that the caller retries."""
+        try:
+            return await self._collect_overview()
+        except ControllerUnavailable as error:
+            raise Busy(f"the request could not be checked: {error}") from None
 
     # ---- Changes of the shard map
 
