@@ -12,7 +12,7 @@ from shardkv.raft.replica import ReplicaOptions
 COMPACT_BYTES, SEGMENT_BYTES = 128 << 10, 64 << 10
 
 if __name__ == "__main__":
-    node, *_ = ReplicaOptions.__init__.__defaults__ or ()
-    ReplicaOptions.__init__.__defaults__ = (node, COMPACT_BYTES, SEGMENT_BYTES)
+    node, _, _, *others = ReplicaOptions.__init__.__defaults__ or ()
+    ReplicaOptions.__init__.__defaults__ = (node, COMPACT_BYTES, SEGMENT_BYTES, *others)
     assert ReplicaOptions().compact_bytes == COMPACT_BYTES
     main()
