@@ -7,10 +7,13 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from dataclasses import replace
 
 import pytest
 
+from shardkv.raft.replica import ReplicaOptions
 from tests.chaos.proxy import Partitions, Proxy
+from tests.chaos.serve import COMPACT_BYTES, SEGMENT_BYTES, shorten_logs
 from tests.chaos.site import ended
 from tests.chaos.socket_owner import OwnerLookup
 
@@ -48,6 +51,13 @@ def test_a_proxy_identifies_a_caller_and_cuts_only_that_one_off() -> None:
         server.close()
 
     asyncio.run(main())
+
+
+def test_the_servers_differ_from_real_ones_only_in_the_size_of_their_logs(monkeypatch):
+    expected = replace(ReplicaOptions(), compact_bytes=COMPACT_BYTES, segment_bytes=SEGMENT_BYTES)
+    monkeypatch.setattr(ReplicaOptions.__init__, "__defaults__", ReplicaOptions.__init__.__defaults__)
+    shorten_logs()
+    assert ReplicaOptions() == expected
 
 
 def test_a_task_that_does_not_end_is_named_and_not_waited_for() -> None:

@@ -11,8 +11,13 @@ from shardkv.raft.replica import ReplicaOptions
 
 COMPACT_BYTES, SEGMENT_BYTES = 128 << 10, 64 << 10
 
-if __name__ == "__main__":
+
+def shorten_logs() -> None:
+    """Change the default options of all replicas in this process."""
     node, _, _, *others = ReplicaOptions.__init__.__defaults__ or ()
     ReplicaOptions.__init__.__defaults__ = (node, COMPACT_BYTES, SEGMENT_BYTES, *others)
-    assert ReplicaOptions().compact_bytes == COMPACT_BYTES
+
+
+if __name__ == "__main__":
+    shorten_logs()
     main()
