@@ -122,9 +122,12 @@ async def test_the_lock_of_a_killed_deletion_expires(world: World) -> None:
     await filled(world)
     store = InMemory()
     store.objects[gc_lock.LOCK_NAME] = b"a run 3"
-    began = world_time()
-    await Backup(world.controller, world._dialer, store, Random(1)).create()
+    began, notes = world_time(), []
+    await Backup(world.controller, world._dialer, store, Random(1), on_note=notes.append).create()
     assert gc_lock.STALE_SECONDS <= world_time() - began < 60 and gc_lock.LOCK_NAME not in store.objects
+    assert notes.count(gc_lock.WAITING_NOTE) == 1
+    await Backup(world.controller, world._dialer, store, Random(2), on_note=notes.append).create()
+    assert notes.count(gc_lock.WAITING_NOTE) == 1, "the second backup has not waited"
 
 
 @in_world(groups=(1,), controllers=1)

@@ -107,7 +107,7 @@ class Backup:
         """
         await check_store_key(self._store, writing=True)
         id = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
-        async with gc_lock.pending_backup(self._store, id):
+        async with gc_lock.pending_backup(self._store, id, self._on_note):
             await self._chunks.find_removals()
             if not rewrite:
                 await self._chunks.find_existing()

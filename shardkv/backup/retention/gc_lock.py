@@ -26,7 +26,7 @@ import contextlib
 import itertools
 import math
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
 
 from shardkv.backup.manifest import BackupError, Missing
@@ -51,17 +51,23 @@ VERIFY_ADVICE = (
     "If the store was full, or an older version made a backup meanwhile, run `shardkv backup verify`"
 )
 SPACE_ADVICE = "The next deletion of a backup frees the remaining space"
+WAITING_NOTE = f"waiting for the deletion of a backup to end, or for {STALE_SECONDS:.0f} s if it was killed"
 
 
 @contextlib.asynccontextmanager
-async def pending_backup(store: Store, id: str) -> AsyncIterator[None]:
-    """Flag a backup as running, so that no chunks are deleted within the context. Raises BackupError."""
+async def pending_backup(
+    store: Store, id: str, on_note: Callable[[str], None] = lambda note: None
+) -> AsyncIterator[None]:
+    """Flag a backup as running, so that no chunks are deleted within the context. Raises BackupError.
+
+    `on_note` gets a message for the user if a deletion delays the backup.
+    """
     flag = f"pending/{id}"
     await store.plain.put(flag, HAS_HEARTBEAT)
     heartbeat = asyncio.create_task(_renew_forever(store.plain, _heartbeat_name(flag)))
     has_ended = True
     try:
-        await _wait_for_release(store, LOCK_NAME, WAIT_TIMEOUT_SECONDS)
+        await _wait_for_release(store, LOCK_NAME, WAIT_TIMEOUT_SECONDS, lambda: on_note(WAITING_NOTE))
         yield
     except asyncio.CancelledError:
         # The manifest's upload may still be in flight, so keep the flag, as a killed run would.
@@ -142,8 +148,10 @@ async def schedule_lock(store: Store) -> AsyncIterator[None]:
             await store.delete(SCHEDULE_LOCK_NAME)
 
 
-async def _wait_for_release(store: Store, name: str, timeout: float) -> None:
-    """Wait until a lock is released or abandoned. Raises BackupError."""
+async def _wait_for_release(
+    store: Store, name: str, timeout: float, on_held: Callable[[], None] = lambda: None
+) -> None:
+    """Wait until a lock is released or abandoned, and call `on_held` once if it is held. Raises BackupError."""
     started_at = changed_at = asyncio.get_running_loop().time()
     last: bytes | None = None
     while True:
@@ -151,6 +159,8 @@ async def _wait_for_release(store: Store, name: str, timeout: float) -> None:
             value = await store.get(name)
         except Missing:
             return
+        if last is None:
+            on_held()
         now = asyncio.get_running_loop().time()
         if value != last:
             last, changed_at = value, now
