@@ -211,6 +211,27 @@ async def test_a_slow_group_fails_no_call_at_two_thirds_of_its_capacity(world: W
 
 @pytest.mark.costly
 @in_one_group
+async def test_writes_that_queue_behind_slow_followers_do_not_hide_their_latency(world: World) -> None:
+    leader, clerks, capacity = await world.leader(1), [world.clerk(timeout=10.0) for _ in range(10)], 100
+    await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
+    for process in world.of(1):
+        work_slowly(process, capacity)
+
+    async def put(number: int) -> None:
+        await clerks[number % len(clerks)].put(b"%d" % number, b"v")
+
+    await offer(put, capacity / 5, 2, Random(1))
+    set_syncs((each for each in world.of(1) if each is not leader), 1.0)
+    load = asyncio.create_task(offer(put, 2 / 3 * capacity, 2, Random(1)))
+    await asyncio.sleep(1.2)
+    assert leader.group._writes._backlog.base_latency > 1.6, "the first slow commit shows the time of a sync"
+    _, errors = await load
+    await asyncio.sleep(15)
+    assert not errors
+
+
+@pytest.mark.costly
+@in_one_group
 async def test_busy_replicas_with_fast_disks_apply_few_writes_that_have_timed_out(world: World) -> None:
     """If the wait for busy followers counted as base latency, the leader would admit writes that are late."""
     world.network.on_messages = lambda *_: None
