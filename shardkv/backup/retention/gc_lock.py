@@ -51,7 +51,7 @@ VERIFY_ADVICE = (
     "If the store was full, or an older version made a backup meanwhile, run `shardkv backup verify`"
 )
 SPACE_ADVICE = "The next deletion of a backup frees the remaining space"
-WAITING_NOTE = f"waiting for the deletion of a backup to end, or for {STALE_SECONDS:.0f} s if it was killed"
+WAITING_NOTE = f"waiting for a deletion to end ({STALE_SECONDS:.0f} s if it was killed or suspended)"
 
 
 @contextlib.asynccontextmanager
