@@ -6,16 +6,19 @@ import asyncio
 from collections.abc import Iterable
 from random import Random
 from statistics import mean
+from unittest import mock
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.client.operations import BULK_LANE, WRITE_TRAFFIC
 from shardkv.server.writes.backpressure import WriteBacklog
+from shardkv.server.writes.base_latency import BaseLatencyMonitor
 from shardkv.wire.kv import frames
 from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, service_at
 from tests.server.slow_leaders import work_slowly
+from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 from tests.sim.processes import Process
 from tests.sim.workloads.mixed import offer
@@ -210,24 +213,50 @@ async def test_a_slow_group_fails_no_call_at_two_thirds_of_its_capacity(world: W
 
 
 @pytest.mark.costly
-@in_one_group
-async def test_writes_that_queue_behind_slow_followers_do_not_hide_their_latency(world: World) -> None:
-    leader, clerks, capacity = await world.leader(1), [world.clerk(timeout=10.0) for _ in range(10)], 100
-    await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
-    for process in world.of(1):
-        work_slowly(process, capacity)
+@pytest.mark.parametrize("earlier_seconds", [0.001, 0.3])
+def test_no_call_fails_below_the_capacity_when_the_followers_syncs_become_slower(earlier_seconds) -> None:
+    @in_one_group
+    async def scenario(world: World) -> None:
+        world.network.on_messages = lambda *_: None
+        clerks, capacity = [world.clerk(timeout=10.0) for _ in range(10)], 100
+        await asyncio.gather(*(clerk.put("k", "v") for clerk in clerks))
+        leader = await world.leader(1)
+        followers = [each for each in world.of(1) if each is not leader]
+        for process in world.of(1):
+            work_slowly(process, capacity)
 
-    async def put(number: int) -> None:
-        await clerks[number % len(clerks)].put(b"%d" % number, b"v")
+        async def put(number: int) -> None:
+            await clerks[number % len(clerks)].put(b"%d" % number, b"v")
 
-    await offer(put, capacity / 5, 2, Random(1))
-    set_syncs((each for each in world.of(1) if each is not leader), 1.0)
-    load = asyncio.create_task(offer(put, 2 / 3 * capacity, 2, Random(1)))
-    await asyncio.sleep(1.2)
-    assert leader.group._writes._backlog.base_latency > 1.6, "the first slow commit shows the time of a sync"
-    _, errors = await load
-    await asyncio.sleep(15)
-    assert not errors
+        set_syncs(followers, earlier_seconds)
+        await offer(put, 0.6 * capacity, 3, Random(1))
+        set_syncs(followers, 1.0)
+        _, errors = await offer(put, 0.6 * capacity, 12, Random(1))
+        await asyncio.sleep(15)  # The last calls end, and the followers apply them.
+        assert not errors
+
+    scenario()
+
+
+@pytest.mark.parametrize(
+    ("sync_seconds", "work_seconds", "subtracted_seconds"), [(0, 1, 0), (0.25, 0.4, 0.4), (0.25, 0.6, 0.5)]
+)
+@in_virtual_time
+async def test_waiting_work_explains_a_slow_commit_only_up_to_two_of_the_leaders_syncs(
+    sync_seconds, work_seconds, subtracted_seconds, monkeypatch
+) -> None:
+    commit_seconds, replica, backlog = 2.0, mock.Mock(), WriteBacklog()
+    waits = replica.node.waits
+    waits.timers.high.return_value = waits.sync.age.return_value = 0
+    waits.sync.high.return_value = sync_seconds
+    waits.commit.age.return_value = waits.commit.high.return_value = commit_seconds
+    monkeypatch.setattr("shardkv.server.writes.base_latency.follower_delay", lambda _: commit_seconds)
+    backlog.apply_seconds_per_byte = work_seconds
+    backlog.enter(0.0, 1)
+    monitor = BaseLatencyMonitor(replica, backlog)
+    await asyncio.sleep(commit_seconds)
+    monitor.on_tick()
+    assert backlog.base_latency == pytest.approx(2 * (commit_seconds - subtracted_seconds))
 
 
 @pytest.mark.costly

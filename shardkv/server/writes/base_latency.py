@@ -42,7 +42,6 @@ class BaseLatencyMonitor:
         # The running sync and the running commit have lasted this long while the event loop was idle.
         self._idle_sync_seconds = 0.0
         self._idle_commit_seconds = 0.0
-        self._base_before_commit = 0.0  # The base latency when the running commit began.
         self._sync_seconds = 0.0  # The estimate for one sync, at the leader or at the followers that it needs.
 
     def on_tick(self) -> None:
@@ -71,11 +70,10 @@ class BaseLatencyMonitor:
         running_seconds = self._idle_sync_seconds
         commit_seconds = min(self._idle_commit_seconds, max_commit_seconds)
         # Followers that are busy applying delay a commit too. Counting that would admit more writes, which
-        # would make them busier still. A base latency admits only that much work, so any further writes have
-        # merely queued behind this commit.
-        if waits.commit.age(now) <= now - self._ticked_at:
-            self._base_before_commit = self._backlog.base_latency
-        commit_seconds -= min(self._backlog.work_seconds(), self._base_before_commit)
+        # would make them busier still. So the waiting work is subtracted, but only as much as the leader's own
+        # syncs let it admit. The rest may have queued behind the followers' syncs, which it must not hide.
+        own_latency = SYNCS_PER_WRITE * waits.sync.high(now)
+        commit_seconds -= min(self._backlog.work_seconds(), own_latency)
         if commit_seconds > MIN_SLOW_COMMIT_SECONDS:
             running_seconds = max(running_seconds, commit_seconds)
         unexplained_seconds = running_seconds - waiting_bytes / SLOW_DISK_BYTES_PER_SECOND
