@@ -123,6 +123,15 @@ def has_distant_sites(seed: int) -> bool:
     return seed % 3 == 1
 
 
+def _checks_versions(seed: int) -> bool:
+    """The checks of versions cost much CPU, so some seeds omit them."""
+    return seed % 3 != 0
+
+
+def _retains_changes(seed: int) -> bool:
+    return _checks_versions(seed) and seed % 7 != 6
+
+
 async def scenario(
     seed: int, steps: int = STEPS, printing: Callable[[str], None] | None = None, auto: bool = False
 ) -> Outcome:
@@ -144,8 +153,9 @@ async def scenario(
     is_distant = has_distant_sites(seed)
     # Each chunk takes a round trip. If that is long and the chunks are tiny, a snapshot outlasts the log that
     # is kept for it, and a migration takes minutes. Users cannot configure such chunks.
-    # A snapshot also takes minutes in tiny chunks if it follows a long log, because it then has megabytes.
-    if is_distant or settings.narrow_links or settings.compact_bytes >= 1 << 20:
+    # A snapshot also takes minutes in tiny chunks if a long log or retained changes give it megabytes.
+    has_large_snapshots = settings.compact_bytes >= 1 << 20 or _retains_changes(seed)
+    if is_distant or settings.narrow_links or has_large_snapshots:
         settings.chunk_bytes = max(settings.chunk_bytes, 4096)
     if is_distant and settings.migration.chunk_items < 10:
         settings.migration = MigrationOptions()
@@ -195,10 +205,9 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     work, faults, pipelines = Workload(seed), Faults(world, rng), Pipelines(seed)
     transacting, expiring, watching = Transacting(seed), Expiring(seed), Watching(seed)
     holding, snapshotting = Holding(seed), Snapshotting(seed, transacting, pause_seconds=4.0)
-    # The checks of versions cost much CPU, so some seeds omit them.
-    versioning, checks_versions = Versioning(seed), seed % 3 != 0
+    versioning, checks_versions = Versioning(seed), _checks_versions(seed)
     if checks_versions:
-        await _start_versioning(world, faults, versioning, retains=seed % 7 != 6)
+        await _start_versioning(world, faults, versioning, retains=_retains_changes(seed))
     for _ in range(3):
         clerk = world.clerk(rng.choice([2.0, 60.0]))
         work.start(clerk, 3, world.host_of(clerk))
