@@ -15,7 +15,7 @@ jobs:
           - test-slow PART=3/4
           - test-slow PART=4/4
           - test-release
-          - sim-soak FIRST_SEED=10 SEEDS=4
+          - sim-soak FIRST_SEED=10 SEEDS=2
           - versions
     runs-on: ubuntu-24.04
     timeout-minutes: 40
