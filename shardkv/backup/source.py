@@ -36,6 +36,7 @@ CALL_TIMEOUT_SECONDS = 10.0
 CLOCK_TIMEOUT_SECONDS = 2.0  # The timeout for reading a clock. A later reply would be useless.
 MAX_INDEX = (1 << 63) - 1  # This index is above the end of every log.
 OPEN_TIMEOUT_SECONDS = 30.0  # The replicas of a group are retried for this long to open a view.
+ELECTION_TIMEOUT_SECONDS = 5.0  # A read of the log is retried for this long while its group elects a leader.
 RETRY_SECONDS = 0.1
 # RTTs are compared in steps of this size. They matter because each page takes one round trip.
 RTT_STEP_SECONDS = 0.002
@@ -45,6 +46,10 @@ KEEP_OPEN_SECONDS = 30.0  # This must be well below `server/state_views.py::View
 
 class SourceLost(BackupError):
     """The replica or its view is gone: start again with another replica."""
+
+    def __init__(self, *args: object, lacks_leader: bool = False) -> None:
+        super().__init__(*args)
+        self.lacks_leader = lacks_leader  # The source runs, but no leader has confirmed its read barrier.
 
 
 class CallLost(SourceLost):
@@ -131,7 +136,8 @@ async def call_replica(
     if result.code is Code.DENIED:
         raise AccessDenied(result.text)
     if result.code is not Code.OK:
-        raise SourceLost(f"{address}: {result.code.name} {result.text}".strip())
+        message = f"{address}: {result.code.name} {result.text}".strip()
+        raise SourceLost(message, lacks_leader=result.code is Code.NOT_LEADER)
     return result.body
 
 
@@ -322,10 +328,26 @@ async def read_log(
 ) -> pb.LogReply:
     """Read the entries that a group has applied after an index, from any replica that has them.
 
-    Raises BackupError, Compacted.
+    This waits for an election, unless too few replicas reply to hold one. Raises BackupError, Compacted.
     """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + ELECTION_TIMEOUT_SECONDS
+    while True:
+        try:
+            return await _read_log_once(dialer, addresses, after, wait, barrier)
+        except SourceLost as error:
+            if not error.lacks_leader or loop.time() >= deadline:
+                raise
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+async def _read_log_once(
+    dialer: Dialer, addresses: Sequence[str], after: int, wait: float, barrier: bool
+) -> pb.LogReply:
+    """Try each replica once. Raises like `read_log`, with `lacks_leader` if that holds for a majority."""
     request = pb.LogRequest(after=after, wait_ms=int(wait * 1000), barrier=barrier).SerializeToString()
     reason = "no replica is known"
+    leaderless_replicas = 0
     bases: list[int] = []  # The logs of the replicas that have compacted the entries begin after these.
     # A replica that is slow to connect may have the only log with these entries, so it must not be skipped.
     skippable = addresses if after == MAX_INDEX else ()
@@ -338,10 +360,12 @@ async def read_log(
             )
         except (SourceLost, DecodeError) as error:
             reason = str(error)
+            if isinstance(error, SourceLost) and error.lacks_leader:
+                leaderless_replicas += 1
             continue
         if reply.base_index <= after:
             return reply
         bases.append(reply.base_index)
     if bases:
         raise Compacted(min(bases), after)  # Report the replica with the longest log.
-    raise SourceLost(reason)
+    raise SourceLost(reason, lacks_leader=leaderless_replicas > len(addresses) / 2)

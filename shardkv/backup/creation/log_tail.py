@@ -113,7 +113,7 @@ class LogTail:
             return reply
 
     async def _request(self) -> pb.LogReply:
-        """Request the next entries, with retries that outlast an election. Raises SourceLost, Compacted."""
+        """Request the next entries, with retries that outlast a short outage. Raises SourceLost, Compacted."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + CALL_TIMEOUT_SECONDS
         while True:
