@@ -70,8 +70,8 @@ class BaseLatencyMonitor:
         running_seconds = self._idle_sync_seconds
         commit_seconds = min(self._idle_commit_seconds, max_commit_seconds)
         # Followers that are busy applying delay a commit too. Counting that would admit more writes, which
-        # would make them busier still. So the waiting work is subtracted, but only as much as the leader's own
-        # syncs let it admit. The rest may have queued behind the followers' syncs, which it must not hide.
+        # would make them busier still. So the waiting work is subtracted, but only up to the latency of the
+        # leader's own syncs. The rest may have queued behind slow followers, which it must not hide.
         own_latency = SYNCS_PER_WRITE * waits.sync.high(now)
         commit_seconds -= min(self._backlog.work_seconds(), own_latency)
         if commit_seconds > MIN_SLOW_COMMIT_SECONDS:
