@@ -9,7 +9,7 @@ SEEDS ?= 200
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv pins test test-slow test-release test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions prepare-versions wine clean
+.PHONY: up run venv pins test test-slow test-release test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -201,12 +201,17 @@ bench-scale-out: venv
 
 # Tests with the lowest versions of all dependencies, and then with the newest ones on the newest Python.
 versions:
+	$(MAKE) --no-print-directory versions-lowest
+	$(MAKE) --no-print-directory versions-newest
+
+versions-lowest:
 	.ci/versions lowest build/lowest $(PYTHON)
+
+versions-newest:
 	.ci/versions newest build/newest
 
-# Does the downloading and compiling for `make versions` in advance. It may run beside any other target.
+# Does the downloading and compiling for `make versions-newest` in advance. It may run beside any other target.
 prepare-versions:
-	.ci/versions --prepare lowest build/lowest $(PYTHON)
 	.ci/versions --prepare newest build/newest
 
 # Runs the client and the data commands for Windows under wine. `.ci/wine` lists what it needs.

@@ -4,7 +4,7 @@ on:
     branches: [main]
   pull_request:
 jobs:
-  linux: # Together, these jobs do what the CI script does without arguments.
+  linux: # Together, these jobs do what the CI script does without arguments, and two checks of a release.
     strategy:
       fail-fast: false
       matrix:
@@ -16,7 +16,8 @@ jobs:
           - test-slow PART=4/4
           - test-release
           - sim-soak FIRST_SEED=10 SEEDS=2
-          - versions
+          - versions-lowest
+          - versions-newest
     runs-on: ubuntu-24.04
     timeout-minutes: 40
     steps:
