@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
@@ -217,7 +217,9 @@ async def _abort_with(context: Any, path: str, error: Exception, request: Any = 
     """End a call that has failed. `request` is None if it was not read."""
     if isinstance(error, grpc.aio.BaseError):
         raise error  # The call has already ended.
-    await abort(context, failure_of(path, error, request, is_repetition(context)))
+    # The status cannot be sent if the caller has just given up. gRPC would log that as an error of the server.
+    with suppress(grpc.aio.InternalError):
+        await abort(context, failure_of(path, error, request, is_repetition(context)))
 
 
 def failure_of(path: str, error: Exception, request: Any, is_repeated: bool) -> CallFailed:
