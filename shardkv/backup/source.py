@@ -36,7 +36,7 @@ CALL_TIMEOUT_SECONDS = 10.0
 CLOCK_TIMEOUT_SECONDS = 2.0  # The timeout for reading a clock. A later reply would be useless.
 MAX_INDEX = (1 << 63) - 1  # This index is above the end of every log.
 OPEN_TIMEOUT_SECONDS = 30.0  # The replicas of a group are retried for this long to open a view.
-ELECTION_TIMEOUT_SECONDS = 5.0  # A read of the log is retried for this long while its group elects a leader.
+LEADER_WAIT_SECONDS = 5.0  # A read of the log is retried for this long while its group elects a leader.
 RETRY_SECONDS = 0.1
 # RTTs are compared in steps of this size. They matter because each page takes one round trip.
 RTT_STEP_SECONDS = 0.002
@@ -331,7 +331,7 @@ async def read_log(
     This waits for an election, unless too few replicas reply to hold one. Raises BackupError, Compacted.
     """
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + ELECTION_TIMEOUT_SECONDS
+    deadline = loop.time() + LEADER_WAIT_SECONDS
     while True:
         try:
             return await _read_log_once(dialer, addresses, after, wait, barrier)

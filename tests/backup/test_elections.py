@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.backup.source import ELECTION_TIMEOUT_SECONDS, MAX_INDEX, RETRY_SECONDS, SourceLost, read_log
+from shardkv.backup.source import LEADER_WAIT_SECONDS, MAX_INDEX, RETRY_SECONDS, SourceLost, read_log
 from shardkv.wire.calls import Code, Unreachable
 from tests.doubles import dialer_double
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -28,7 +28,7 @@ async def test_a_read_succeeds_at_any_moment_of_an_election(world):
 
 
 @pytest.mark.parametrize(
-    ("running", "replicas", "seconds"), [(1, 3, 0), (2, 4, 0), (2, 3, ELECTION_TIMEOUT_SECONDS)]
+    ("running", "replicas", "seconds"), [(1, 3, 0), (2, 4, 0), (2, 3, LEADER_WAIT_SECONDS)]
 )
 @in_virtual_time
 async def test_the_wait_is_bounded_and_needs_a_majority(running, replicas, seconds):
