@@ -772,7 +772,7 @@ class AsyncKeys(AsyncUndo):
 
         Example: `async with clerk.batch() as batch: batch.put(key, value)`. The clerk's timeout applies
         to each page of up to 16,384 writes. If more than 64 of them set a TTL, the group may slow the page,
-        and the timeout counts from that group's last reply to such a page.
+        and the timeout counts from when that group last applied a write of such a page.
         """
         return AsyncBatch(self)
 

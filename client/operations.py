@@ -186,20 +186,13 @@ class LoadWrite(Operation):
     __slots__ = ("idle_timeout",)
     idle_timeout: float  # It times out once its lane has made no progress for this long.
 
-    def has_met_obstacle(self) -> bool:
-        """Whether its last attempt failed for a reason that need not affect the other writes of its lane."""
-        return bool(self.reason) and self.cause not in (WaitCause.OVERLOAD, WaitCause.NO_LEADER)
+    def extend_deadline(self, last_served_at: float) -> None:
+        """Count the timeout from when the lane last finished a write, unless it waits for a lock or a quota.
 
-    def extend_deadline(self, last_reply_at: float, last_served_at: float) -> None:
-        """Count the timeout from the lane's last progress, unless the write waits for a lock or a quota.
-
-        Each reply advances the lane's queue. But after an obstacle, such as a split or a move, only replies
-        that finish a write count. If the obstacle lasts, the write enters `BLOCKED_LANE`, where the healthy
-        writes no longer extend its deadline.
+        If another obstacle lasts, the write enters `BLOCKED_LANE`, where the healthy writes no longer count.
         """
         if self.kind != ABANDON and self.cause not in (WaitCause.LOCKED_KEY, WaitCause.QUOTA):
-            progress_at = last_served_at if self.has_met_obstacle() else last_reply_at
-            self.deadline = max(self.deadline, progress_at + self.idle_timeout)
+            self.deadline = max(self.deadline, last_served_at + self.idle_timeout)
 
 
 class JointRead(Operation):

@@ -414,23 +414,16 @@ class Batcher:
 
 
 class LoadBatcher(Batcher):
-    """The batcher of a `LOAD_LANE`, whose writes wait for as long as the group keeps replying."""
-
-    _last_served_at = 0.0  # When a reply last finished a write.
+    """The batcher of a `LOAD_LANE`, whose writes wait for as long as the group keeps applying some of them."""
 
     def extend_deadline(self, write: LoadWrite) -> None:
-        write.extend_deadline(self.flow.last_reply_at, self._last_served_at)
+        write.extend_deadline(self._replies.last_served_at)
 
     def drain(self) -> list[Operation]:
         for operation in self.queue:
             if type(operation) is LoadWrite:
                 self.extend_deadline(operation)  # Its next batcher may have had no reply yet.
         return super().drain()
-
-    def _release_slot(self, operations: tuple[Operation, ...]) -> None:
-        if any(operation.waiter is None for operation in operations):
-            self._last_served_at = self.flow.last_reply_at
-        super()._release_slot(operations)
 
     def _shed_if_late(self, operation: Operation) -> bool:
         return False

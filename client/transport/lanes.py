@@ -83,7 +83,7 @@ def update_lane(operation: Operation) -> None:
     """Choose the lane of an operation that is routed again, after a failed attempt or after it was parked."""
     if operation.failures > 1 and (
         operation.cause in (WaitCause.LOCKED_KEY, WaitCause.MOVE)
-        or (type(operation) is LoadWrite and operation.has_met_obstacle())
+        or (type(operation) is LoadWrite and operation.cause is not WaitCause.OVERLOAD)
     ):
         operation.lane_bits |= BLOCKED_LANE
     predecessor = operation.predecessor

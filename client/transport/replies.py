@@ -170,6 +170,7 @@ class ReplyHandler:
         self._is_delivering = False
         # The frame that is being delivered keeps its in-flight slot for this long.
         self._slot_hold_seconds = 0.0
+        self.last_served_at = 0.0  # When a reply last had the result of an operation.
         self.ttl_rounding = TtlRounding()
         self.rejects_conditions = False  # Whether the last frame with conditions on versions met an old server.
         self.is_closed = False
@@ -390,6 +391,7 @@ class ReplyHandler:
         if reply.addresses:  # A served section has them only if they are `frames.SLOWED`.
             self._clerk.on_slowed(shard)
         if max(reply.statuses) <= Status.CAS_FAILED:  # The fast path: every operation has a result.
+            self.last_served_at = self._flow.last_reply_at
             self._clerk.complete(members, reply.statuses, reply.values)
         else:
             self._on_mixed_statuses(shard, members, reply)
@@ -404,6 +406,7 @@ class ReplyHandler:
         throttled: dict[int, list[Operation]] = {}
         for operation, status, value in zip(members, reply.statuses, reply.values, strict=True):
             if status <= Status.CAS_FAILED:
+                self.last_served_at = self._flow.last_reply_at
                 self._clerk.complete([operation], bytes([status]), [value])
             elif status == Status.WRONG_SHARD:
                 moved.append(operation)

@@ -45,6 +45,32 @@ def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads():
     simulate(scenario)
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize(("loads", "has_healthy_loads"), [(1, False), (8, False), (8, True)])
+def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(loads, has_healthy_loads):
+    async def seconds_to_fail(clerk, number):
+        await asyncio.sleep(2 * number)
+        began = now()
+        with pytest.raises(BatchError, match="0 were done"):
+            await asyncio.wait_for(load(clerk, f"c{number}", 65, ttl=3600), 3 * clerk.timeout)
+        return now() - began
+
+    async def scenario(world, clerk):
+        await load(clerk, "a", 20, LARGE)
+        world.network.bytes_per_second[LEADER, "g2-1:1"] = 1e5
+        await world.move((await world.config()).lookup(b"a").id, 2)
+        await asyncio.sleep(1)
+        world.kill(world.of(1)[0])
+        clerk = world.clerk(5)
+        failing = asyncio.gather(*[seconds_to_fail(clerk, number) for number in range(loads)])
+        while has_healthy_loads and not failing.done():
+            await load(clerk, "n", 65, ttl=3600)
+            await asyncio.sleep(0.5)
+        assert max(await failing) < clerk.timeout + 0.5
+
+    simulate(scenario)
+
+
 def test_a_large_lone_put_is_not_admitted_beyond_the_limit():
     async def scenario(world, clerk):
         clerk._core._max_outstanding = 10
