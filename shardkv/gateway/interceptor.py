@@ -81,7 +81,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 request = await _read_request(handler, context)
                 self._admit_request(caller, path, request, context)
                 if not handler.response_streaming:
-                    with call.executing(partial(_is_write, path, request), request.ByteSize):
+                    with call.executing(request.ByteSize):
                         return self._charged(caller, await handler.unary_unary(request, context))
                 async with self.calls.until_stop(), aclosing(handler.unary_stream(request, context)) as replies:
                     async for reply in replies:
@@ -227,12 +227,10 @@ def failure_of(path: str, error: Exception, request: Any, is_repeated: bool) -> 
     if not isinstance(error, CallFailed):
         log.error("the gRPC call %s failed unexpectedly", path, exc_info=error)
         error = CallFailed(ErrorCode.INTERNAL, "the call failed unexpectedly: see the server's log")
-    return error.for_whole_write(has_identity(request), is_repeated) if _is_write(path, request) else error
-
-
-def _is_write(path: str, request: Any) -> bool:
     permission = GRPC_PERMISSIONS.get(path) if request is None else permission_for(path, request)
-    return permission in (Permission.WRITE, Permission.ADMIN)
+    if permission in (Permission.WRITE, Permission.ADMIN):
+        return error.for_whole_write(has_identity(request), is_repeated)
+    return error
 
 
 def _rejecting(path: str, error: CallFailed) -> Any:

@@ -27,12 +27,10 @@ class CallLimits:
     # The running calls of one user, and separately its parked calls and its streams. Once a process has that
     # many, the users get even shares (`FairSlots`), so that none can lock out another.
     calls_per_owner: int = 4096
-    # A call may be parked at this age. A connection's pool then fills in 0.4 s, so a burst of waiting calls
-    # that fits into it delays others by at most that. A larger one delays them until parked calls end or are
-    # evicted (`parking.py`).
+    # A call may be parked at this age. So each 128 calls of a burst that must wait delay the later calls of
+    # their connection by this long.
     park_seconds: float = 0.05
-    parked_per_connection: int = 1024
-    parked_bytes_per_connection: int = 64 << 20  # The size of their requests.
+    parked_bytes_per_connection: int = 64 << 20  # The size of the parked calls' requests.
     retry_seconds: float = 0.1  # The retry-after of a rejected call.
     # When the process stops, streams end after this time. By then their clients have received GOAWAY, and
     # reopen them elsewhere.
@@ -52,12 +50,6 @@ class _Connection(CallSet):
         self.streams = 0
         self.queued = 0  # The number of calls that wait for a turn.
         self.timer: asyncio.TimerHandle | None = None  # It runs while there are any.
-
-    @property
-    def is_full(self) -> bool:
-        """Whether it may park no further call."""
-        has_max_calls = len(self.parked) >= LIMITS.parked_per_connection
-        return has_max_calls or self.parked_bytes >= LIMITS.parked_bytes_per_connection
 
 
 class OpenCalls:
@@ -125,8 +117,7 @@ class OpenCalls:
                 raise CallFailed.busy(text, LIMITS.retry_seconds)
 
         def leave(_: object) -> None:
-            if not call.is_evicted:
-                self._release(call)
+            self._release(call)
             self._last_ended_at = call.now()
 
         call = OpenCall(owner, (of_owner,) if connection is None else (of_owner, connection))
@@ -138,7 +129,7 @@ class OpenCalls:
         if call.is_parked:
             self._parked.release(call.owner)
             for calls in call.sets:
-                calls.remove_parked(call)
+                calls.parked_bytes -= call.request_bytes
         else:
             self._calls.release(call.owner)
             if (connection := _connection_of(call)) is not None:
@@ -163,22 +154,13 @@ class OpenCalls:
         if call is None or call.now() - call.began_at < LIMITS.park_seconds:
             return False
         connection = _connection_of(call)
-        while connection is not None and connection.is_full:
-            if not self._evict_from(connection):
-                return False
-        while not self._parked.try_acquire(call.owner):
-            if not self._evict_from(self._owners[call.owner]):
-                return False
+        if connection is not None and connection.parked_bytes >= LIMITS.parked_bytes_per_connection:
+            return False
+        if not self._parked.try_acquire(call.owner):
+            return False
         self._release(call)
         call.park()
         return True
-
-    def _evict_from(self, calls: CallSet) -> bool:
-        call = calls.eviction_candidate()
-        if call is not None:
-            self._release(call)
-            call.evict()
-        return call is not None
 
     # ---- Stopping
 

@@ -31,7 +31,8 @@ DESCRIPTOR_LIMIT_PER_SERVER = 128
 # The size limit of a request, which is that of a whole transaction, unless single values may be larger. One MiB
 # is added for keys and fields.
 MAX_REQUEST_BYTES = 16 << 20
-MAX_OPEN_CALLS = LIMITS.calls_per_connection + LIMITS.parked_per_connection + LIMITS.streams_per_connection
+# A connection has room for its running calls, all the parked calls of a user, and its streams.
+MAX_OPEN_CALLS = LIMITS.calls_per_connection + LIMITS.calls_per_owner + LIMITS.streams_per_connection
 GRPC_OPTIONS = (
     # These limits bound the memory of a connection: its open calls, and a small read-ahead for each. A client
     # queues the calls beyond the first limit without an error, so watches must never be able to reach it.

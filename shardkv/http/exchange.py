@@ -190,7 +190,7 @@ class Exchange:
             self.has_sent_write = True
         metering = READ_METER.set(self._count_results)
         try:
-            with self.open_call.executing(lambda: self.has_sent_write):
+            with self.open_call.executing():
                 return await handler(request, self)
         except Exception as error:
             raise failure_of(path, error, request, is_repeated=False) from None

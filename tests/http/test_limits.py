@@ -403,25 +403,23 @@ def test_an_address_may_have_4096_requests_and_as_many_watches(
 
 
 @pytest.mark.parametrize("line", ["GET /v1/kv/%01", "DELETE /v1/kv/%01", "GET /v1/scan?prefix=%01"])
-def test_requests_that_wait_make_room_for_a_healthy_one(monkeypatch, callers, line):
+def test_requests_that_wait_make_room_for_a_healthy_one_and_outlast_a_pause(monkeypatch, callers, line):
     monkeypatch.setattr(open_calls, "LIMITS", open_calls.CallLimits(calls_per_owner=1))
     with ThrowawayCluster(groups=2, shards=2) as cluster, SteppedProxy(cluster.controllers) as stepped:
         oldest, newer, healthy = (callers(stepped).log_in() for _ in range(3))
         calls, patient = stepped.proxy._calls, "Connect-Timeout-Ms: 500000\r\n"
         until(lambda: not calls._calls.used)
-        with cluster.pause_leader(1):
-            with stepped.stopped_clock():
-                for count, caller in enumerate([oldest, newer], 1):
-                    caller.send(line, patient)
-                    until(lambda count=count: calls._calls.used + calls._parked.used == count)
-                    stepped.advance(1)
-                assert healthy.status_of() == 429
-                stepped.advance(1.1)
+        with cluster.pause_leader(1), stepped.stopped_clock():
+            oldest.send(line, patient)
+            until(lambda: calls._calls.used == 1)
+            stepped.advance(1)
             assert healthy.status_of() == 404
-            evicted = oldest.reply()
-            assert evicted.status == 503 and "too many calls are waiting" in evicted.json["message"]
-            assert evicted.json["may_be_applied"] == line.startswith("DELETE")
-        assert newer.reply().status in (200, 204, 404)
+            until(lambda: not calls._calls.used)
+            newer.send(line, patient)
+            until(lambda: calls._calls.used == 1)
+            stepped.advance(4)
+            assert healthy.status_of() == 429
+        assert {oldest.reply().status, newer.reply().status} <= {200, 204, 404}
         assert oldest.status_of() == 404
 
 

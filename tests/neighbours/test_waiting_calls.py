@@ -1,25 +1,23 @@
 """Many gRPC calls wait for a simulated group: what they cost, and how they end."""
 
 import asyncio
-from collections import Counter
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.gateway import open_calls
 from shardkv.gateway.dispatch import STALE_READ, Call, KeyOperation, WriteIdentity, _Execution
 from shardkv.gateway.open_calls import LIMITS
 from shardkv.gateway.principal import Principal
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.frames import GET
 from shardkv.wire.util.tasks import cancel_and_wait
-from tests.cluster.grpc_world import failure, identity, lock_keys
+from tests.cluster.grpc_world import failure, lock_keys
 from tests.neighbours.ways import Grpc
 from tests.neighbours.world import DOOMED, FAR, NEAR, TROUBLED, make_world, now
 from tests.sim.loop import run
 
 pytestmark = pytest.mark.costly
-
-PER_CONNECTION = LIMITS.calls_per_connection + LIMITS.parked_per_connection
 
 
 class Outage:
@@ -136,36 +134,32 @@ def test_many_waiting_calls_fail_before_their_process_has_stopped():
     run(scenario())
 
 
-def test_an_election_fails_no_call_of_a_burst_beyond_the_limit():
-    async def scenario():
-        outage = await Outage().begin()
-        calls = outage.start(2 * PER_CONNECTION, "Incr", by=1)
-        await asyncio.sleep(2.5)
-        outage.end()
-        assert sorted([(await call).value for call in calls]) == list(range(1, len(calls) + 1))
+def test_a_pause_fails_no_call_of_a_burst_beyond_the_limit(monkeypatch):
+    monkeypatch.setattr(open_calls, "LIMITS", open_calls.CallLimits(calls_per_owner=200))
 
-    run(scenario())
-
-
-def test_an_evicted_write_has_an_unknown_outcome_and_its_repetition_is_applied_once():
     async def scenario():
         outage = await Outage().begin()
         outage.end()
         host = outage.world.network._processes["g3-1:1"].host
         host.pause()
-        evicted = outage.start(1, "Incr", by=1, identity=identity(1)) + outage.start(1, "Append")
-        evicted += outage.start(2)
-        others = outage.start(PER_CONNECTION - 1)
-        await asyncio.sleep(4)
-        await asyncio.wait_for(outage.way.get(NEAR), 0.1)
-        assert Counter([(await failure(call))[1] for call in evicted]) == {
-            "outcome-unknown": 2,
-            "not-reachable": 2,
-        }
+        calls = outage.start(1000, "Incr", seconds=120.0, by=1)
+        await asyncio.sleep(8)
         host.resume()
-        await asyncio.gather(*others)
-        (repeated,) = outage.start(1, "Incr", by=1, identity=identity(1))
-        assert (await repeated).value == 1
+        assert sorted([(await call).value for call in calls]) == list(range(1, len(calls) + 1))
+
+    run(scenario())
+
+
+def test_healthy_calls_pass_while_40_calls_a_second_go_to_a_dead_group_for_a_minute():
+    async def scenario():
+        outage, calls = await Outage().begin(), []
+        outage.world.kill(outage.world.of(3)[0])
+        for _ in range(60):
+            calls += outage.start(40, "Put", seconds=120.0)
+            await asyncio.wait_for(outage.way.get(NEAR), 0.1)
+            await asyncio.sleep(1)
+        assert not any(call.done() for call in calls)
+        await cancel_and_wait(*calls)
 
     run(scenario())
 

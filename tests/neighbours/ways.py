@@ -164,7 +164,7 @@ class Http(Grpc):
 
     async def call(self, method, request):
         async def serve():
-            with self._calls.admit("application", is_stream=False).executing(lambda: False):
+            with self._calls.admit("application", is_stream=False).executing():
                 return await getattr(self.service, method)(request, Context(TIMEOUT))
 
         return await asyncio.create_task(serve())
