@@ -28,6 +28,7 @@ COMMITS = {
     "0.9": "f1bc35a4",
     "0.10": "3329b5ff",
     "0.11": "b30707a8",
+    "0.12": "b8cb57b1",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 

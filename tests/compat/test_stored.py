@@ -22,7 +22,7 @@ from tests.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 
-# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.11.
+# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.12.
 COMMITS = (
     "0bab198",
     "5ca526b",
@@ -33,6 +33,7 @@ COMMITS = (
     "f1bc35a4",
     "3329b5ff",
     "b30707a8",
+    "b8cb57b1",
 )
 
 
