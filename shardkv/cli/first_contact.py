@@ -3,14 +3,15 @@
 A server that stops or sheds connections looks like one that rejects our certificate, so the rejections must
 persist. After the first reply, a command waits as in any outage: a long one must survive a renewal.
 
-If the servers' certificates fail our check, the servers may be about to reload renewed ones. A script waits for
-that by giving --timeout, so this case ends early only with the default timeout.
+The servers may be about to reload their files, such as a renewed certificate or a new CA. A script waits for
+that by giving --timeout. The command then ends early only for a defect of our certificate that no reload cures.
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import cached_property
 
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
 from shardkv.wire.calls import (
@@ -19,11 +20,12 @@ from shardkv.wire.calls import (
     HandshakeFailed,
     Reason,
 )
-from shardkv.wire.security.certificate_checks import client_defect
+from shardkv.wire.security.certificate_checks import Defect, DefectKind, client_defect
 from shardkv.wire.security.tls import BadCertificate, Tls
 
 REJECTION_SECONDS = 2.0  # Rejections are final once they have lasted this long.
 VERIFICATION_FAILED = "certificate verify failed"  # OpenSSL says this if we reject the peer's certificate.
+LASTING_DEFECTS = (DefectKind.EXPIRED, DefectKind.USAGE)  # No server accepts these, whatever its CA file is.
 
 
 def fail_on_rejected_certificate(
@@ -50,6 +52,8 @@ class _Rejections:
         self._tried.add(address)
         is_ours = isinstance(error, CertificateRejected)
         is_theirs = VERIFICATION_FAILED in str(error) and not self._waits_for_renewal
+        if is_ours and self._waits_for_renewal:
+            is_ours = self._defect is not None and self._defect.kind in LASTING_DEFECTS
         if not is_ours and not is_theirs:
             self._rejecting.discard(address)
             if isinstance(error, ConnectionBroken | HandshakeFailed):
@@ -64,11 +68,16 @@ class _Rejections:
             cause = self._describe_ours() if is_ours else self._describe_theirs()
             raise AccessDenied(f"no controller replied, because {cause} ({error})", Reason.CERTIFICATE_REJECTED)
 
-    def _describe_ours(self) -> str:
+    @cached_property
+    def _defect(self) -> Defect | None:
         """The servers give no reason, but most defects show in our own files."""
         with suppress(BadCertificate):
-            if defect := client_defect(self._tls):
-                return f"the servers reject our certificate: {defect.text}"
+            return client_defect(self._tls)
+        return None
+
+    def _describe_ours(self) -> str:
+        if self._defect is not None:
+            return f"the servers reject our certificate: {self._defect.text}"
         return f"the servers reject our certificate {self._tls.cert}"
 
     def _describe_theirs(self) -> str:

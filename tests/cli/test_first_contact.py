@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from itertools import cycle
 from random import Random
 
@@ -79,9 +80,22 @@ def test_other_failures_get_the_whole_timeout(outcomes, tls):
     assert run(failure_of(outcomes, tls))[1] == pytest.approx(10, abs=0.1)
 
 
-def test_a_given_timeout_lets_the_servers_reload_their_certificates(tls):
-    assert run(failure_of([[THEIRS]], tls, waits_for_renewal=True))[1] == pytest.approx(10, abs=0.1)
-    assert run(failure_of([[OURS]], tls, waits_for_renewal=True))[1] <= 3
+@pytest.mark.parametrize("rejection", [THEIRS, OURS])
+def test_a_given_timeout_lets_the_servers_reload_their_files(rejection, tls):
+    assert run(failure_of([[rejection]], tls, waits_for_renewal=True))[1] == pytest.approx(10, abs=0.1)
+
+
+def test_a_given_timeout_covers_a_new_ca_that_our_own_ca_file_lacks(tls, tmp_path):
+    """The servers still have certificates of the old CA, so that is all that this client must trust."""
+    (tmp_path / "new").mkdir()
+    renewed = replace(certified(Authority(tmp_path / "new"), "ann"), ca=tls.ca)
+    assert run(failure_of([[OURS]], renewed, waits_for_renewal=True))[1] == pytest.approx(10, abs=0.1)
+
+
+def test_an_expired_certificate_ends_the_call_in_spite_of_a_given_timeout(tls):
+    expire(tls.cert, tls.ca.parent)
+    text, seconds = run(failure_of([[OURS]], tls, waits_for_renewal=True))
+    assert "expired" in text and seconds <= 3
 
 
 @pytest.mark.parametrize(
