@@ -42,7 +42,7 @@ from shardkv.wire.util.platform import die_with_parent
 
 log = logging.getLogger(__name__)
 
-SURVEY_SECONDS = 10.0  # The interval at which the directories are measured, and their logs rotated.
+SURVEY_SECONDS = 10.0  # The interval at which the directories are measured.
 PAUSE_POLL_SECONDS = 0.5  # The interval at which each replica's directory is checked for a pause.
 
 
@@ -116,7 +116,7 @@ class RealMachine:
             return 0
 
     async def survey(self) -> None:
-        """Measure the directories and bound their logs, until cancelled."""
+        """Measure the directories and bound the retired logs, until cancelled."""
         while True:
             with suppress(OSError):  # The heartbeats report a disk that fails.
                 self._sizes = await asyncio.to_thread(_survey, HERE)
@@ -180,6 +180,8 @@ class RealMachine:
         variables[ABANDONED_VARIABLE] = format_abandoned(self.abandoned())
         handoff = ExitStack()  # Until it is closed, the node passes gRPC connections to the process.
         inherited = []  # The descriptors that the process inherits.
+        # Only a running replica rotates its log, but one may keep failing before it has set up its logging.
+        rotate_if_long(path / LOG_FILE, MAX_LOG_BYTES)
         try:
             if replica.gid:
                 inherited.append(handoff.enter_context(self.grpc_port.add_replica()))
@@ -218,11 +220,9 @@ def _read_incarnation(file: Path, inode: int, changed_ns: int) -> int:
 
 
 def _survey(data: Path) -> dict[str, int]:
-    """Rotate the replicas' long logs, and return the sizes of their directories by name."""
+    """Return the sizes of the replicas' directories by name."""
     sizes = {}
     for directory in (identity.parent for identity in data.glob(f"*/{IDENTITY}")):
-        # A replica rotates its log too, but not if it keeps failing before it has set up its logging.
-        rotate_if_long(directory / LOG_FILE, MAX_LOG_BYTES)
         sizes[directory.name] = 0
         for parent, _, names in os.walk(directory):
             for name in names:

@@ -1,11 +1,13 @@
 """A node's options, and the mistakes that it finds before it changes anything."""
 
+import asyncio
 import math
 import os
 import resource
 import socket
 from contextlib import ExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner
@@ -169,13 +171,23 @@ def test_the_limits_of_both_versions_of_cgroups_count(groups, files, limits, tmp
     assert cgroup_limits(tmp_path) == limits
 
 
-def test_a_long_log_is_rotated(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("size", "name"), [(10, "log"), (11, "log.1")])
+def test_a_node_rotates_a_long_log_only_before_it_starts_the_replica(size, name, tmp_path, monkeypatch):
+    """A running replica rotates it too. If both did, the new log could replace `log.1`."""
     monkeypatch.setattr(machine, "MAX_LOG_BYTES", 10)
-    Path("group-1-4").mkdir()
-    Path("group-1-4/identity.json").write_text("{}")
-    Path("group-1-4/log").write_text("x" * 11)
-    assert machine._survey(tmp_path) == {"group-1-4": 13}
-    assert sorted(path.name for path in Path("group-1-4").iterdir()) == ["identity.json", "log.1"]
+    replica, directory = pb.Assignment(gid=1, replica=4, address="127.0.0.1:2"), Path("group-1-4")
+    directory.mkdir()
+    (directory / "identity.json").write_text("{}")
+    (directory / "log").write_text("x" * size)
+    assert machine._survey(tmp_path) == {directory.name: size + 2}
+    assert (directory / "log").exists()
+
+    def spawn(*_):
+        raise OSError(" ".join(path.name for path in directory.glob("log*")))
+
+    monkeypatch.setattr(machine, "spawn", spawn)
+    node = machine.RealMachine(SupervisorOptions("127.0.0.1", 1, (), tmp_path, 1), pb.Node(), mock.Mock())
+    assert asyncio.run(node.run(replica, "cluster", [])) == f"it cannot be started: {name}"
 
 
 def test_a_ca_lasts_ten_years_or_as_long_as_requested():
