@@ -15,7 +15,8 @@ of retried writes.
 
     Catching up     A follower that is far behind gets old entries from `backlog.py`, or else a snapshot
                     (`snapshot.py`). `retention.py` keeps entries for readers outside the group.
-    Quiet groups    `log_aging.py` bounds a log that grows slowly, and `idle_sessions.py` lets sessions expire.
+    Quiet groups    `log_aging.py` bounds a log that grows slowly. `timekeeper.py` logs that time has passed,
+                    with which `idle_sessions.py` lets sessions expire.
     Membership      `reconfigure.py` changes the members, and `incarnations.py` detects one that has lost its
                     disk. `recover.py` revives a group that has lost its quorum.
     Leadership      `preference.py` returns it to the replica that the operator chose. `certificate_monitor.py`

@@ -12,10 +12,8 @@ state machines use commands that older replicas know, so this needs no feature l
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from typing import Protocol
 
-from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.raft.sessions import SWEEP_INTERVAL_MS, SessionClock
 
@@ -35,25 +33,28 @@ class MachineWithSessions(Protocol):
         """Whether a pass over all sessions has begun, and needs further entries to end."""
 
 
-async def expire_idle_sessions(replica: Replica, machine: MachineWithSessions) -> None:
-    """Advance the time whenever the sessions need it. This runs until it is cancelled."""
-    while True:
-        before_ms = machine.clock.now_ms
-        await asyncio.sleep(machine.clock.ttl_ms / 1000 / CHECKS_PER_TTL)
-        if replica.is_leader and machine.clock.now_ms == before_ms:
-            with suppress(RaftError):  # The next check, or the next leader, tries again.
-                await _sweep(replica, machine)
+class IdleSessions:
+    """Advances the time whenever the sessions need it. Implements `timekeeper.Timer`."""
 
+    def __init__(self, replica: Replica, machine: MachineWithSessions) -> None:
+        self._replica, self._machine = replica, machine
+        self._now = asyncio.get_running_loop().time
+        self._check_at = 0.0
+        self._is_sweeping = False  # The last tick has left sessions to examine.
 
-async def _sweep(replica: Replica, machine: MachineWithSessions) -> None:
-    """Advance the time, until the state machine has come to the end of its sessions."""
-    with replica.guard_read():
-        command = machine.session_tick()
-    if command is None:
-        return
-    while True:
-        await replica.propose(command)
-        with replica.guard_read():
-            if not machine.is_sweeping_sessions():
-                return
-        await asyncio.sleep(SWEEP_INTERVAL_MS / 1000)
+    def wait_seconds(self) -> float:
+        return self._check_at - self._now()
+
+    async def log_time(self) -> None:
+        replica, machine = self._replica, self._machine
+        interval_ms = machine.clock.ttl_ms // CHECKS_PER_TTL
+        wait_ms = machine.clock.now_ms + interval_ms - replica.now_ms()
+        if wait_ms <= 0 or self._is_sweeping:
+            with replica.guard_read():
+                command = machine.session_tick()
+            if command is not None:
+                await replica.propose(command)
+            with replica.guard_read():
+                self._is_sweeping = command is not None and machine.is_sweeping_sessions()
+            wait_ms = SWEEP_INTERVAL_MS if self._is_sweeping else interval_ms
+        self._check_at = self._now() + wait_ms / 1000

@@ -1,14 +1,16 @@
 """Builders of the common test doubles. Each double rejects calls that the real class would reject."""
 
+import asyncio
 import inspect
 import re
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from types import MethodType, SimpleNamespace
-from unittest.mock import create_autospec
+from unittest.mock import Mock, create_autospec
 
 from shardkv.admin.session import Session
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.replica import Replica
+from shardkv.raft.timekeeper import Timekeeper
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
 
@@ -43,6 +45,19 @@ def replica_double(**members):
         "guard_read": nullcontext,
     }
     return double_of(Replica, **healthy_leader | members)
+
+
+@contextmanager
+def keeping_time(timer):
+    """Run a timer as the `Timekeeper` of a leader with enough disk space does."""
+    node = SimpleNamespace(is_disk_full=False, spawn=Mock())
+    keeper = Timekeeper(SimpleNamespace(is_leader=True, node=node), timer)
+    keeper.on_state_change()
+    task = asyncio.ensure_future(*node.spawn.call_args.args)
+    try:
+        yield
+    finally:
+        task.cancel()
 
 
 def dialer_double(call):

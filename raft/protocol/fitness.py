@@ -1,6 +1,7 @@
 """Fitness to lead: a leader with a *handicap* transfers the leadership to a follower that is fitter.
 
     low on space        Its disk is LOW or FULL (`space.py`). It can serve, but may soon have to stop.
+    full                Its disk is FULL, so it may log nothing. Followers that are only LOW can go on.
     closed to clients   Its certificate has expired, or is about to (`raft/certificate_monitor.py`). Connections
                         that are open still work, so it may go on replicating, but no client can make a new one.
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import NamedTuple
 
+from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.messages import NodeId
 from shardkv.raft.protocol.state import Leader, RaftState
 
@@ -26,11 +28,14 @@ class Handicaps(NamedTuple):
 
     closed_to_clients: bool
     low_on_space: bool
+    full: bool
 
 
 def handicaps_of(leader: Leader, follower: NodeId) -> Handicaps:
     """Return the handicaps that a follower has last reported."""
-    return Handicaps(follower in leader.closed_followers, leader.progress[follower].low_on_space)
+    peer = leader.progress[follower]
+    may_be_full = peer.low_on_space and not peer.is_only_low
+    return Handicaps(follower in leader.closed_followers, peer.low_on_space, may_be_full)
 
 
 def is_fit(leader: Leader, follower: NodeId) -> bool:
@@ -53,7 +58,9 @@ def fitter_followers(raft: RaftState, leader: Leader, hung: Container[NodeId]) -
         and leader.progress[node].recently_active
         and leader.progress[node].match_index >= required_index
     }
-    own = Handicaps(raft.closed_to_clients, raft.low_on_space)
+    # Unless the others can commit without this replica, an election would only risk a failed write of a vote.
+    is_dispensable = has_quorum(raft.membership, {node: not each.full for node, each in candidates.items()})
+    own = Handicaps(raft.closed_to_clients, raft.low_on_space, raft.drops_entries and is_dispensable)
     fittest = min(candidates.values(), default=own)
     if fittest >= own:
         return []

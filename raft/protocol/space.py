@@ -4,7 +4,8 @@
     LOW      Less than the reserve is free. The replica reports this, and avoids leading (`fitness.py`).
              Without a quorum that has ENOUGH, the leader rejects writes that grow the state (`OutOfSpace`).
     FULL     Less than a quarter of the reserve is free. The replica drops the leader's entries, except for
-             those without which a new leader could serve no reads (`allowance.py`).
+             those without which a new leader could serve no reads (`allowance.py`). Its timers write
+             nothing, and as the leader it rejects any entry that its disk has no room for.
 
 The reserve leaves enough space for elections, membership changes, shard migrations and deletes. If another
 program suddenly fills the disk, an append may still fail, which stops the replica like any failed append.
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
 
 FULL_RESERVE_DIVISOR = 4  # A disk is FULL when less than the reserve divided by this is free.
+# A FULL replica leaves this much space, for the WAL's preallocation and for the votes of later elections.
+MIN_FREE_BYTES = 4 << 20
 # This limits the log of a replica whose state machine is lost, since it cannot compact (`repair.py`).
 MAX_LOST_LOG_BYTES = 256 << 20
 

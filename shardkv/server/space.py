@@ -43,7 +43,8 @@ class ChangeLogTrimmer:
     stays down. Raft's replies report a disk only once it is LOW, which is too late, so the leader polls the
     statuses. It does so while the group is idle too, because other groups may share its disks.
 
-    The log ages only when an entry is applied, so the leader of an idle group also logs a no-op each minute.
+    The log ages only when an entry is applied, so this is also the `timekeeper.Timer` that logs a no-op each
+    minute in an idle group.
     """
 
     def __init__(self, replica: Replica, machine: ShardMachine, dialer: Dialer) -> None:
@@ -54,6 +55,15 @@ class ChangeLogTrimmer:
         if not self._is_running and self._replica.is_leader:
             self._is_running = True
             self._replica.node.spawn(self._run())
+
+    def wait_seconds(self) -> float:
+        change_log = self._machine.change_log
+        if not change_log.size_bytes:
+            return inf
+        return (change_log.state.minute_ms + MINUTE_MS - self._replica.now_ms()) / 1000
+
+    async def log_time(self) -> None:
+        await self._replica.propose(commands.learn([]))
 
     async def _run(self) -> None:
         replica, machine = self._replica, self._machine
@@ -68,7 +78,8 @@ class ChangeLogTrimmer:
                 down = {node for node, since in down_since.items() if now - since >= DOWN_SECONDS}
                 margins = {int(node): _margin_bytes(status) for node, status in statuses.items()}
                 if self._has_enough_space(margins, down):
-                    await self._age_and_wait(min(margins.values()))
+                    seconds_until_short = min(margins.values()) / MAX_FILL_BYTES_PER_SECOND
+                    await asyncio.sleep(max(min(seconds_until_short, MAX_SPACE_POLL_SECONDS), TRIM_SECONDS))
                 else:
                     await self._trim_and_wait()
         finally:
@@ -83,19 +94,11 @@ class ChangeLogTrimmer:
         can_write = {node: margin >= 0 and node not in down for node, margin in margins.items()}
         return self._replica.is_quorum(can_write)
 
-    async def _age_and_wait(self, min_margin_bytes: float) -> None:
-        """Log the no-op if it is due, and sleep until the fullest disk could be short of space."""
-        if self._replica.now_ms() >= self._machine.change_log.state.minute_ms + MINUTE_MS:
-            with suppress(RaftError):
-                await self._replica.propose(commands.learn([]))
-        seconds = min(min_margin_bytes / MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS)
-        await asyncio.sleep(max(seconds, TRIM_SECONDS))
-
     async def _trim_and_wait(self) -> None:
         size = self._machine.change_log.size_bytes
-        log.warning("disk space is short: trimming the oldest of %d bytes of retained changes", size)
         with suppress(RaftError):
             await self._replica.propose(commands.trim_changes(size // 2))
+            log.warning("disk space is short: trimming the oldest of %d bytes of retained changes", size)
         # The compaction takes a while. Trim again sooner only if writes are being rejected.
         await asyncio.sleep(MAX_SPACE_POLL_SECONDS if self._replica.has_space else TRIM_SECONDS)
 
@@ -111,7 +114,7 @@ class SpaceReclaimer:
 
     def start(self) -> None:
         """Call this regularly while the disk is low on space."""
-        if self._replica.node.space is Space.FULL:
+        if self._replica.node.is_disk_full:
             # A FULL replica accepts neither entries nor snapshots, so nothing else would free this space.
             self._engine.discard_arrived()
         if not self._is_running:

@@ -87,6 +87,9 @@ class Engine(Protocol):
     The owner sets it. It raises ValueError to reject the snapshot.
     """
 
+    is_disk_full: Callable[[], bool]
+    """While this returns true, the engine postpones the compactions that its timers would start."""
+
     on_deleted: Callable[[bytes, int, int], None]
     """Called with a deleted key, and the number and the bytes of the deleted pairs that it stands for.
 

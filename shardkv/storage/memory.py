@@ -30,6 +30,7 @@ class MemoryEngine(InMemoryMachine):
         self._pairs = SortedDict()
         self.prefetcher = Prefetcher()
         self.validate_snapshot: Callable[[View], None] = lambda view: None
+        self.is_disk_full: Callable[[], bool] = lambda: False
         self.on_deleted: Callable[[bytes, int, int], None] = lambda key, keys, size_bytes: None
         self.recover()
 

@@ -80,12 +80,10 @@ def a_new_owner_has_no_grace_period(patch: pytest.MonkeyPatch) -> None:
 
 
 def ticks_pile_up(patch: pytest.MonkeyPatch) -> None:
-    async def tick(self: ExpiryTicker, term: int) -> None:
-        while self._should_tick:
-            await asyncio.sleep(0.5)
-            asyncio.ensure_future(self._replica.propose(commands.tick(500, 200)))  # noqa: RUF006
+    async def run_round(self: ExpiryTicker, passed_ms: int) -> None:
+        asyncio.ensure_future(self._replica.propose(commands.tick(passed_ms, 200)))  # noqa: RUF006
 
-    patch.setattr(ExpiryTicker, "_tick", tick)
+    patch.setattr(ExpiryTicker, "_run_round", run_round)
 
 
 def a_stall_counts(patch: pytest.MonkeyPatch) -> None:

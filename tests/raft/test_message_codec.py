@@ -50,6 +50,7 @@ MESSAGES: tuple[Message, ...] = (
     AppendReply(False, 0, 6, 7, 4, 8, True, False),
     AppendReply(True, 1, 2, lease_promised=True),
     AppendReply(True, 1, 2, closed_to_clients=True),
+    AppendReply(True, 1, 2, low_on_space=True, is_only_low=True),
     AppendReply(False, 0, 6, 7, 1, 1),
     InstallSnapshot(1, 2, 30, 4, b"chunk", 6, 7),
     InstallSnapshotReply(1, 2, 3, True, 5),

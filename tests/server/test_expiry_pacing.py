@@ -9,7 +9,7 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.server.expiry.pacing import ExpiryPacer
 from shardkv.server.expiry.ticks import ExpiryTicker
-from tests.doubles import replica_double
+from tests.doubles import keeping_time, replica_double
 from tests.sim import loop
 from tests.sim.world import World, in_world
 from tests.state.expiring_group import Group
@@ -62,13 +62,13 @@ class Leader:
             self.deadlines.extend(began + seconds for seconds in earlier)
             ticker = ExpiryTicker(replica_double(propose=self.tick), self.machine)
             ticker.on_state_change()
-            while (sent_at := now()) < began + SECONDS:
-                await self.commit(callers * self.write_seconds)
-                self.latencies.append(now() - sent_at)
-                if ttl:
-                    self.deadlines.extend([sent_at + ttl] * (callers // BATCH))
-                    self.machine.expiry.ttls_set += callers
-            await ticker.stop()
+            with keeping_time(ticker):
+                while (sent_at := now()) < began + SECONDS:
+                    await self.commit(callers * self.write_seconds)
+                    self.latencies.append(now() - sent_at)
+                    if ttl:
+                        self.deadlines.extend([sent_at + ttl] * (callers // BATCH))
+                        self.machine.expiry.ttls_set += callers
 
         loop.run(scenario())
         return self

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 from types import SimpleNamespace
 
 import pytest
@@ -97,13 +98,16 @@ async def test_the_next_trim_waits_for_the_compaction_unless_writes_are_rejected
     assert leader.proposals == [(0, TRIM), (interval, TRIM)]
 
 
-@pytest.mark.parametrize(("clock_ms", "proposals"), [(MINUTE_MS - 1, []), (MINUTE_MS, [(0, NO_OP)])])
+@pytest.mark.parametrize(
+    ("clock_ms", "log_bytes", "seconds"), [(MINUTE_MS - 1, 1, 0.001), (MINUTE_MS, 1, 0), (MINUTE_MS, 0, inf)]
+)
 @in_virtual_time
-async def test_an_idle_leader_logs_an_entry_as_soon_as_the_log_is_a_minute_older(clock_ms, proposals):
+async def test_a_no_op_is_due_as_soon_as_a_log_with_changes_is_a_minute_older(clock_ms, log_bytes, seconds):
     leader = Leader(ENOUGH, ENOUGH, ENOUGH)
-    leader.clock_ms = clock_ms
-    await leader.run(1)
-    assert leader.proposals == proposals
+    leader.clock_ms, leader.log.size_bytes = clock_ms, log_bytes
+    assert leader.trimmer.wait_seconds() == seconds
+    await leader.trimmer.log_time()
+    assert leader.proposals == [(0, NO_OP)]
 
 
 @pytest.mark.parametrize("reason", ["it is deposed", "the log is empty"])
@@ -157,7 +161,9 @@ class Engine:
 @pytest.mark.parametrize(("space", "is_compacted"), [(Space.LOW, True), (Space.ENOUGH, False)])
 @in_virtual_time
 async def test_deleted_keys_are_compacted_at_once_only_while_the_disk_is_low(space, is_compacted):
-    node = SimpleNamespace(space=space, free_bytes=1000, stopped=False, spawn=asyncio.ensure_future)
+    node = SimpleNamespace(
+        space=space, is_disk_full=False, free_bytes=1000, stopped=False, spawn=asyncio.ensure_future
+    )
     SpaceReclaimer(replica_double(node=node), engine := Engine()).start()
     await asyncio.sleep(1)
     assert bool(engine.deleted) != is_compacted

@@ -88,6 +88,20 @@ async def test_deleted_keys_are_reported_at_once_and_freed_after_a_delay(engine)
     assert has_new_hashes(engine, before)
 
 
+@in_virtual_time
+async def test_the_timers_for_dropped_ranges_and_ingested_tables_wait_while_the_disk_is_full(engine):
+    engine.is_disk_full = lambda: True
+    engine._ingester.finish = Mock()
+    engine.write([(b"d", b"e")], {}, NEXT)
+    engine.reclaim(b"d", b"e")
+    engine._postpone_end_of_tables()
+    await asyncio.sleep(3 * DELAY_SECONDS)
+    assert not is_freed(engine) and not engine._ingester.finish.called
+    engine.is_disk_full = lambda: False
+    await asyncio.sleep(DELAY_SECONDS + 1)
+    assert is_freed(engine) and engine._ingester.finish.called
+
+
 @pytest.mark.parametrize("is_scratch", [False, True])
 @in_virtual_time
 async def test_deleted_keys_are_freed_after_a_restart_except_in_a_scratch_database(directory, is_scratch):

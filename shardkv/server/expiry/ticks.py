@@ -16,17 +16,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from math import inf
 
-from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.server.expiry.pacing import ExpiryPacer
 from shardkv.server.service import Service, StatusRequest
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.status import ReplicaStatus
-from shardkv.wire.util.tasks import cancel_and_wait
 
 # The maximum and the minimum interval between two ticks, unless expired keys are left over.
 TICK_SECONDS = 0.5
@@ -36,58 +33,62 @@ SWEEP_TIMERS = 1000
 
 
 class ExpiryTicker(Service):
-    """Proposes ticks while this replica leads. Call `on_state_change` whenever the state may have changed."""
+    """The `timekeeper.Timer` for ticks. While any key has a TTL, call `on_state_change` after each change."""
 
     def __init__(self, replica: Replica, machine: ShardMachine) -> None:
         self._replica, self._machine = replica, machine
-        self._task: asyncio.Task[None] | None = None
+        self._now = asyncio.get_running_loop().time
+        self._term: int | None = None  # The term in which this replica ticks. It is None without TTLs.
         self._pacer = ExpiryPacer()
         self._ttls_set = 0  # The value of `Expiry.ttls_set` after the last round.
         self._ticked_at = -inf  # When the last tick was proposed, by the loop's clock.
+        self._idle_since = 0.0  # When the last round ended, or the ticking began.
+        self._counted_until = 0.0  # Below feature level 3, the ticks so far cover the time up to here.
         self._scheduled_ms: int | None = None  # The deadline for which the next tick is scheduled.
-        self._reschedule = asyncio.Event()
+        self.reschedule: Callable[[], None] = lambda: None  # Called when `wait_seconds` has changed.
         # Called with the keys of a round that has left due keys, and the seconds that applying it has taken.
         self.on_full_round: Callable[[int, float], None] = lambda keys, seconds: None
 
-    @property
-    def _should_tick(self) -> bool:
-        return self._machine.expiry.any_ttls and self._replica.is_leader
-
     def on_state_change(self) -> None:
-        if self._task is None and self._should_tick:
-            self._task = asyncio.get_running_loop().create_task(self._tick(self._replica.term))
-        elif self._machine.expiry.is_exact and self._machine.expiry.next_tick_ms != self._scheduled_ms:
-            self._reschedule.set()
+        expiry = self._machine.expiry
+        if self._term != self._replica.term and self._replica.is_leader:
+            self._term = self._replica.term
+            self._idle_since = self._counted_until = self._now()
+            self._pacer.end_backlog()  # What an earlier term has measured is outdated.
+            self._ttls_set = expiry.ttls_set
+            self.reschedule()
+        elif expiry.is_exact and expiry.next_tick_ms != self._scheduled_ms:
+            self.reschedule()
 
     def status(self, request: StatusRequest) -> ReplicaStatus:
         return ReplicaStatus(expiry_late_ms=self._machine.expiry.late_ms)
 
-    async def stop(self) -> None:
-        await cancel_and_wait(self._task)
+    def wait_seconds(self) -> float:
+        if self._term != self._replica.term:
+            return inf
+        expiry, now = self._machine.expiry, self._now()
+        due_ms = self._scheduled_ms = expiry.next_tick_ms
+        if self._pacer.has_backlog:
+            return self._idle_since + self._pacer.sleep_seconds - now
+        if not expiry.is_exact:
+            return self._idle_since + TICK_SECONDS - now
+        tick_at = self._ticked_at + TICK_SECONDS
+        if due_ms is not None and expiry.uncounted_ms is not None:
+            # The margin makes sure that the tick's time, which is rounded down, reaches the deadline.
+            wait_ms = due_ms - expiry.counted_ms - expiry.uncounted_ms() + 0.1
+            tick_at = min(tick_at, max(now + wait_ms / 1000, self._ticked_at + MIN_INTERVAL_SECONDS))
+        return tick_at - now
 
-    async def _tick(self, term: int) -> None:
-        clock = asyncio.get_running_loop().time
-        counted = clock()  # Below feature level 3, the ticks so far cover the time up to this reading.
-        self._pacer.end_backlog()  # What an earlier term has measured is outdated.
-        self._ttls_set = self._machine.expiry.ttls_set
-        try:
-            while True:
-                if self._pacer.has_backlog:
-                    await asyncio.sleep(self._pacer.sleep_seconds)
-                elif self._machine.expiry.is_exact:
-                    await self._wait_for_deadline()
-                else:
-                    await asyncio.sleep(TICK_SECONDS)
-                if not self._should_tick or self._replica.term != term:
-                    return
-                now = self._ticked_at = clock()
-                passed_ms = 0 if self._machine.expiry.is_exact else int((now - counted) * 1000)
-                counted += passed_ms / 1000
-                await self._run_round(passed_ms)
-        except RaftError:
-            pass  # The next state change starts the task again.
-        finally:
-            self._task = None
+    async def log_time(self) -> None:
+        expiry = self._machine.expiry
+        if not expiry.any_ttls:
+            self._term = None
+            return
+        self._ticked_at = self._now()
+        passed_ms = 0 if expiry.is_exact else int((self._ticked_at - self._counted_until) * 1000)
+        self._counted_until += passed_ms / 1000
+        await self._run_round(passed_ms)
+        self._idle_since = self._now()
 
     async def _run_round(self, passed_ms: int) -> None:
         """Propose the ticks that the pacer has planned, and report their outcome to it."""
@@ -107,27 +108,9 @@ class ExpiryTicker(Service):
         if not has_more:
             pacer.end_backlog()
             return
-        elapsed_seconds = asyncio.get_running_loop().time() - self._ticked_at
+        elapsed_seconds = self._now() - self._ticked_at
         # The wall clock has measured the ticks in whole milliseconds, and may have jumped.
         measured_seconds = (machine.tick_ms - tick_ms_before) / 1000
         apply_seconds = max(min(measured_seconds, elapsed_seconds), 0.001 * pacer.ticks)
         self.on_full_round(pacer.ticks * pacer.max_keys, apply_seconds)
         pacer.record_full_round(elapsed_seconds, apply_seconds, machine.expiry.late_ms / 1000, new_ttls)
-
-    async def _wait_for_deadline(self) -> None:
-        """Sleep until the next tick is due, following changes of the earliest deadline."""
-        clock = asyncio.get_running_loop().time
-        while True:
-            expiry = self._machine.expiry
-            tick_at = self._ticked_at + TICK_SECONDS
-            due_ms = self._scheduled_ms = expiry.next_tick_ms
-            if due_ms is not None and expiry.uncounted_ms is not None:
-                # The margin makes sure that the tick's time, which is rounded down, reaches the deadline.
-                wait_ms = due_ms - expiry.counted_ms - expiry.uncounted_ms() + 0.1
-                tick_at = min(tick_at, max(clock() + wait_ms / 1000, self._ticked_at + MIN_INTERVAL_SECONDS))
-            self._reschedule.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, tick_at - clock())):
-                    await self._reschedule.wait()
-            if not self._reschedule.is_set() or clock() >= tick_at:
-                return
