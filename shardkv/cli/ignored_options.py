@@ -38,6 +38,10 @@ def _without(option: str) -> Condition:
     return Condition(f"without {option}", lambda values: not _is_set(values[option]))
 
 
+def _with_format(name: str) -> Condition:
+    return Condition(f"with --format {name}", lambda values: values["--format"] == name)
+
+
 def _is_set(value: object) -> bool:
     return value is not None and value is not False and value != ""  # The number 0 is a value.
 
@@ -70,7 +74,7 @@ IGNORED_WHEN = {
     "dump --apostrophe": [Condition("for JSON Lines", _dumps_json)],
     "init --replace-after": [_with("--recover")],
     "load --encoding": [_with("--from")],
-    "load --dialect": [Condition("with --format jsonl", lambda values: values["--format"] == "jsonl")],
+    "load --dialect": [_with_format("jsonl"), _with_format("map")],
     "lock --conflict-exit-code": [_without("--wait")],
     "monitoring --controllers": [FOR_STATIC_FILE],
 }

@@ -24,7 +24,7 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Protocol
 
 from shardkv.interchange.csv_header import (
@@ -73,6 +73,9 @@ ROW_ABOVE_HEADER = "this row is above the header: move it down, or add a blank l
 SECOND_HEADER = (
     "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
 )
+QUOTED_TEXT = re.compile(r'"[^"]*"?')  # The last quotation mark may lie beyond the lines that are examined.
+# This matches a comment, Excel's `sep=;`, or a line of a .env file. Each may have a separator by chance.
+NO_ROW = re.compile(r"#+\s|sep=.$|(export )?[A-Z_][A-Z0-9_]*=[^=]")
 
 
 class Table(Protocol):
@@ -103,6 +106,33 @@ def read_csv(
     records = read_below_header(lines, table, report, dialect)
     # The keys of a dump come from a cluster, so their spaces are no typing errors.
     yield from records if table.is_dump else warn_of_spaces(records, report)
+
+
+def read_headerless_csv(lines: Lines, report: Report, separators: str, dialect: str | None) -> Iterator[Record]:
+    """Read rows that each have a key and a value. `lines` begins with one of them. Raises BadRecord."""
+    csv.field_size_limit(MAX_BYTES)
+    head = list(islice(lines, MAX_TITLE_LINES))
+    number, line = head[0]
+    if NO_ROW.match(line):
+        raise BadRecord(number, "this looks like a comment or a setting: delete it, or quote its key")
+    separator = _find_separator(head, separators)
+    if f"{separator} " in QUOTED_TEXT.sub("", line):
+        report.note(f"warning: line {number} has a space after its {separator!r}, and such spaces were kept")
+    if not any(split_line(line, separator)[1:]):  # A spreadsheet saves a title like this.
+        report.note(f"warning: line {number} may be a title, and was loaded as a key with an empty value")
+    table = _HeaderlessTable(number - 1, "", ["key", "value"], separator, Columns())
+    yield from warn_of_spaces(read_below_header(chain(head, lines), table, report, dialect), report)
+
+
+def _find_separator(head: list[tuple[int, str]], separators: str) -> str:
+    """The separator that most of these rows have outside of quotation marks. Raises BadRecord for a tie."""
+    rows = QUOTED_TEXT.sub("", "".join(line for _, line in head)).split("\n")
+    counts = {separator: sum(separator in row for row in rows) for separator in separators}
+    best, *ties = (separator for separator in separators if counts[separator] == max(counts.values()))
+    if ties and counts[best]:
+        advice = "add a header such as `key;value` instead of --no-header, or give --format tsv for tabs"
+        raise BadRecord(head[0][0], f"the separator may be {best!r} or {ties[0]!r}: {advice}")
+    return best
 
 
 def read_below_header(lines: Lines, table: Table, report: Report, dialect: str | None) -> Iterator[Record]:
@@ -167,7 +197,7 @@ def _find_header(lines: Lines, columns: Columns, separators: str) -> _Table:
                     raise BadRecord(number - 1, ROW_ABOVE_HEADER)
                 return table
         previous = line
-    hint = f". If they have other names, {CHOOSE_COLUMNS_HINT}"
+    hint = f". If they have other names, {CHOOSE_COLUMNS_HINT}. If there is no such line, give --no-header"
     if columns.are_chosen:
         hint = ". Check --key-column and --value-column against the header"
     example = f"{columns.key},{columns.value}"
@@ -287,6 +317,20 @@ class _Table:
         if not set(named) <= {*self._names, *COLUMNS}:
             return False  # A cell is not the name of a column, so the row is data.
         raise ValueError(SECOND_HEADER)
+
+
+class _HeaderlessTable(_Table):
+    """The columns of a file without a header. A third cell may be a TTL as well as the rest of a value."""
+
+    def _check_unnamed(self, cells: list[str]) -> None:
+        if any(map(str.strip, cells[self._width :])):
+            advice = f"quote values that have a {self.separator!r}, or add a header that names all columns"
+            raise ValueError(f"it has {len(cells)} cells, but --no-header reads a key and a value: {advice}")
+
+    def _is_repeated_header(self, cells: list[str]) -> bool:
+        if sorted(column_names(cells[: self._width])) == self._names:
+            raise ValueError("this row looks like a header: leave out --no-header, or delete the row")
+        return False
 
 
 def _decode(key: str, value: str, encoding_cell: str) -> tuple[bytes, bytes]:

@@ -49,6 +49,7 @@ TITLE_NAMES_KEY = (
 # A short line that reads as prose must begin with such a cell. Otherwise it may be a footnote, or a row with
 # other separators.
 LONE_KEY = re.compile(r"\w([\w.:/@+-]*\w)?")
+IDENTIFIER = re.compile(r"[^\s\d@]*[\d@]\S*")  # One word with a digit or an at sign rarely names a column.
 
 
 def read_csv_rows(
@@ -197,7 +198,7 @@ class _RowTable:
             self._check_surplus_cells(cells)
         if self._is_repeated_header(cells):
             return None
-        if self._may_be_title and self._key_name in column_names(cells):
+        if self._may_be_title and self._may_be_real_header(number, cells):
             raise ValueError(TITLE_NAMES_KEY)
         if cells[0].startswith("# "):
             self._rows_like_comments.add(number)
@@ -205,6 +206,17 @@ class _RowTable:
         if not is_short or number > self.line + MAX_TITLE_LINES:
             self._may_be_title = False
         return Record(number, cells[self._key].encode(), self._as_json(cells).encode(), None)
+
+    def _may_be_real_header(self, number: int, cells: list[str]) -> bool:
+        """Whether the row may be the header, below a title such as `Sorted by:,ID` that was taken for it."""
+        names = column_names(cells)
+        if self._key_name not in names:
+            return False
+        label = "".join(self.names[: self._key])
+        if IDENTIFIER.fullmatch(names[self._key]) and not label.endswith(":"):
+            return False
+        is_directly_below = number == self.line + 1
+        return bool(label) or not is_directly_below or names[self._key] == self._key_name
 
     def _as_json(self, cells: list[str]) -> str:
         """A row as a JSON object. Raises ValueError."""

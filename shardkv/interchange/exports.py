@@ -110,7 +110,7 @@ def _consul_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, byt
         raise ValueError("an entry of a Consul export needs a key, which is a string, and a value")
     key = fields["key"].encode()
     try:
-        value = b"" if fields["value"] is None else from_base64(fields["value"])
+        value = _consul_value(fields["value"])
     except ValueError:
         subject = "it" if _is_consul_entry(fields) else "another record"
         raise ValueError(f"{subject} has the fields of a Consul export, but this value is not base64") from None
@@ -121,6 +121,36 @@ def _consul_entry(fields: Mapping[str, Any], report: Report) -> tuple[bytes, byt
     if fields.get("flags", ZERO) != ZERO:
         report.note("Consul's flags were not loaded: a key in shardkv has no flags")
     return key, value
+
+
+def _consul_value(value: Any) -> bytes:
+    """Consul ignores the line breaks that the command `base64` writes. Raises ValueError."""
+    if value is None:
+        return b""
+    return from_base64(value.replace("\n", "") if isinstance(value, str) else value)
+
+
+def warn_of_base64(items: list[Any], report: Report) -> None:
+    """Warn if plain records could as well be a file for `consul kv import`, which needs no "flags"."""
+    is_likely = False
+    for item in items:
+        try:
+            fields = fields_of(item)
+            decoded = _consul_value(fields.get("value"))
+        except ValueError:
+            return
+        if not fields.keys() <= CONSUL_ENTRY_FIELDS:
+            return
+        # Words such as "true" are valid base64 too, but they have no padding, and decode to no text.
+        is_padded = len(decoded) % 3 != 0
+        is_text = decoded.decode(errors="ignore").encode() == decoded
+        if decoded and (is_padded or is_text):
+            is_likely = True
+    if is_likely:
+        report.note(
+            "warning: all values look like base64, and were stored as they are. If this is a file for "
+            "`consul kv import`, load the output of `jq -c 'map(.flags = 0)'` to decode them"
+        )
 
 
 class Store(NamedTuple):

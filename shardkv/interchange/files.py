@@ -16,13 +16,14 @@ from itertools import chain
 from pathlib import PurePath
 from typing import BinaryIO, cast
 
-from shardkv.interchange.csv_records import SEPARATORS, as_csv, csv_header, read_csv
+from shardkv.interchange.csv_records import SEPARATORS, as_csv, csv_header, read_csv, read_headerless_csv
 from shardkv.interchange.csv_rows import read_csv_rows
-from shardkv.interchange.json_records import as_json, read_json
+from shardkv.interchange.json_records import as_json, read_json, read_map
 from shardkv.interchange.records import BadRecord, Columns, Record, Report, warn_of_spaces
 from shardkv.wire.util.text_files import UnreadableText, lines_of
 
 FORMATS = ("jsonl", "csv", "tsv")
+INPUT_FORMATS = (*FORMATS, "map")
 EXTENSIONS = {
     ".jsonl": "jsonl",
     ".ndjson": "jsonl",
@@ -75,6 +76,7 @@ def read_records(
     columns: Columns | None = None,
     report: Report | None = None,
     dialect: str | None = None,
+    has_header: bool = True,
 ) -> Iterator[Record]:
     """Yield a file's records. Without `file_format`, the format is detected.
 
@@ -87,7 +89,14 @@ def read_records(
         if first is None:
             return
         separators = "\t" if file_format == "tsv" else SEPARATORS
-        if file_format == "jsonl" or (file_format is None and first[1].lstrip().startswith(("{", "["))):
+        is_json = file_format == "jsonl" or (file_format is None and first[1].lstrip().startswith(("{", "[")))
+        if file_format == "map":
+            records = warn_of_spaces(read_map(first, lines), report)
+        elif not has_header:
+            if is_json:
+                raise BadRecord(first[0], "this looks like JSON: leave out --no-header, or give --format csv")
+            records = read_headerless_csv(chain([first], lines), report, separators, dialect)
+        elif is_json:
             records = read_json(first, lines, columns, report)
             if columns.are_chosen:  # Otherwise the file may be a dump, whose keys come from a cluster.
                 records = warn_of_spaces(records, report)

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from shardkv.interchange.exact_json import Object
 from shardkv.wire.util.bounded_json import MAX_DEPTH
+from shardkv.wire.util.text import plural
 
 
 class RowArray(NamedTuple):
@@ -28,10 +29,26 @@ class RowArray(NamedTuple):
         return repr(".".join(self.path)[:80])
 
     @property
-    def command(self) -> str:
-        """A shell command that extracts the rows as JSON Lines."""
-        steps = "".join(f".{json.dumps(name)}" for name in self.path)
-        return f"jq -c {shlex.quote(steps + '[]')}"
+    def selector(self) -> str:
+        """The path as a filter of jq."""
+        return "".join(f".{json.dumps(name)}" for name in self.path)
+
+
+def jq_command(program: str) -> str:
+    """A shell command for a message.
+
+    The program must fail on no row. jq would leave that row out and may still exit with 0, so that the rest
+    is loaded without an error. Instead, it passes on what it cannot convert, which `load` then rejects.
+    """
+    return f"`jq -c {shlex.quote(program)}`"
+
+
+def extraction_advice(arrays: list[RowArray], has_more_lines: bool = False) -> str:
+    """The command that extracts the rows of the first array, and how many other arrays have rows."""
+    first, *others = arrays
+    rows = f"(({first.selector})? // [.])" if has_more_lines else first.selector
+    more = f", and likewise from {plural(len(others), 'other array')}" if others else ""
+    return jq_command(f"{rows}[]") + more
 
 
 def is_row(item: Any, key: str) -> bool:

@@ -1,4 +1,4 @@
-"""Records as JSON Lines, or as one JSON array, which may be inside an object (`json_envelope.py`).
+"""Records as JSON Lines, as one JSON array, which may be inside an object (`json_envelope.py`), or as a map.
 
     {"key": "user/1", "value": "Ada", "ttl": 60}
 
@@ -24,7 +24,15 @@ from typing import Any
 
 from shardkv.interchange import exports
 from shardkv.interchange.exact_json import Number, Object, fields_of, parse, quote, serialize
-from shardkv.interchange.json_envelope import RowArray, empty_arrays, fields_outside, is_row, row_arrays
+from shardkv.interchange.json_envelope import (
+    RowArray,
+    empty_arrays,
+    extraction_advice,
+    fields_outside,
+    is_row,
+    jq_command,
+    row_arrays,
+)
 from shardkv.interchange.records import (
     ROW_KEY_HINT,
     BadRecord,
@@ -40,11 +48,20 @@ from shardkv.wire.util.bounded_json import MAX_BYTES
 from shardkv.wire.util.text import format_mib
 
 MIXED_HINT = "give all records the same fields, or put each format in a file of its own"
-RESHAPE_HINT = (
-    "convert a map of keys to values with `jq -c 'to_entries[]'`, or a map of rows with `jq -c '.[]'`"
-)
+MAP_HINT = "If the names in this object are the keys, give --format map"
+MAP_OF_ROWS_HINT = "If this is a map of rows, convert it with `jq -c '.[]'`"
+# MongoDB's Extended JSON wraps these types of id around a string, which is the key.
+MONGODB_IDS = ("$oid", "$numberInt", "$numberLong")
+# These are programs for `jq_command`.
+SPLIT_ARRAYS = 'if type == "array" then .[] else . end'
+NAME_CELLS = '.[0] as $names | .[1:][] | arrays |= with_entries(.key |= ($names[.] // "column \\(. + 1)"))'
+JOIN_PARTS = '[.. | scalars] | join("/")'
 
 Lines = Iterator[tuple[int, str]]
+
+
+class _CompoundKey(ValueError):
+    """A key is an object or an array."""
 
 
 def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Report) -> Iterator[Record]:
@@ -54,7 +71,11 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
     """
     number, line = first
     if line.lstrip().startswith("["):
-        yield from _array_records(_document(first, lines), columns, report)
+        items = _document(first, lines)
+        if items and _is_header(items[0], columns.key):
+            reason = f"the rows are arrays below a header: convert them with {jq_command(NAME_CELLS)}"
+            raise BadRecord(1, reason, "record")
+        yield from _array_records(RowArray((), items), columns, report)
         return
     head, spans_lines = _first_object(first, lines)
     later_objects = ((at, _parse_line(at, text)) for at, text in lines if text.strip())
@@ -64,49 +85,88 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
         return
     arrays = row_arrays(head, columns.key)
     if arrays and not is_row(head, columns.key):
-        array = _only_array(number, arrays, later_objects, columns.key)
+        array = _only_array(number, arrays, lines, columns.key)
         report.note(f"the rows were read from the array {array.name}")
         report.ignore(fields_outside(head, array))
-        yield from _array_records(array.rows, columns, report)
+        yield from _array_records(array, columns, report)
         return
     if columns.is_whole_row and not is_row(head, columns.key) and (empty := empty_arrays(head, columns.key)):
-        raise BadRecord(number, _explain_empty_array(empty[0], columns.key))
+        raise BadRecord(number, _explain_empty_array(empty[0], columns.key, _has_more(lines)))
     if spans_lines:
         raise BadRecord(number, _explain_long_object(head, arrays, columns.key))
     count = 0
-    for record in _records(objects, "line", _find_store([head], columns), columns, report):
-        count += 1
-        yield record
+    try:
+        for record in _records(objects, "line", _find_store([head], columns), columns, report):
+            count += 1
+            yield record
+    except BadRecord as error:
+        is_record = is_row(head, columns.key) and (columns.are_chosen or is_row(head, columns.value))
+        if not count and not is_record and not _has_more(lines):
+            error.args = (f"{error}. {MAP_HINT}",)
+        raise
     if arrays and count == 1 and columns.is_whole_row:
         report.note(
             f"warning: the whole file was loaded as one row, because it has the field {columns.key!r}. "
-            f"To load the rows in {arrays[0].name} instead, extract them with `{arrays[0].command}`"
+            f"To load the rows in {arrays[0].name} instead, extract them with {extraction_advice(arrays)}"
         )
 
 
-def _array_records(items: list[Any], columns: Columns, report: Report) -> Iterator[Record]:
-    return _records(enumerate(items, 1), "record", _find_store(items, columns), columns, report)
+def read_map(first: tuple[int, str], lines: Lines) -> Iterator[Record]:
+    """Read one object, whose names are the keys. Raises BadRecord."""
+    document = _document(first, lines, is_map=True)
+    if not isinstance(document, Object):
+        raise BadRecord(first[0], '--format map needs one object like {"a": "1", "b": "2"}')
+    names: set[str] = set()
+    for number, (name, value) in enumerate(document.members, 1):
+        try:
+            if name in names:
+                raise ValueError("an earlier record has this key too: delete one of them")
+            if value is None:
+                raise ValueError("its value is null: write a string, or leave the record out")
+            names.add(name)
+            yield Record(number, _bytes(name), _bytes(value), None, "record")
+        except ValueError as error:
+            raise BadRecord(number, f"{name[:40]!r}: {error}", "record") from None
 
 
-def _only_array(
-    number: int, arrays: list[RowArray], later_objects: Iterator[tuple[int, Any]], key: str
-) -> RowArray:
+def _has_more(lines: Lines) -> bool:
+    return any(text.strip() for _, text in lines)
+
+
+def _is_header(item: Any, key: str) -> bool:
+    """Whether the item is an array of different names, one of which is `key`."""
+    if not isinstance(item, list):
+        return False
+    names = {name.strip().lower() for name in item if isinstance(name, str)}
+    return key in names and len(names) == len(item)
+
+
+def _array_records(array: RowArray, columns: Columns, report: Report) -> Iterator[Record]:
+    store = _find_store(array.rows, columns)
+    if store is None and not array.path and columns.have_default_names:
+        exports.warn_of_base64(array.rows, report)
+    rows = f"{array.selector or '.'}[]"
+    return _records(enumerate(array.rows, 1), "record", store, columns, report, rows)
+
+
+def _only_array(number: int, arrays: list[RowArray], lines: Lines, key: str) -> RowArray:
     """The array with all rows of the file. Raises BadRecord if there may be rows elsewhere."""
     array, *others = arrays
-    if others:
-        reason = f"both {array.name} and {others[0].name} have rows: choose one, as with `{array.command}`"
-        raise BadRecord(number, reason)
-    if next(later_objects, None) is not None:
-        advice = f"if each line is a page of rows, extract them with `{array.command}`"
+    if _has_more(lines):
+        advice = f"if each line is a page of rows, extract them with {extraction_advice(arrays, True)}"
         raise BadRecord(number, f"it has no field {key!r}: {advice}")
+    if others:
+        advice = f"extract them with {extraction_advice(arrays)}"
+        raise BadRecord(number, f"both {array.name} and {others[0].name} have rows: {advice}")
     return array
 
 
-def _explain_empty_array(array: RowArray, key: str) -> str:
+def _explain_empty_array(array: RowArray, key: str, has_more_lines: bool) -> str:
     """Such an object may be an empty table, but also an API's error, or a row that lacks its key."""
     return (
         f"it has no field {key!r}, and its array {array.name} is empty. If the rows belong there, it has none "
-        f"to load: to accept that, extract them with `{array.command}`. Otherwise check --row-key and the file"
+        f"to load: to accept that, extract them with {extraction_advice([array], has_more_lines)}. "
+        "Otherwise check --row-key and the file"
     )
 
 
@@ -115,12 +175,12 @@ def _explain_long_object(document: Any, arrays: list[RowArray], key: str) -> str
     if arrays:
         return (
             f"both the object and the rows in {arrays[0].name} have the field {key!r}: "
-            f"extract the rows with `{arrays[0].command}`, or make the object one row with `jq -c .`"
+            f"extract the rows with {extraction_advice(arrays)}, or make the object one row with `jq -c .`"
         )
     reason = "this is not one JSON object on one line: join the lines of a record with `jq -c .`"
     if is_row(document, key):
-        return reason
-    return f"{reason}, or {RESHAPE_HINT}. No array in it has objects with the field {key!r}"
+        return f"{reason}. {MAP_HINT}"
+    return f"{reason}. {MAP_HINT}. {MAP_OF_ROWS_HINT}. No array in it has objects with the field {key!r}"
 
 
 def _first_object(first: tuple[int, str], lines: Lines) -> tuple[Any, bool]:
@@ -146,7 +206,7 @@ def _parse_line(number: int, line: str) -> Any:
         raise _bad_line(number, error) from None
 
 
-def _document(first: tuple[int, str], lines: Lines) -> Any:
+def _document(first: tuple[int, str], lines: Lines, is_map: bool = False) -> Any:
     """Parse all lines as one document."""
     first_number, first_line = first
     text = io.StringIO()
@@ -157,6 +217,8 @@ def _document(first: tuple[int, str], lines: Lines) -> Any:
                 f"an array may have {limit}: write one object a line instead, "
                 "with `jq -c '.[]'`, or with `jq -c '.NAME[]'` if the array is in the field NAME"
             )
+            if is_map:
+                reason = f"a map may have {limit}: load the output of `jq -c 'to_entries[]'` without --format"
             raise BadRecord(first_number, reason)
         text.write(line)
     try:
@@ -164,10 +226,13 @@ def _document(first: tuple[int, str], lines: Lines) -> Any:
     except ValueError as error:
         number = first_number - 1 + getattr(error, "lineno", 1)
         reason = f"this is not JSON: {getattr(error, 'msg', error)}"
-        if number == first_number:
+        is_series = getattr(error, "msg", "") == "Extra data"
+        if is_series and is_map:
+            reason += ". With --format map, a file has only one object"
+        elif number == first_number:
             reason += ". If it is CSV, give --format csv"
-        elif getattr(error, "msg", "") == "Extra data":
-            reason += ". Convert a series of objects with `jq -c .`, or of arrays with `jq -c '.[]'`"
+        elif is_series:
+            reason += f". Convert a series of objects or arrays with {jq_command(SPLIT_ARRAYS)}"
         elif first_line.strip() not in ("{", "["):
             reason += f", in the value that begins in line {first_number}"
         raise BadRecord(number, reason) from None
@@ -192,9 +257,17 @@ def _find_store(items: Iterable[Any], columns: Columns) -> exports.Store | None:
 
 
 def _records(
-    items: Iterable[tuple[int, Any]], unit: str, store: exports.Store | None, columns: Columns, report: Report
+    items: Iterable[tuple[int, Any]],
+    unit: str,
+    store: exports.Store | None,
+    columns: Columns,
+    report: Report,
+    rows: str = ".",
 ) -> Iterator[Record]:
-    """Read all numbered items in one format: as whole rows, entries of `store`, or plain records."""
+    """Read all numbered items in one format: as whole rows, entries of `store`, or plain records.
+
+    `rows` is the filter with which jq finds the items in the file.
+    """
     used = {columns.key, columns.value, "ttl"}
     for number, item in items:
         try:
@@ -214,8 +287,20 @@ def _records(
                 report.ignore(unknown)
             key, value, ttl = _plain_entry(fields, columns)
             yield Record(number, key, value, ttl, unit)
+        except _CompoundKey:
+            raise BadRecord(number, _explain_compound_key(item, columns.key, rows), unit) from None
         except ValueError as error:
             raise BadRecord(number, str(error), unit) from None
+
+
+def _explain_compound_key(row: Object, key: str, rows: str) -> str:
+    written = next(name for name, _ in row.members if name.strip().lower() == key)
+    program = f"({rows} | .{quote(written)}? | iterables) |= ({JOIN_PARTS})"
+    return (
+        "the key is an object or an array: if the table is stored by column, "
+        'write one object a line (in pandas, to_json(orient="records", lines=True)). '
+        f"If the key is wrapped or has several parts, join them with {jq_command(program)}"
+    )
 
 
 def _check_unknown_fields(fields: dict[str, Any], unknown: set[str], columns: Columns) -> None:
@@ -258,19 +343,15 @@ def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes
             raise ValueError(f"its {name} is null: write a string, or leave the record out")
         hint = f". {ROW_KEY_HINT}" if columns.are_chosen else ""
         raise ValueError(f"it has no {name}{hint}")
-    _check_key_type(key)
     # A field named "ttl" that the user has chosen as the key or the value is no TTL.
     has_ttl = "ttl" in fields and "ttl" not in (columns.key, columns.value)
-    return _bytes(key), _bytes(value), _ttl(fields["ttl"]) if has_ttl else None
+    return _key_bytes(key), _bytes(value), _ttl(fields["ttl"]) if has_ttl else None
 
 
 def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
     """The key of a row, which is empty if it is null, and the whole row as JSON. Raises ValueError."""
     if not isinstance(item, Object):
-        raise ValueError(
-            f"expected an object with the field {key_name!r}: "
-            "if the rows are arrays below a header, convert them with `jq -r '.[] | @csv'`"
-        )
+        raise ValueError(f"expected an object with the field {key_name!r}")
     fields = dict(item.members)
     if len(fields) < len(item.members):
         [(repeated, _)] = Counter(name for name, _ in item.members).most_common(1)
@@ -278,10 +359,9 @@ def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
     key_field, names = _find_key_field(tuple(fields), key_name)
     report.note_stored_ttl(names)
     key = fields[key_field]
-    _check_key_type(key)
     # The client's codec JSON sorts the names too, and the servers compare values by their bytes.
     row = serialize(item, sort_names=True)
-    return b"" if key is None else _bytes(key), _bytes(row)
+    return b"" if key is None else _key_bytes(key), _bytes(row)
 
 
 @lru_cache(maxsize=8)  # Most rows of a table have the same fields.
@@ -290,21 +370,21 @@ def _find_key_field(written: tuple[str, ...], key_name: str) -> tuple[str, froze
     names = [name.strip().lower() for name in written]
     if key_name not in names:
         raise ValueError(
-            f"it has no field {key_name!r}: check --row-key, and give each row a key. "
-            "If this is a map of rows, convert it with `jq -c '.[]'`"
+            f"it has no field {key_name!r}: check --row-key, and give each row a key. {MAP_OF_ROWS_HINT}"
         )
     if names.count(key_name) > 1:
         raise ValueError(f"two fields have the name {key_name!r}: rename one")
     return written[names.index(key_name)], frozenset(names)
 
 
-def _check_key_type(key: Any) -> None:
-    if isinstance(key, (Object, list)) and not _is_base64(key):
-        raise ValueError(
-            "the key is an object or an array: if the table is stored by column, "
-            'write one object a line (in pandas, to_json(orient="records", lines=True)). '
-            "If the key is wrapped, as by MongoDB, unwrap it as with `jq -c '._id |= .[]'`"
-        )
+def _key_bytes(key: Any) -> bytes:
+    """A key's field as bytes. Raises ValueError."""
+    if not isinstance(key, (Object, list)) or _is_base64(key):
+        return _bytes(key)
+    match key:
+        case Object([(wrapper, str(text))]) if wrapper in MONGODB_IDS:
+            return _bytes(text)
+    raise _CompoundKey
 
 
 def _is_base64(value: Any) -> bool:

@@ -63,9 +63,38 @@ def test_an_escaped_line_break_does_not_make_two_short_rows():
 
 
 def test_only_near_the_top_can_a_row_below_short_ones_be_the_real_header():
-    assert rows_of("id,state,end\n" + "1,NY\n" * 101 + "2,ID\n")["2"]["state"] == "ID"
+    assert rows_of("id,state,end\n" + "1,NY\n" * 101 + "b,ID\n")["b"]["state"] == "ID"
     with pytest.raises(BadRecord, match="both name the key's column"):
-        rows_of("id,state,end\n" + "1,NY\n" * 100 + "2,ID\n")
+        rows_of("id,state,end\n" + "1,NY\n" * 100 + "b,ID\n")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "id,name,state\n7,Ada,ID\n",
+        "id,name,state\n\n7,Ada,id\n",
+        "id,name,state\nada,Ada,ID\n",
+        "first name,id,state\nAda,c-7,ID\n",
+        "state,id\nID,ada@example.org\n",
+    ],
+)
+def test_the_first_row_may_have_the_name_of_the_keys_column(text):
+    assert list(rows_of(text).values()) == list(csv.DictReader(io.StringIO(text)))
+
+
+@pytest.mark.parametrize(
+    "top",
+    [
+        "Sorted by,ID\nID,Price",
+        "Sorted by,ID\nID,Price 2026",
+        "Sorted by:,ID\nID,2026",
+        "ID,a number\nID,Price",
+        "ID,a number\n\nPrice,ID",
+    ],
+)
+def test_a_title_that_names_the_keys_column_is_not_taken_for_the_header(top):
+    with pytest.raises(BadRecord, match="if that one is a title, delete it"):
+        rows_of(f"{top}\n7,3\n")
 
 
 @pytest.mark.parametrize("row", ["8,Bob", '8,"B,\nb"', "# 8,Bob"])
@@ -187,7 +216,7 @@ def test_spaces_around_a_key_are_kept_with_one_warning(key):
         ("id,a,b\n7,x", "end it with a line break", "id,a,b\n7,x\n", {}),
         ("id,a\n7,x\nNew York\n", "add a ','", "id,a\n7,x\nNew York,\n", {}),
         ("id,a\nx,7,y\n", "begin the header with a ','", ",id,a\nx,7,y\n", {}),
-        ("# no,id,state\n1,7,ID\n", "rename the key's column", "# no,nr,state\n1,7,ID\n", {"key": "nr"}),
+        ("no,id,a\n1,x,ID\n2,7,\n", "rename the key's column", "no,nr,a\n1,x,ID\n2,7,\n", {"key": "nr"}),
         ("# id,a\n7,x\n", "`#` before a name is part of it", None, {"key": "# id"}),
         ('id,a\n7,"Weird" Al\n', "--dialect plain", None, {"dialect": "plain"}),
         ("[Report]\n" + TABLE, "--format csv", None, {"file_format": "csv"}),

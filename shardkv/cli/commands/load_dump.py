@@ -26,6 +26,7 @@ from shardkv.cli.output import format_bytes, format_value, print_json, print_lin
 from shardkv.interchange.csv_records import DIALECTS
 from shardkv.interchange.files import (
     FORMATS,
+    INPUT_FORMATS,
     UnsupportedFormat,
     compressed,
     format_for,
@@ -81,8 +82,13 @@ def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
 @click.command()
 @click.argument("files", nargs=-1, metavar="[FILE]…")
 @click.option(
-    "--format", "form", type=click.Choice(FORMATS), help="The format of the files.  [default: by their content]"
+    "--format",
+    "form",
+    type=click.Choice(INPUT_FORMATS),
+    help="The format of the files. A map is one JSON object of keys and values.  "
+    "[default: by their content, but never map]",
 )
+@click.option("--no-header", is_flag=True, help="The files are CSV whose rows have only a key and a value.")
 @click.option(
     "--dialect",
     type=click.Choice(DIALECTS),
@@ -129,6 +135,7 @@ def _parse_encoding(_: click.Context, __: click.Parameter, name: str | None) -> 
 def load(
     files: tuple[str, ...],
     form: str | None,
+    no_header: bool,
     dialect: str | None,
     key_column: str | None,
     value_column: str | None,
@@ -157,11 +164,12 @@ def load(
 
     With --row-key, any table can be loaded. CSV cells stay text, and `ttl` and `encoding` are ordinary columns.
     Empty and duplicate keys are rejected. A row may lack its last empty cells, and an unnamed first column is
-    called `column 1`. A pipe is copied to a temporary file, so that it is checked too.
+    called `column 1`. With --row-key, --format map or --no-header, a pipe is copied to a temporary file, so
+    that it is checked too.
 
     CSV may have `#` comments and a title above its header, columns in any order, `;`, tabs or `|` as
     separators, blank lines, and quoted line breaks, which become line feeds. JSON may be one array of objects,
-    alone or inside an object. An array, or an export of etcd or Consul, can have up to 64 MiB.
+    alone or inside an object. An array, a map, or an export of etcd or Consul can have up to 64 MiB.
 
     Ambiguous input is rejected. In CSV, that is an unknown column, a cell after the last named column, a row
     such as `value,key` that could be a second header, and a TTL such as `1.800` or `1,800`, whose meaning
@@ -187,10 +195,16 @@ def load(
       shardkv load users.csv
       shardkv load --key-column id --value-column email users.csv.gz
       shardkv load --row-key id --under user/ users.csv
+      shardkv load --format map --under config/ settings.json
       shardkv load --controllers 10.0.0.7:7400 < all.jsonl
       shardkv load --from redis://127.0.0.1:6379/0 --under redis/0/
     """
     columns = _choose_columns(key_column, value_column, row_key, source)
+    if no_header and (form in ("jsonl", "map") or source is not None):
+        raise click.UsageError("--no-header is only for CSV files")
+    has_no_names = no_header or form == "map"
+    if has_no_names and columns.are_chosen:
+        raise click.UsageError("--format map and --no-header take no --key-column, --value-column or --row-key")
     importer = Importer(partial(open_clerk, controllers, timeout), KeyCounter, _notify)
     prefix = key_bytes(under)
     if source is not None:
@@ -207,8 +221,16 @@ def load(
         raise click.UsageError("FILE cannot be a URL: to copy a Redis, use --from redis://HOST:PORT/DATABASE")
     if not files and sys.stdin.isatty():
         raise click.UsageError("give FILE, or pipe the records into the command")
-    read = partial(read_records, encoding=encoding, file_format=form, columns=columns, dialect=dialect)
-    with open_inputs(files or ("-",), read, prefix, copies_pipes=columns.is_whole_row) as inputs:
+    read = partial(
+        read_records,
+        encoding=encoding,
+        file_format=form,
+        columns=columns,
+        dialect=dialect,
+        has_header=not no_header,
+    )
+    copies_pipes = columns.is_whole_row or has_no_names
+    with open_inputs(files or ("-",), read, prefix, copies_pipes) as inputs:
         loaded = importer.load_files(inputs, after, needs_unique_keys=columns.is_whole_row)
     _report_load(loaded, importer.report, output)
 
