@@ -9,16 +9,15 @@ then has millions of tiny entries. But each entry has a cost, however small it i
 So a replica also checks its log every few minutes, and bounds the two costs separately. A flush takes nothing
 from followers and archivers, so it comes early. Entries are dropped much later, and only if they were already
 there at the previous check. So a busy log, which is compacted between two checks, keeps its full length.
+Entries that a reader still needs stay in the log, because a restart would delete them from the backlog.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from dataclasses import dataclass
 
-from shardkv.raft.machine import unstamp
 from shardkv.raft.protocol.log import Log, payload_bytes
-from shardkv.raft.protocol.messages import EntryKind, Index
+from shardkv.raft.protocol.messages import Index
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,22 +47,3 @@ def is_costly_to_replay(log: Log, flushed: Index, applied: Index, options: Aging
 def last_aged_index(log: Log, previously_last: Index, options: AgingOptions) -> Index:
     """The last entry that is old enough to be dropped. At the previous check, the log had `previously_last`."""
     return min(previously_last, log.last_index - options.kept_entries)
-
-
-def last_index_an_interval_ago(log: Log, options: AgingOptions) -> Index:
-    """Where the log ended one interval before its last command. This replaces the previous check at a start.
-
-    A restart ends the readers' leases, so recent entries must stay until the readers have renewed them.
-    """
-
-    def clock_ms_at(index: Index) -> int:
-        for earlier in range(index, log.base_index, -1):
-            (entry,) = log.slice(earlier, earlier + 1, 0)
-            if entry.kind is EntryKind.COMMAND:  # Other entries have no timestamp.
-                stamp, _ = unstamp(entry)
-                return stamp.clock_ms
-        return 0
-
-    recent_from_ms = clock_ms_at(log.last_index) - 1000 * options.interval_seconds
-    indexes = range(log.base_index + 1, log.last_index + 1)
-    return log.base_index + bisect_left(indexes, recent_from_ms, key=clock_ms_at)

@@ -30,7 +30,8 @@ class _Lease:
 class RetentionLeases:
     """The leases on one replica's log, by any key that identifies a reader."""
 
-    def __init__(self) -> None:
+    def __init__(self, seconds: float = LEASE_SECONDS) -> None:
+        self._seconds = seconds  # A lease lasts this long after its last renewal.
         self._now = asyncio.get_running_loop().time
         self._leases: dict[Hashable, _Lease] = {}  # In the order of their renewal.
 
@@ -47,6 +48,6 @@ class RetentionLeases:
 
     def positions(self, only_active: bool = False) -> dict[Hashable, Index]:
         """The index after which each reader needs the entries."""
-        max_age_seconds = ACTIVE_SECONDS if only_active else LEASE_SECONDS
+        max_age_seconds = ACTIVE_SECONDS if only_active else self._seconds
         since = self._now() - max_age_seconds
         return {reader: lease.after for reader, lease in self._leases.items() if lease.renewed_at > since}

@@ -533,6 +533,7 @@ class ReplicaStatus(Document):
     slowed_writes: list[SlowedWrites] = []
     read_snapshots: ReadSnapshots = ReadSnapshots()
     backup_views: int = 0  # The number of backups that are reading from this replica.
+    is_archived: bool = False  # An archiver has ever read this group, as far as this replica knows.
     archive: ArchiveProgress | None = None  # Only a departed group that knows of an archiver sends it.
 
     # ---- Controller only

@@ -23,12 +23,13 @@ from shardkv.observe.collecting.consistency_check import (
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.shardctrler.client import AccessDenied
 from shardkv.state import layout
-from shardkv.wire.calls import Code, ConnectionBroken, Dialer, Unreachable
+from shardkv.wire.calls import WITHOUT_SIZES, Code, ConnectionBroken, Dialer, Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.packed_pairs import PackedPairs
 from shardkv.wire.rpc.attempts import attempt, is_connected
 from shardkv.wire.rpc.dialer import rtt_lookup_of
 from shardkv.wire.rpc.retries import CallResult
+from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.util.limits import TokenBucket
 
 # The stall timeout of one call.
@@ -62,6 +63,10 @@ class Compacted(BackupError):
     def __init__(self, base_index: int, after: int) -> None:
         super().__init__(f"the log begins after entry {base_index}, but the entries after {after} are needed")
         self.base_index = base_index
+
+
+class MaybeCompacted(SourceLost):
+    """The replicas that reply have compacted the requested entries, but another member may still have them."""
 
 
 class ClockReply(NamedTuple):
@@ -328,7 +333,8 @@ async def read_log(
 ) -> pb.LogReply:
     """Read the entries that a group has applied after an index, from any replica that has them.
 
-    This waits for an election, unless too few replicas reply to hold one. Raises BackupError, Compacted.
+    This waits for an election, unless too few replicas reply to hold one. Raises BackupError, and Compacted
+    once every member has replied that it lacks the entries.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + LEADER_WAIT_SECONDS
@@ -348,7 +354,7 @@ async def _read_log_once(
     request = pb.LogRequest(after=after, wait_ms=int(wait * 1000), barrier=barrier).SerializeToString()
     reason = "no replica is known"
     leaderless_replicas = 0
-    bases: list[int] = []  # The logs of the replicas that have compacted the entries begin after these.
+    bases: dict[str, int] = {}  # The logs of the replicas that have compacted the entries begin after these.
     # A replica that is slow to connect may have the only log with these entries, so it must not be skipped.
     skippable = addresses if after == MAX_INDEX else ()
     for address in sort_by_rtt(dialer, addresses):
@@ -365,7 +371,16 @@ async def _read_log_once(
             continue
         if reply.base_index <= after:
             return reply
-        bases.append(reply.base_index)
-    if bases:
-        raise Compacted(min(bases), after)  # Report the replica with the longest log.
-    raise SourceLost(reason, lacks_leader=leaderless_replicas > len(addresses) / 2)
+        bases[address] = reply.base_index
+    if not bases:
+        raise SourceLost(reason, lacks_leader=leaderless_replicas > len(addresses) / 2)
+    silent = [address for address in addresses if address not in bases]
+    # The addresses may include former members, which will never reply.
+    if silent and (status := await fetch_status(dialer, min(bases), "kv.status", payload=WITHOUT_SIZES)):
+        silent = [address for _, address in status.members.everyone() if address in silent]
+    if silent:
+        raise MaybeCompacted(
+            f"only {' or '.join(silent)} may still have the entries after {after}, and cannot be read: start "
+            "that replica, or replace it to accept a gap"
+        )
+    raise Compacted(min(bases.values()), after)  # Report the replica with the longest log.

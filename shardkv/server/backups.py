@@ -9,6 +9,7 @@ from random import Random
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica, all_addresses
+from shardkv.server.archive_retention import ArchiveRetention
 from shardkv.server.reports.group_report import ArchiverPosition
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.server.state_views import ID_BYTES, Checks, Views, read_log
@@ -20,14 +21,16 @@ from shardkv.wire.status import ReplicaStatus
 class BackupService(Service):
     """Serves the pages of views, and the log entries that follow them."""
 
-    def __init__(self, replica: Replica, views: Views, archiver: ArchiverPosition) -> None:
-        self._replica, self._views, self._archiver = replica, views, archiver
+    def __init__(
+        self, replica: Replica, views: Views, archiver: ArchiverPosition, retention: ArchiveRetention
+    ) -> None:
+        self._replica, self._views, self._archiver, self._retention = replica, views, archiver, retention
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.view": self._on_view, "kv.log": self._on_log}
 
     def status(self, request: StatusRequest) -> ReplicaStatus:
-        status = ReplicaStatus(backup_views=len(self._views))
+        status = ReplicaStatus(backup_views=len(self._views), is_archived=self._retention.is_archived)
         archive = self._archiver.status()
         if archive is not None:
             status.archive = archive
@@ -49,6 +52,7 @@ class BackupService(Service):
     async def _on_log(self, payload: bytes) -> bytes:
         request = pb.LogRequest.FromString(payload)
         self._archiver.record_read(request)
+        self._retention.record_read(request)
         reply = await read_log(self._replica, request)
         return ok_reply(reply.SerializeToString())
 

@@ -20,11 +20,15 @@ from shardkv.raft.replica import Replica
 EXPECTED_READER = "expected"  # The holder of the lease that a migration's target takes out.
 
 
+def archived_index(lease: pb.ArchiverLease, incarnation: int) -> Index:
+    """The lease's position. One in the log of another incarnation means nothing, and so keeps the whole log."""
+    return lease.archived_index if lease.incarnation == incarnation else 0
+
+
 def renew_lease(replica: Replica, request: pb.LogRequest, incarnation: int) -> None:
     """Keep the entries that the sender of this request still needs. `incarnation` is the group's."""
     if request.HasField("lease"):
-        # A position in the log of another incarnation means nothing here, so the whole log is kept then.
-        after = request.lease.archived_index if request.lease.incarnation == incarnation else 0
+        after = archived_index(request.lease, incarnation)
         replica.backlog.leases.renew(("archiver", request.lease.archiver), after)
     else:
         replica.backlog.leases.renew(("continues after", request.after), request.after)

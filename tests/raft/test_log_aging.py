@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from unittest import mock
 
 import pytest
 
 from shardkv.raft.log_aging import AgingOptions
-from shardkv.raft.machine import STAMP
-from shardkv.raft.protocol.messages import Entry
+from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import status
 from shardkv.raft.wal import read_log
 from tests.raft.scripted_replica import (
-    COMMAND,
     ENTRY_BYTES,
     as_follower,
     as_leader,
@@ -119,8 +116,9 @@ async def test_old_entries_stay_for_a_lagging_follower_and_for_a_reader():
         await asyncio.sleep(AGING.interval_seconds)
         script.replica.backlog.leases.renew("archiver", 5)
         await tick_after(script, 0)
-        assert script.core.log.base_index == 31
-        assert [entry.index for entry in await script.replica.backlog.read(5)] == list(range(6, 32))
+        assert script.core.log.base_index == 5
+        await tick_after(script)
+        assert script.core.log.base_index == 31, "the lease has ended"
 
 
 @in_virtual_time
@@ -164,21 +162,40 @@ async def test_a_replay_is_reported_and_is_not_repeated_by_the_next_restart():
         assert (script.core.log.base_index, script.machine.applied.index) == (0, 103)
 
 
-@pytest.mark.parametrize(("seconds_apart", "base_index"), [(0, 0), (6, 0), (10, 39), (60, 80)])
 @in_virtual_time
-async def test_a_restart_keeps_the_last_interval_for_readers_whose_leases_it_has_ended(
-    seconds_apart, base_index
-):
+async def test_a_compaction_during_the_replay_does_not_postpone_the_flush_that_follows_it():
     async with as_follower(aging=AGING) as script:
-        append = script.next_append(100, 100)
-        entries = [
-            Entry(each.index, each.term, each.kind, STAMP.pack(1000 * seconds_apart * each.index, 0) + COMMAND)
-            for each in append.entries
-        ]
-        await script.deliver(replace(append, entries=tuple(entries)))
+        await append_committed(script, 100)
+        await script.replica.stop()
+        await script.open(aging=AGING, compact_bytes=90 * ENTRY_BYTES)
+        await script.append(0, commit=60)
+        assert script.core.log.base_index == 60
+        await script.append(0, commit=100)
+        await tick_after(script, 0)
+        await restart(script)
+        assert script.machine.applied.index == 100
+
+
+@in_virtual_time
+async def test_a_restart_drops_nothing_before_readers_could_renew_the_leases_that_it_has_ended():
+    async with as_follower(aging=AGING) as script:
+        await append_committed(script, 100)
         await restart(script)
         await script.append(0, commit=100)
         await tick_after(script, 0)
-        assert script.core.log.base_index == base_index
+        assert script.core.log.base_index == 0
         await tick_after(script)
         assert script.core.log.base_index == 80
+
+
+@pytest.mark.parametrize(("space", "flushes"), [(Space.LOW, 1), (Space.FULL, 0)])
+@in_virtual_time
+async def test_a_full_disk_is_flushed_neither_by_the_check_nor_at_a_stop(space, flushes):
+    async with as_follower(aging=AGING) as script:
+        flush = count_flushes(script)
+        await append_committed(script, 100)
+        script.node.set_space(space, 1 << 30)
+        await tick_after(script)
+        await tick_after(script)
+        await script.replica.shorten_replay()
+        assert (flush.await_count, script.core.log.base_index) == (flushes, 80 * flushes)

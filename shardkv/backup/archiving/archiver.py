@@ -50,7 +50,7 @@ from shardkv.backup.manifest import (
     Manifest,
     Missing,
 )
-from shardkv.backup.source import MAX_INDEX, Compacted, SourceLost, read_clocks, read_log
+from shardkv.backup.source import MAX_INDEX, Compacted, MaybeCompacted, SourceLost, read_clocks, read_log
 from shardkv.backup.stores.encryption import check_store_key
 from shardkv.backup.stores.read_ahead import read_ahead
 from shardkv.backup.stores.store import Store
@@ -561,7 +561,7 @@ class Archiver:
         """The term of an entry in the group's log, or 0 if it is compacted or beyond the end."""
         try:
             reply = await read_log(self._dialer, addresses, index - 1, 0.0, barrier=True)
-        except Compacted:
+        except (Compacted, MaybeCompacted):
             return 0
         return reply.entries[0].term if reply.entries else 0
 

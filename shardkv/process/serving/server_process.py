@@ -10,6 +10,7 @@ import asyncio
 import gc
 import signal
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 from importlib.metadata import version
 
@@ -30,6 +31,7 @@ from shardkv.wire.util.tasks import cancel, resolve
 # The timeout of the leadership transfer at shutdown. It takes about 10 ms, unless the other replicas are
 # stopping too.
 LEADER_TRANSFER_SECONDS = 0.5
+LAST_FLUSH_SECONDS = 3.0  # The timeout for saving the state at shutdown, in case the disk hangs.
 
 
 class ServerProcess:
@@ -104,6 +106,9 @@ class ServerProcess:
             await transfer_before_stop(self._replica, LEADER_TRANSFER_SECONDS)
 
     async def _stop_server(self) -> None:
+        # Unlike a group's database, a controller's state is not saved when it is closed.
+        with suppress(OSError):  # This includes the timeout. The log has all that the state lacks.
+            await asyncio.wait_for(self._replica.shorten_replay(), LAST_FLUSH_SECONDS)
         await self.server.stop()
 
     # ---- Changes of users, secrets and certificates

@@ -29,6 +29,7 @@ KEY_ORDER = (
     "watch_window_seconds",
     "read_snapshots",
     "backup_views",
+    "is_archived",
     "read_only",
     "scrub",
     "undecided",
