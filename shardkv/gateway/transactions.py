@@ -545,8 +545,8 @@ def _write_of(write: pb.TxnRequest.Write) -> tuple[int, bytes, bytes]:
     if write.ttl_ms > MAX_TTL_MS:
         raise CallFailed(ErrorCode.INVALID, f"`ttl_ms` may be at most {MAX_TTL_MS}, which is 10 years")
     match write.WhichOneof("what"):
-        case "delete" | "expire" as flag if not getattr(write, flag):  # Even false selects a member of a oneof.
-            raise CallFailed(ErrorCode.INVALID, f"`{flag}` is false: set it to true, or leave the write out")
+        case "delete" if not write.delete:  # Even false selects a member of a oneof.
+            raise CallFailed(ErrorCode.INVALID, "`delete` is false: set it to true, or leave the write out")
         case "put":
             kind = PUT
             argument = write.put

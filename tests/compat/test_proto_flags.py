@@ -9,7 +9,7 @@ PACKAGES = {"shardkv": "shardkv", "shardctrler": "shardkv.shardctrler"}
 # Before you add a field, test what false does.
 MEANINGS_OF_FALSE = {
     "Write.delete": "It is an error.",
-    "Write.expire": "It is an error.",
+    "Write.expire": "It does the same as true.",
     "AdminRequest.recovered": "It is an error, like true, because the operation is internal.",
     "NodeAdminRequest.pause": "The planner resumes.",
     "NodeInfo.is_exposed": "The node is not exposed.",

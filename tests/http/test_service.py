@@ -110,15 +110,24 @@ async def test_a_write_has_the_same_error_with_and_without_batching(world, http,
 
 
 @simulated
-async def test_a_transaction_with_a_false_flag_changes_nothing(world, http, clerk):
+async def test_a_transaction_with_a_false_delete_changes_nothing(world, http, clerk):
     await clerk.put(KEY, b"v", ttl=600)
-    flags = [field.name for field in pb.TxnRequest.Write.DESCRIPTOR.fields if field.type == field.TYPE_BOOL]
+    request = pb.TxnRequest(write=[{"key": KEY, "append": b"x"}, {"key": KEY, "delete": False}])
     for way in http, Grpc(world):
-        for flag in flags:
-            request = pb.TxnRequest(write=[{"key": KEY, "append": b"x"}, {"key": KEY, flag: False}])
-            with pytest.raises(Exception, match=f"`{flag}` is false"):
-                await way.call("Txn", request)
+        with pytest.raises(Exception, match="`delete` is false"):
+            await way.call("Txn", request)
     assert await clerk.get(KEY) == b"v" and await clerk.ttl(KEY) <= 600
+
+
+@simulated
+async def test_a_transaction_sets_or_removes_a_ttl_whatever_the_value_of_expire(world, http, clerk):
+    await clerk.put(KEY, b"v")
+    for way in http, Grpc(world):
+        for flag in True, False:
+            await way.call("Txn", pb.TxnRequest(write=[{"key": KEY, "expire": flag, "ttl_ms": 600_000}]))
+            assert 590 < await clerk.ttl(KEY) <= 600
+            await way.call("Txn", pb.TxnRequest(write=[{"key": KEY, "expire": flag}]))
+            assert await clerk.ttl(KEY) == float("inf")
 
 
 @simulated
