@@ -310,8 +310,6 @@ def test_the_openapi_document_has_the_plain_routes(http):
         return HttpProxy(["127.0.0.1:1"], 1).routes
 
     served = {path: {*route.methods} for path, route in asyncio.run(routes()).items() if CONNECT not in path}
-    served["/health"].remove("HEAD")
-    served["/ready"].remove("HEAD")
     paths = http("GET", "/v1/openapi.json").json["paths"]
     assert served == {
         path.removesuffix("{key}"): {name.upper() for name in item} - {"PARAMETERS"}
