@@ -37,6 +37,10 @@ GRPC_OPTIONS = (
     # These limits bound the memory of a connection: its open calls, and a small read-ahead for each. A client
     # queues the calls beyond the first limit without an error, so watches must never be able to reach it.
     ("grpc.max_concurrent_streams", MAX_OPEN_CALLS),
+    # gRPC refuses new calls while too many have ended but are not freed yet, which bounds a flood of cancelled
+    # calls. Without this headroom, it also refuses those that a client has queued behind the first limit.
+    # Versions before 1.82 ignore the option.
+    ("grpc.http2.max_deallocating_streams", MAX_OPEN_CALLS),
     # By default, gRPC cancels calls at random once 1,000 wait for Python, and those have no reason.
     ("grpc.server.max_pending_requests", 8 * LIMITS.calls_per_owner),
     ("grpc.server.max_pending_requests_hard_limit", 8 * LIMITS.calls_per_owner),

@@ -16,6 +16,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from shardkv.gateway import interceptor as grpc_interceptor
 from shardkv.gateway import open_calls
+from shardkv.gateway import server as grpc_server
 from shardkv.gateway.errors import MAX_MESSAGE_BYTES, CallFailed, ErrorCode
 from shardkv.gateway.server import GrpcServer, pool_size
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
@@ -90,6 +91,26 @@ async def two_servers(check: Any) -> AsyncIterator[list[Any]]:
         stack.push_async_callback(server.stop)
         channels = [grpc.aio.insecure_channel(f"unix:{await server.address()}") for _ in range(2)]
         yield [health_pb2_grpc.HealthStub(await stack.enter_async_context(each)) for each in channels]
+
+
+@pytest.mark.costly
+def test_no_call_that_a_client_has_queued_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    options = [
+        (name, 200 if value == grpc_server.MAX_OPEN_CALLS else value)
+        for name, value in grpc_server.GRPC_OPTIONS
+    ]
+    monkeypatch.setattr(grpc_server, "GRPC_OPTIONS", options)
+
+    async def check(request: Any, context: Any) -> Any:
+        return health_pb2.HealthCheckResponse()
+
+    async def scenario() -> None:
+        async with two_servers(check) as (stub, _):
+            await stub.Check(REQUEST)  # The client has now received the limit.
+            replies = await asyncio.gather(*(stub.Check(REQUEST) for _ in range(2000)), return_exceptions=True)
+        assert replies == [health_pb2.HealthCheckResponse()] * 2000
+
+    asyncio.run(scenario())
 
 
 def test_the_servers_share_one_limit_of_concurrent_calls(monkeypatch: pytest.MonkeyPatch) -> None:
