@@ -7,8 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.client import BatchError, Busy
+from shardkv.client import BatchError, Busy, DeadlineExceeded
+from shardkv.client.pipelining import execute_batch
 from shardkv.server.expiry import throttle
+from shardkv.wire.kv.frames import PUT, WITH_TTL
+from shardkv.wire.kv.ttl import pack_with_ttl
 from tests.client.lane_world import LARGE, LEADER, PROMISED_SECONDS, bulk_operations, load, now, simulate
 from tests.resp.simulated import SimulatedProxy
 
@@ -67,6 +70,9 @@ def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(loads, ha
             await load(clerk, "n", 65, ttl=3600)
             await asyncio.sleep(0.5)
         assert max(await failing) < clerk.timeout + 0.5
+        writes = [(WITH_TTL, b"d%d" % number, pack_with_ttl(60_000, PUT, b"v")) for number in range(65)]
+        as_the_command_load = execute_batch(clerk._core, writes, clerk.timeout)
+        assert isinstance(await asyncio.wait_for(as_the_command_load, clerk.timeout + 0.5), DeadlineExceeded)
 
     simulate(scenario)
 
