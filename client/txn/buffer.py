@@ -274,8 +274,10 @@ class TransactionBuffer:
 
     def needs_value(self, key: bytes) -> bool:
         """Return whether `value(key)` needs a value that has not been read from the servers yet."""
-        writes = self._writes.get(key)
-        return key not in self._read and key not in self._scanned and not (writes and _replaces(*writes[0]))
+        if key in self._read or key in self._scanned:
+            return False
+        writes = self._writes.get(key, ())
+        return not any(kind == PUT_KEEP_TTL or _replaces(kind, argument) for kind, argument in writes)
 
     def record_value(self, key: bytes, value: bytes | None) -> None:
         """Record that `key` has `value` on the servers."""
@@ -351,10 +353,13 @@ class TransactionBuffer:
         return effect
 
     def write(self, kind: int, key: bytes, value: bytes) -> None:
+        writes = self._writes.setdefault(key, [])
         if _replaces(kind, value):
-            self._writes[key] = [(kind, value)]
-        else:
-            self._writes.setdefault(key, []).append((kind, value))
+            writes.clear()
+        # A put that keeps the TTL supersedes only those writes that leave the TTL as it is.
+        while kind == PUT_KEEP_TTL and writes and writes[-1][0] in (PUT_KEEP_TTL, APPEND, INCR):
+            writes.pop()
+        writes.append((kind, value))
 
     def read_range(self, start: bytes, end: bytes, limit: int | None, reverse: bool = False) -> RangeRead:
         """Start to read a range, page by page."""
@@ -427,7 +432,7 @@ class TransactionBuffer:
 
 
 def _replaces(kind: int, argument: bytes) -> bool:
-    """Return whether the write's result is independent of the previous value."""
+    """Return whether the write's result is independent of the previous value and its TTL."""
     return without_ttl(kind, argument)[0] in (PUT, DELETE)
 
 

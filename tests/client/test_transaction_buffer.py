@@ -107,6 +107,20 @@ def test_a_put_keeps_the_ttl_with_a_write_that_the_group_supports(buffer, entry,
     assert buffer.keeping_ttl(b"k", b"2") == write
 
 
+@pytest.mark.parametrize(
+    ("earlier", "ttl_ms"),
+    [([], 9000), ([(EXPIRE, pack_ttl(5000))], 5000), ([(DELETE, b"")], None), ([(PUT, b"1")], None)],
+)
+def test_puts_that_keep_the_ttl_replace_the_value_without_a_read(buffer, earlier, ttl_ms):
+    for kind, argument in [*earlier, (PUT_KEEP_TTL, b"2"), (APPEND, b"3"), (PUT_KEEP_TTL, b"4")]:
+        buffer.write(kind, b"k", argument)
+    assert not buffer.needs_value(b"k") and buffer.value(b"k") == b"4"
+    assert [(kind, argument) for kind, _, argument in buffer.body().writes] == [*earlier, (PUT_KEEP_TTL, b"4")]
+    assert buffer.needs_entry(b"k") == (ttl_ms is not None)
+    buffer.record_entry(b"k", WireEntry(b"0", 9000))
+    assert buffer.entry(b"k").ttl_ms == ttl_ms
+
+
 def test_a_put_keeps_a_ttl_that_the_transaction_has_set(buffer):
     buffer.write(WITH_TTL, b"k", pack_with_ttl(5000, PUT, b"1"))
     assert buffer.keeping_ttl(b"k", b"2") == (WITH_TTL, pack_with_ttl(5000, PUT, b"2"))
