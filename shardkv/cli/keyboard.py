@@ -17,13 +17,17 @@ from shardkv.wire.util.platform import IS_POSIX
 POLL_SECONDS = 0.1
 
 
+def has_keyboard() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty() and not (IS_POSIX and _is_in_background())
+
+
 @contextmanager
 def keyboard() -> Iterator[Callable[[], bool] | None]:
     """Make key presses readable at once and without echo. Ctrl-C still interrupts.
 
     Yields a function that returns whether the user wants to quit, or None if this process has no keyboard.
     """
-    if sys.stdin is None or not sys.stdin.isatty() or (IS_POSIX and _is_in_background()):
+    if not has_keyboard():
         yield None
         return
     if not IS_POSIX:

@@ -20,8 +20,8 @@ MONTH = Retention((b"a/",), 720 * 60, 5000 * 10**6)
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 
 
-def retain(old, arguments):
-    """The minutes and the MB of the rule that the command sets, and its warnings."""
+def retain(old, arguments, answer=None):
+    """The minutes and the MB of the rule that the command sets, and its warnings. A terminal has `answer`."""
     config = SimpleNamespace(retention=old, groups={})
     session = admin_session(query=mock.AsyncMock(return_value=config))
     with (
@@ -29,8 +29,13 @@ def retain(old, arguments):
         mock.patch.object(
             history, "set_rule", return_value=SimpleNamespace(config=config, groups={})
         ) as set_rule,
+        mock.patch.object(history, "has_keyboard", return_value=answer is not None),
+        mock.patch.object(history, "sys"),  # Its standard error is a terminal.
     ):
-        result = CliRunner().invoke(main, ["admin", "retain", *arguments.split()])
+        result = CliRunner().invoke(main, ["admin", "retain", *arguments.split()], input=answer)
+    if not set_rule.called:
+        assert result.exit_code == 1, result.output
+        return None, result.stderr
     assert result.exit_code == 0, result.output
     assert "are retained" in result.stdout
     rule = set_rule.call_args.args[1]
@@ -49,10 +54,6 @@ def retain(old, arguments):
         (MONTH, "a/ --for 1d", (1440, 5000), "from 720h to 24h, which deletes"),
         (MONTH, "a/ --max-mb 4999", (43_200, 4999), "from 5,000 MB to 4,999 MB, which deletes"),
         (MONTH, "--clear", (0, 0), "deletes the retained changes of 'a/'"),
-        (MONTH, "a/ --for 99", (43_200, 5000), "so the time stays 720h"),
-        (MONTH, "a/ --for 100", (43_200, 5000), "so the time stays 720h"),
-        (MONTH, "a/ b/ --for 168 --max-mb 6000", (43_200, 6000), "so the time stays 720h"),
-        (MONTH, "a/ --for 2591940", (43_200, 5000), "stays 720h. Add the unit that you mean: 2591940s,"),
         (MONTH, "a/ --for 2592000", (43_200, 5000), "counts as seconds. Add"),
         (MONTH, "a/ --for 2592001", (43_201, 5000), "counts as seconds. Add"),
         (None, "a/ --for 168", (3, 1024), "counts as seconds. Add"),
@@ -69,6 +70,25 @@ def test_a_rule_keeps_omitted_limits_and_warns_of_each_surprise(old, arguments, 
     found, stderr = retain(old, arguments)
     assert found == limits
     assert warning in stderr and len(stderr.splitlines()) == bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("duration", "answer", "is_asked", "minutes"),
+    [
+        ("3600", None, False, 60),
+        ("3600", "y\n", True, 60),
+        ("3600", "n\n", True, None),
+        ("2591940", "\n", True, None),
+        ("2592000", "", False, 43_200),
+        ("3600s", "", False, 60),
+    ],
+)
+def test_only_a_terminal_is_asked_before_a_number_without_a_unit_deletes(duration, answer, is_asked, minutes):
+    found, stderr = retain(MONTH, f"a/ --for {duration}", answer)
+    assert found == (minutes and (minutes, 5000))
+    assert ("Delete the older changes?" in stderr) == is_asked
+    assert ("counts as seconds" in stderr) == duration.isdigit()
+    assert ("which deletes" in stderr) == (minutes != 43_200)
 
 
 @pytest.fixture

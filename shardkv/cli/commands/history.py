@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from dataclasses import replace
 from math import ceil
 
@@ -21,6 +22,7 @@ from shardkv.admin.session import Session
 from shardkv.cli.clerk import open_clerk
 from shardkv.cli.common import Duration, UnitlessSeconds, handle_errors, output_option_with, timeout_option
 from shardkv.cli.key_ranges import warn_about_wildcard
+from shardkv.cli.keyboard import has_keyboard
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
 from shardkv.cli.options import controllers_option
 from shardkv.cli.output import format_bytes, json_bytes, print_json, print_json_update, print_line, warn
@@ -43,8 +45,8 @@ MAX_SECONDS = 3650 * 24 * 3600
     "--for",
     "seconds",
     type=Duration(60, MAX_SECONDS),
-    help="How long to keep changes, such as 72h. A number without a unit means seconds. To shorten the "
-    "retention, you must give a unit. Default: as before, or 24h.",
+    help="How long to keep changes, such as 72h. A number without a unit means seconds. At a terminal, the "
+    "command asks before such a number shortens the retention. Default: as before, or 24h.",
 )
 @click.option(
     "--max-mb",
@@ -88,14 +90,22 @@ def retain(
     for prefix in prefixes:
         _warn_about_pattern(prefix)
 
-    async def run(session: Session) -> Overview:
-        if not prefixes and not clear:
-            return await session.overview(timeout, with_sizes=False)
-        old = (await session.controller.query(None, timeout)).retention or Retention()
+    new = None
+    if prefixes or clear:
+        config = with_session(controllers, lambda session: session.controller.query(None, timeout))
+        old = config.retention or Retention()
         new = Retention() if clear else _new_rule(old, keys, seconds, max_mb)
         # The warnings come first, because `set_rule` can fail after it has set the rule.
         for loss in describe_losses(old, new):
             warn(f"shardkv: {loss}")
+        may_be_mistake = isinstance(seconds, UnitlessSeconds) and new.minutes < old.minutes
+        can_ask = has_keyboard() and sys.stderr.isatty()
+        if may_be_mistake and can_ask and not click.confirm("Delete the older changes?", err=True):
+            raise Failed("the rule was not changed")
+
+    async def run(session: Session) -> Overview:
+        if new is None:
+            return await session.overview(timeout, with_sizes=False)
         wanted = pb.Retention(prefixes=new.prefixes, minutes=new.minutes, max_bytes=new.max_bytes)
         return await set_rule(session, wanted, timeout)
 
@@ -133,9 +143,6 @@ def _new_rule(
     if isinstance(seconds, UnitlessSeconds):
         number = f"{seconds:.12g}"  # The default precision would print a month with an exponent.
         reading = f"--for {number} has no unit, so it counts as seconds"
-        if minutes < old.minutes:
-            minutes = old.minutes
-            reading += f". That would delete changes, so the time stays {format_period(old)}"
         warn(f"shardkv: {reading}. Add the unit that you mean: {number}s, {number}h or {number}d")
     return replace(rule, minutes=minutes)
 
