@@ -93,7 +93,9 @@ class Channel(virtual.Channel):
         self._revocations = Revocations(store, options.revocation_ttl)
         self._tasks = TaskQueues(store, options, self._revocations, inbox)
         self._background = BackgroundPublisher(store)
-        self._stops: dict[str, list[Callable[[], None]]] = {}  # The functions that end a consumer, by its tag.
+        self._stops: dict[
+            str, list[Callable[[], object]]
+        ] = {}  # The functions that end a consumer, by its tag.
 
     @property
     def task_queues(self) -> TaskQueues:
@@ -286,10 +288,10 @@ class Channel(virtual.Channel):
         if caller is not None and no_ack:
             stops.append(self._consume_replies(queue, deliver, caller))
             return
-        stops.append(self._temporary.hold(queue))
         routing_keys: dict[str, list[str]] = {}
         for exchange, routing_key, _ in self.state.queue_bindings(queue):
             routing_keys.setdefault(exchange, []).append(routing_key)
+        stops.append(self._temporary.hold(queue, has_own_bindings=bool(routing_keys)))
         roles = {exchange: self._role(exchange) for exchange in routing_keys}
         for exchange, role in roles.items():
             if role is not ExchangeRole.QUEUES:
@@ -342,6 +344,8 @@ class Channel(virtual.Channel):
 
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         self._temporary.renew(queue)
+        if not any(self.state.queue_bindings(queue)):
+            self._temporary.renew_stored(queue)
         envelope = self._tasks.get(queue)
         if envelope is None:
             return None

@@ -2,14 +2,14 @@
 
 An AMQP broker deletes such a queue when its users are gone. Here its bindings have a TTL instead, which each
 connection renews while it uses the queue. Declaring and polling are single uses. A consumer uses the queue
-until it is cancelled, and a connection uses its exclusive queues until it is closed.
+until it is cancelled, and a connection uses its exclusive queues until it is closed. A consumer also
+renews the bindings that other connections have made, but it cannot restore those.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,6 +17,7 @@ from functools import partial
 from shardkv import ClerkClosed, ShardKVError
 from shardkv.celery.options import MAX_TTL_SECONDS, TUNING
 from shardkv.celery.routes import Route, Routes
+from shardkv.wire.util.platform import boot_time
 
 # A binding is renewed after this share of its TTL. The rest is the time for which it outlasts any use.
 RENEWAL_SHARE = 1 / 3
@@ -33,13 +34,13 @@ class _Lease:
 
     ttl: float
     is_exclusive: bool
-    consumers: set[object] = field(default_factory=set)
-    # For each exchange and route, the monotonic time at which its last write began.
+    # For each exchange and route, the `boot_time` at which its last write began.
     renewed_at: dict[tuple[str, Route], float] = field(default_factory=dict)
 
-    @property
-    def is_held(self) -> bool:
-        return self.is_exclusive or bool(self.consumers)
+
+def _binding_ttl(expires: float | None) -> float:
+    ttl = (expires or TUNING.temporary_queue_seconds) / (1 - RENEWAL_SHARE)
+    return min(max(ttl, MIN_TTL_SECONDS), MAX_TTL_SECONDS)
 
 
 class TemporaryQueues:
@@ -49,14 +50,15 @@ class TemporaryQueues:
         self._routes = routes
         self._unbound: dict[str, _Lease] = {}  # The oldest comes first.
         self._bound: dict[str, _Lease] = {}
+        self._consumers: dict[object, str] = {}  # The queue of each consumer that may need renewals.
+        self._stored_due_at: dict[str, float] = {}  # When `renew_stored` is next due. The oldest comes first.
         self._closed: threading.Event | None = None  # It stops the renewing thread, if there is one.
 
     def declare(self, queue: str, expires: float | None, is_exclusive: bool) -> None:
         """Note that the queue is temporary, and may be unused for `expires` seconds."""
         if queue in self._bound or queue in self._unbound:
             return
-        ttl = (expires or TUNING.temporary_queue_seconds) / (1 - RENEWAL_SHARE)
-        self._unbound[queue] = _Lease(min(max(ttl, MIN_TTL_SECONDS), MAX_TTL_SECONDS), is_exclusive)
+        self._unbound[queue] = _Lease(_binding_ttl(expires), is_exclusive)
         if len(self._unbound) > MAX_UNBOUND_QUEUES:
             del self._unbound[next(iter(self._unbound))]
 
@@ -69,10 +71,11 @@ class TemporaryQueues:
         if lease is None:
             self._routes.bind(exchange, route)
             return
-        now = time.monotonic()
+        now = boot_time()
         self._routes.bind(exchange, route, lease.ttl)
         lease.renewed_at[exchange, route] = now
-        self._start_renewing_if_held(lease)
+        if lease.is_exclusive or queue in self._consumers.values():
+            self._start_renewing()
 
     def unbind(self, exchange: str, queue: str, routing_key: str) -> None:
         renewed_at = self._bound[queue].renewed_at if queue in self._bound else {}
@@ -86,15 +89,26 @@ class TemporaryQueues:
         self._bound.pop(queue, None)
         self._unbound.pop(queue, None)
 
-    def hold(self, queue: str) -> Callable[[], None]:
+    def hold(self, queue: str, has_own_bindings: bool) -> Callable[[], object]:
         """Keep renewing the queue's bindings for a consumer. Return a function that stops."""
-        lease = self._bound.get(queue) or self._unbound.get(queue)
-        if lease is None:
-            return lambda: None
         consumer = object()
-        lease.consumers.add(consumer)
-        self._start_renewing_if_held(lease)
-        return partial(lease.consumers.discard, consumer)
+        if queue in self._bound or queue in self._unbound or not has_own_bindings:
+            self._consumers[consumer] = queue
+        if queue in self._bound or not has_own_bindings:
+            self._start_renewing()
+        return partial(self._consumers.pop, consumer, None)
+
+    def renew_stored(self, queue: str) -> None:
+        """Renew the queue's bindings, whoever has made them, if that is due. Raises the clerk's errors."""
+        now, due_at = boot_time(), self._stored_due_at.get(queue)
+        if due_at is not None and now < due_at:
+            return
+        ttl = self._routes.ttl_of(queue)
+        if ttl is not None or due_at is None:  # The first call also looks for bindings without a recorded TTL.
+            self._routes.renew_queue(queue, ttl or _binding_ttl(None))
+        self._stored_due_at[queue] = now + RENEWAL_SHARE * (ttl or MIN_TTL_SECONDS)
+        if len(self._stored_due_at) > MAX_UNBOUND_QUEUES:
+            self._stored_due_at.pop(next(iter(self._stored_due_at.copy())), None)
 
     def renew(self, queue: str) -> None:
         """Renew those of the queue's bindings that are due. Raises the clerk's errors."""
@@ -102,11 +116,11 @@ class TemporaryQueues:
         if lease is None:
             return
         for (exchange, route), renewed_at in lease.renewed_at.copy().items():
-            now = time.monotonic()
+            now = boot_time()
             if now < renewed_at + RENEWAL_SHARE * lease.ttl:
                 continue
             if not self._routes.renew(exchange, route, lease.ttl):
-                if time.monotonic() < renewed_at + lease.ttl:  # It has not expired, so it was deleted.
+                if boot_time() < renewed_at + lease.ttl:  # It has not expired, so it was deleted.
                     lease.renewed_at.pop((exchange, route), None)
                     continue
                 self._routes.bind(exchange, route, lease.ttl)
@@ -127,18 +141,21 @@ class TemporaryQueues:
             self._closed.set()
             self._closed = None
 
-    def _start_renewing_if_held(self, lease: _Lease) -> None:
-        if self._closed is None and lease.is_held and lease.renewed_at:
+    def _start_renewing(self) -> None:
+        if self._closed is None:
             self._closed = threading.Event()
             work = partial(self._renew_until, self._closed)
             threading.Thread(target=work, name="shardkv-celery-bindings", daemon=True).start()
 
     def _renew_until(self, closed: threading.Event) -> None:
         while not closed.wait(TUNING.binding_check_seconds):
-            for queue, lease in self._bound.copy().items():
+            consumed = set(self._consumers.copy().values())
+            exclusive = {queue for queue, lease in self._bound.copy().items() if lease.is_exclusive}
+            for queue in consumed | exclusive:
                 try:
-                    if lease.is_held:
-                        self.renew(queue)
+                    self.renew(queue)
+                    if queue in consumed:
+                        self.renew_stored(queue)
                 except ClerkClosed:
                     return
                 except ShardKVError as error:

@@ -25,8 +25,8 @@ def queue(name="mine", **options):
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch):
-    clock = SimpleNamespace(now=0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(temporary_queues, "time", clock)
+    clock = SimpleNamespace(now=0)
+    monkeypatch.setattr(temporary_queues, "boot_time", lambda: clock.now)
     tuning = replace(temporary_queues.TUNING, binding_check_seconds=0.005)
     monkeypatch.setattr(temporary_queues, "TUNING", tuning)
     return clock
@@ -116,3 +116,54 @@ def test_a_publication_renews_a_binding_with_a_wildcard(connection, clerk, clock
     connection.Producer().publish("message", routing_key, exchange="news")
     assert bool(list(clerk.scan(prefix="celery/bindings/"))) == matches
     assert (sports.get(no_ack=True) is not None) == matches
+
+
+def declare_elsewhere(app, declared):
+    with app.connection() as connection:
+        declared(connection).declare()
+
+
+@pytest.mark.parametrize("use", ["consume", "consume first", "consume by another binding", "get"])
+def test_a_queue_that_was_declared_elsewhere_keeps_its_binding_while_it_is_used(
+    app, connection, clerk, clock, use
+):
+    undeclared = queue(no_declare=True)
+    if use == "consume first":
+        Receiver(connection, undeclared)
+    declare_elsewhere(app, queue(expires=100))
+    if use == "consume":
+        Receiver(connection, undeclared)
+    elif use == "consume by another binding":
+        Receiver(connection, Queue("mine", Exchange("news", "topic"), "other", expires=100))
+
+    def is_renewed():
+        clock.now += 51
+        if use == "get":
+            undeclared(connection).get()
+        return clerk.ttl(BINDING) > 120
+
+    for _ in range(2):
+        clerk.expire(BINDING, 100)
+        until(is_renewed)
+        assert clerk.ttl(BINDING) <= 151
+
+
+def test_an_undeclared_consumer_renews_until_it_is_cancelled(app, connection, clerk, clock):
+    for name in "mine", "witness":
+        declare_elsewhere(app, queue(name, expires=100))
+    receiver = Receiver(connection, queue(no_declare=True), queue("witness", no_declare=True))
+    receiver.consumer.cancel_by_queue("mine")
+    witness = BINDING.replace("mine", "witness")
+    for _ in range(3):
+        clerk.expire(witness, 100)
+        until(lambda: setattr(clock, "now", clock.now + 51) or clerk.ttl(witness) > 120)
+        is_renewed = clerk.ttl(BINDING) > 120
+        clerk.expire(BINDING, 100)
+    assert not is_renewed
+
+
+@pytest.mark.parametrize(("ttl", "renewed"), [(None, inf), (100, 5400), (100_000, 100_000)])
+def test_a_use_never_shortens_a_binding_whose_ttl_is_not_recorded(connection, clerk, ttl, renewed):
+    clerk.put(BINDING, '["key", "^key$", "mine"]', ttl=ttl)
+    queue(no_declare=True)(connection).get()
+    assert clerk.ttl(BINDING) == pytest.approx(renewed, rel=0.05)
