@@ -16,6 +16,7 @@ The API. Begin with `keys.py`, and follow its `put` through the layers below:
     watching.py         the iterators that `watch` returns
     mirror.py           the local cache that `mirror` returns
     codecs.py           the codecs of namespaces; `typed_json.py` has the one for models and dataclasses
+    type_schema.py      the aliases and excluded fields of such a type
     errors.py           the exceptions
     generics.py         the type variables of keys and values
 

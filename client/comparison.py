@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict, UserList, deque
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -49,8 +49,14 @@ def find_difference(left: object, right: object, *, with_private: bool = False) 
     return next(differences(left, right, with_private=with_private), None)
 
 
-def differences(left: object, right: object, *, with_private: bool) -> Iterator[str]:
-    """Like `find_difference`, but yield every path."""
+def differences(
+    left: object,
+    right: object,
+    *,
+    with_private: bool,
+    ignored_fields: Callable[[object, object], list[str]] = lambda left, right: [],
+) -> Iterator[str]:
+    """Like `find_difference`, but yield every path. `ignored_fields` is called for each pair of parts."""
     pending = [("value", left, right)]
     seen: dict[tuple[int, int], object] = {}  # This ends cycles. It keeps the pairs, so that no id is reused.
     while pending:
@@ -58,10 +64,11 @@ def differences(left: object, right: object, *, with_private: bool) -> Iterator[
         if left is right or (id(left), id(right)) in seen:
             continue
         seen[id(left), id(right)] = left, right
+        ignored = ignored_fields(left, right)
         try:
             for step, one, other in _part_pairs(left, right, with_private):
                 is_same_scalar = type(one) in SCALARS and type(other) in SCALARS and one == other
-                if not is_same_scalar:
+                if not is_same_scalar and step.removeprefix(".") not in ignored:
                     pending.append((path + step, one, other))
         except _Differs:
             yield path

@@ -28,6 +28,7 @@ from shardkv.client.requests import (
     OnProgress,
     Outcome,
     Ttl,
+    add_cas_alternative,
     check_keys,
     key_range,
     quoted,
@@ -35,6 +36,7 @@ from shardkv.client.requests import (
 )
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.client.txn.buffer import AsyncTransactionBase
+from shardkv.client.typed_json import other_spelling
 from shardkv.wire.kv.frames import FIRST_KEY, after_prefix
 
 T = TypeVar("T")
@@ -266,9 +268,12 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
     def cas(self, key: Key, expected: ValueT | None, new: ValueT, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `new` if it holds the encoding of `expected`, or is absent if that is None."""
         translator = self._translator
-        self._batch.cas(
-            translator.full_key(key), translator.encode_expected(expected), translator.encode(new), ttl=ttl
-        )
+        full_key, before = translator.full_key(key), translator.encode_expected(expected)
+        after = translator.encode(new)
+        self._batch.cas(full_key, before, after, ttl=ttl)
+        other = None if expected is None else other_spelling(translator.codec, expected)
+        if other is not None and other != before:
+            add_cas_alternative(self._batch, other, after, ttl)
 
     def put_if_absent(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value` if the key is absent."""

@@ -416,6 +416,7 @@ class BatchBuilder:
     def __init__(self, limits: Limits) -> None:
         self._limits = for_builders(limits)
         self._writes: list[Write] = []
+        self._alternatives: dict[int, Write] = {}  # What to try if the `cas` at that index finds another value.
         self.results: list[Outcome] = []
         """After the batch has run, this has the result or the error of each write, in order."""
 
@@ -478,6 +479,14 @@ class BatchBuilder:
         first = next((reply for reply in replies if isinstance(reply, ShardKVError)), None)
         if first is not None:
             raise batch_error(self.results) from first
+
+
+def add_cas_alternative(batch: BatchBuilder, expected: bytes, new: bytes, ttl: Ttl | None) -> None:
+    """Let the last write, which is a `cas`, also succeed if its key has the value `expected`."""
+    if len(expected) <= batch._limits.value_bytes:  # A longer value cannot be stored.
+        _, key, _ = batch._writes[-1]
+        kind, argument = with_ttl(CAS_OP, frames.pack_cas(expected, new), ttl)
+        batch._alternatives[len(batch._writes) - 1] = kind, key, argument
 
 
 def _outcome(kind: int, _: bytes, argument: bytes, status: int, reply: bytes) -> Outcome:

@@ -437,7 +437,11 @@ class AsyncAtomic(AtomicBuilder):
         After False, `unexpected` is the key whose expectation did not hold. A lock that was passed to `require`
         raises LockLost instead.
         """
-        return self._record_outcome(await self._clerk._transact(self._finish(), timeout))
+        body, deadline = self._finish(), self._clerk._deadline(timeout)
+        is_done = self._record_outcome(await self._clerk._transact(body, timeout))
+        if not is_done and (adapted := await self._adapt_to_stored(body, deadline)):
+            return self._record_outcome(await self._clerk._transact(adapted, self._clerk._remaining(deadline)))
+        return is_done
 
     async def execute(self, *, timeout: float | None = None) -> list[int] | None:
         """Like `commit`, but return the result of each write, or None if an expectation does not hold.
@@ -445,8 +449,27 @@ class AsyncAtomic(AtomicBuilder):
         The result of `add` is the new number, and that of `append` is the new length. `delete` and `expire`
         give 1 if the key existed and 0 otherwise. `put` gives 0.
         """
-        body = self._finish()
-        deadline = self._clerk._deadline(timeout)
+        body, deadline = self._finish(), self._clerk._deadline(timeout)
+        results = await self._execute(body, timeout, deadline)
+        if results is None and (adapted := await self._adapt_to_stored(body, deadline)):
+            return await self._execute(adapted, self._clerk._remaining(deadline), deadline)
+        return results
+
+    async def _adapt_to_stored(self, body: Body, deadline: float) -> Body | None:
+        """After a failed expectation, return a body that expects the alternatives that are stored, if any."""
+        keys = {key for key, _ in self._alternatives}
+        if self.unexpected not in keys:
+            return None
+        stored = await self._clerk.multi_get(keys, timeout=self._clerk._remaining(deadline))
+        replacements = {
+            (key, expected): (key, fingerprint(value))
+            for (key, expected), value in self._alternatives.items()
+            if stored[key] == value
+        }
+        expectations = tuple(replacements.get(each, each) for each in body.expected)
+        return Body(expectations, (), body.writes) if replacements else None
+
+    async def _execute(self, body: Body, timeout: float | None, deadline: float) -> list[int] | None:
         try:
             outcome = await self._clerk._transact(body, timeout, wants_results=True)
         except InSeveralGroups:

@@ -8,9 +8,11 @@ pydantic is optional, and is imported only when such a codec is created.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from shardkv.client.comparison import find_difference
+from shardkv.client.comparison import claims_equality, differences
+from shardkv.client.type_schema import TypeSchema
 from shardkv.wire.util.extras import install_advice
 
 if TYPE_CHECKING:
@@ -32,11 +34,12 @@ class TypedJson(Generic[V]):
     string `"7"` fits an `int`. Computed fields and private attributes are not stored.
 
     Fields are read by their aliases or names, and are written under their names. With the model's setting
-    `serialize_by_alias`, they are written under their aliases, unless the model could not read those back.
+    `serialize_by_alias`, they are written under their aliases, unless the type has an alias that it cannot read
+    back. `expect` and `cas` match a value in either spelling.
 
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
-    read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting
-    in the model:
+    read back equal in every field, whatever its `==` says. It then sends nothing. Only a field that has
+    `exclude=True`, and that `==` ignores too, is omitted. These values need a setting in the model:
 
     - A default of another type than its field's, such as `[]` for a tuple, needs `validate_default=True`.
     - Bytes that are not UTF-8 need `ser_json_bytes="base64"` and `val_json_bytes="base64"`.
@@ -80,26 +83,56 @@ class TypedJson(Generic[V]):
 
     def decode(self, data: bytes, /) -> V:
         """Validate stored JSON, and return its value."""
+        if not self._schema.reads_aliases:
+            data = self._schema.add_names(data)
         return self._adapter.validate_json(data, by_alias=True, by_name=True)
+
+    @cached_property
+    def _schema(self) -> TypeSchema:
+        """It is read at the first use, when the type's forward references are defined."""
+        return TypeSchema(self._adapter.core_schema)
+
+    @property
+    def _spellings(self) -> tuple[bool | None, bool | None]:
+        """The values for `by_alias`, with the type's own first. With None, each model's setting applies."""
+        return (None, False) if self._schema.reads_aliases else (False, None)
 
     def _encode_without_loss(self, value: V) -> bytes:
         """Raises ValueError, of which pydantic's errors are subclasses."""
+        own, other = self._spellings
         try:
-            return self._encode_and_check(value, by_alias=None)  # Each model's own setting applies.
+            return self._encode_and_check(value, own)
         except ValueError:
-            # A model may be unable to read its aliases for serialization, but `decode` reads every name.
-            return self._encode_and_check(value, by_alias=False)
+            # The schema does not show that a validator needs certain keys, or that a union confuses them.
+            with suppress(ValueError):
+                return self._encode_and_check(value, other)
+            raise
 
     def _encode_and_check(self, value: V, by_alias: bool | None) -> bytes:
         # pydantic also warns of harmless values, such as the default 0 of a Decimal, so the comparison decides.
         data = self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
-        path = find_difference(value, self.decode(data))
+        path = self._find_loss(value, self.decode(data))
         if path is not None:
             raise ValueError(
                 f"{path} would not read back equal: check that it has exactly the declared type, and that no "
                 "serializer or validator changes it"
             )
         return data
+
+    def _find_loss(self, value: V, copy: V) -> str | None:
+        """Return the path of a part that the decoded copy lacks, if there is one."""
+
+        def excluded(part: object, _: object) -> list[str]:
+            return self._schema.excluded_fields(part)
+
+        def ignored(part: object, its_copy: object) -> list[str]:
+            """`exclude` alone may only be meant to hide a field from an API, so `==` must ignore it too."""
+            names = excluded(part, its_copy)
+            return names if names and (claims_equality(part, its_copy) or claims_equality(value, copy)) else []
+
+        path = next(differences(value, copy, with_private=False, ignored_fields=ignored), None)
+        # Another loss also makes `==` false, and is then the one to report.
+        return path and next(differences(value, copy, with_private=False, ignored_fields=excluded), path)
 
     def _has_type(self, value: V) -> bool:
         """The serializer accepts any object with the right fields, and the validator any dict, so ask both."""
@@ -110,6 +143,15 @@ class TypedJson(Generic[V]):
         except ValueError:
             return False
         return True
+
+
+def other_spelling(codec: object, value: object) -> bytes | None:
+    """The JSON of a value in the spelling that its codec does not prefer, if there is such a spelling."""
+    if isinstance(codec, TypedJson) and codec._schema.has_aliases:
+        _, by_alias = codec._spellings
+        with suppress(ValueError):  # If aliases swap names, that JSON stands for another value.
+            return codec._encode_and_check(value, by_alias)
+    return None
 
 
 def _require_pydantic() -> None:

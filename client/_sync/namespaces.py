@@ -35,9 +35,10 @@ from shardkv.client.namespaces import NamespaceBatch, TransactionViewBase, Trans
 from shardkv.client.operations import Consistency
 from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
-from shardkv.client.txn.atomic import EXPECTED_NONE
+from shardkv.client.txn.atomic import EXPECTED_NONE, add_alternative
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 from shardkv.client.txn.functions import SelfT, call_with_transaction
+from shardkv.client.typed_json import other_spelling
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.client.watching import Watch, translate_watch
 
@@ -794,7 +795,7 @@ class NamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
         return self._atomic
 
     def expect(self, key: Key, value: ValueT) -> Self:
-        """Commit only if `key` holds the encoding of `value`, byte for byte."""
+        """Commit only if `key` holds the encoding of `value`, byte for byte, in any spelling of `TypedJson`."""
         try:
             data = self._translator.encode(value)
         except Exception as error:
@@ -802,6 +803,8 @@ class NamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
                 raise TypeError(EXPECTED_NONE) from error
             raise
         self._atomic.expect(self._translator.full_key(key), data)
+        if other := other_spelling(self._translator.codec, value):
+            add_alternative(self._atomic, other)
         return self
 
     def expect_absent(self, key: Key) -> Self:

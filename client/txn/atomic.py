@@ -47,6 +47,8 @@ class AtomicBuilder:
         self._expected: list[tuple[bytes, bytes | None]] = []
         self._writes: list[tuple[int, bytes, bytes]] = []
         self._required: set[bytes] = set()  # The keys of required locks.
+        # A second encoding that also meets an expectation, by the expectation's key and fingerprint.
+        self._alternatives: dict[tuple[bytes, bytes | None], bytes] = {}
         self._is_closed = False
         self.unexpected: bytes | None = None
         """After a commit that returned False, this is the key whose expectation did not hold."""
@@ -144,6 +146,11 @@ class AtomicBuilder:
 def add_write(builder: AtomicBuilder, kind: int, argument: bytes, key: bytes) -> None:
     """Add a write of any kind, with its argument already encoded."""
     builder._write(kind, argument, key)
+
+
+def add_alternative(builder: AtomicBuilder, value: bytes) -> None:
+    """Let the last expectation also hold if its key has `value`."""
+    builder._alternatives[builder._expected[-1]] = value
 
 
 def check_body(limits: Limits, body: Body) -> Body:

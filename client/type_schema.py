@@ -1,0 +1,133 @@
+"""What `TypedJson` must know about the fields of a type, read from pydantic's core schema.
+
+A type has up to two spellings in JSON: by the names of its fields, and by the aliases of those models that have
+`serialize_by_alias`. An alias may be for output only. pydantic then ignores its key, and the field gets its
+default. Version 0.12 has stored values under such aliases, so `TypeSchema.add_names` makes them readable.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+Schema = Mapping[str, Any]
+WITH_FIELDS = ("model-fields", "dataclass-args", "typed-dict")
+# These entries of a schema hold the application's data, or schemas that play no part in reading JSON.
+NOT_NESTED = ("default", "expected", "metadata", "serialization", "python_schema", "computed_fields")
+
+
+class TypeSchema:
+    """The fields of all models, dataclasses and typed dicts within one type."""
+
+    def __init__(self, root: Schema) -> None:
+        self._root = root
+        self._definitions = {each["ref"]: each for each in root.get("definitions", ())}
+        self._excluded: dict[type | None, dict[str, Schema]] = {}  # The fields that each class may omit.
+        self.has_aliases = False  # Whether the two spellings differ.
+        self.reads_aliases = True  # Whether pydantic reads each of those aliases back into its field.
+        self._inspect(root, root)
+
+    def _inspect(self, schema: Schema, owner: Schema) -> None:
+        """`owner` is the schema of the enclosing class, which has its settings."""
+        owner = schema if "config" in schema else owner
+        if schema["type"] in WITH_FIELDS:
+            fields, keys = _fields(schema), _output_keys(schema, owner)
+            if list(keys) != list(keys.values()):
+                self.has_aliases = True
+                self.reads_aliases &= _reads_keys(fields, keys)
+            for name, field in fields.items():
+                if field.get("serialization_exclude") or field.get("serialization_exclude_if"):
+                    self._excluded.setdefault(owner.get("cls"), {})[name] = field
+        for nested in _nested(schema):
+            self._inspect(nested, owner)
+
+    def excluded_fields(self, value: object) -> list[str]:
+        """The names of the fields that the class of this value omits from its JSON."""
+        return [
+            name
+            for name, field in self._excluded.get(type(value), {}).items()
+            if field.get("serialization_exclude") or field["serialization_exclude_if"](getattr(value, name))
+        ]
+
+    def add_names(self, data: bytes) -> bytes:
+        """Return the JSON with each field that is stored under its alias also under its name."""
+        try:
+            document = json.loads(data)
+        except (ValueError, RecursionError):
+            return data  # The validator reports this.
+        is_changed = False
+        pending = [(document, self._root, self._root)]
+        seen = set[tuple[int, int]]()  # Several members of a union may lead to the same schema.
+        while pending:
+            part, schema, owner = pending.pop()
+            schema = self._definitions.get(schema.get("schema_ref"), schema)
+            if not isinstance(part, dict | list) or (id(part), id(schema)) in seen:
+                continue
+            seen.add((id(part), id(schema)))
+            owner = schema if "config" in schema else owner
+            if schema["type"] not in WITH_FIELDS:
+                inner = [schema["schema"]] if "definitions" in schema else _nested(schema)
+                pending += [(item, nested, owner) for nested in inner for item in _items(part, schema)]
+            elif isinstance(part, dict):
+                is_changed |= _add_names(part, _output_keys(schema, owner))
+                pending += [(part.get(name), field, owner) for name, field in _fields(schema).items()]
+        return json.dumps(document).encode() if is_changed else data
+
+
+def _add_names(stored: dict[str, Any], keys: dict[str, str]) -> bool:
+    """Copy the fields of one object from their `keys` to their names. Return whether there were any."""
+    # An alias that is also the name of a field does not show how the object is spelled.
+    if not any(key in stored and key not in keys for key in keys.values()):
+        return False
+    stored.update({name: stored[key] for name, key in keys.items() if key in stored and name not in stored})
+    return True
+
+
+def _reads_keys(fields: dict[str, Schema], keys: dict[str, str]) -> bool:
+    """Whether each field has a key of its own, and finds that key before any other field's."""
+    for name, key in keys.items():
+        alias = fields[name].get("validation_alias") or name
+        path_or_choices = alias if isinstance(alias, list) else [alias]
+        paths = path_or_choices if isinstance(path_or_choices[0], list) else [path_or_choices]
+        found = next((path for path in [*paths, [name]] if path[0] in keys.values()), None)
+        if found != [key]:
+            return False
+    return len(set(keys.values())) == len(keys)
+
+
+def _output_keys(schema: Schema, owner: Schema) -> dict[str, str]:
+    """The key in JSON of each field that is not excluded, if the class's own setting applies."""
+    by_alias = owner.get("config", {}).get("serialize_by_alias")
+    return {
+        name: field.get("serialization_alias", name) if by_alias else name
+        for name, field in _fields(schema).items()
+        if not field.get("serialization_exclude")
+    }
+
+
+def _fields(schema: Schema) -> dict[str, Schema]:
+    fields = schema["fields"]
+    return fields if isinstance(fields, dict) else {field["name"]: field for field in fields}
+
+
+def _items(part: Any, schema: Schema) -> list[Any]:
+    """What the nested schemas apply to: the items of a container, or else the part itself."""
+    if "values_schema" in schema:
+        return list(part.values()) if isinstance(part, dict) else []
+    if "items_schema" in schema or schema["type"] in ("arguments", "named-tuple"):
+        return part if isinstance(part, list) else []
+    return [part]
+
+
+def _nested(schema: Schema) -> Iterator[Schema]:
+    """Yield the schemas directly within this one."""
+    pending = [entry for key, entry in schema.items() if key not in NOT_NESTED]
+    while pending:
+        entry = pending.pop()
+        if isinstance(entry, list | tuple):
+            pending += entry
+        elif isinstance(entry, dict) and isinstance(entry.get("type"), str):
+            yield entry
+        elif isinstance(entry, dict):
+            pending += entry.values()

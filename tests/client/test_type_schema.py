@@ -1,0 +1,261 @@
+"""`TypedJson` chooses one spelling for each type, reads and matches both, and omits excluded fields."""
+
+import json
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Literal, NamedTuple
+
+import pydantic
+import pytest
+from pydantic import (
+    AliasChoices,
+    AliasGenerator,
+    AliasPath,
+    BaseModel,
+    ConfigDict,
+    Field,
+    RootModel,
+    TypeAdapter,
+    create_model,
+)
+from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
+
+from shardkv import BatchError, TypedJson
+from tests.client.lane_world import now, simulate
+from tests.server.four_shards import against_one_group
+
+pytestmark = pytest.mark.versions
+
+OUTPUT_ONLY = ConfigDict(alias_generator=AliasGenerator(serialization_alias=to_camel), serialize_by_alias=True)
+TODAY = 2
+
+
+class Task(BaseModel):
+    model_config = OUTPUT_ONLY
+    kind: Literal["task"] = "task"
+    made_on: int = TODAY
+
+
+class Wallet(BaseModel, alias_generator=to_camel, validate_by_name=True, serialize_by_alias=True):
+    kind: Literal["wallet"] = "wallet"
+    credit_cents: int = 0
+
+
+@pydantic.dataclasses.dataclass(config=OUTPUT_ONLY)
+class Note:
+    made_on: int = TODAY
+
+
+@dataclass
+class Plain:
+    made_on: int = TODAY
+
+
+class Row(TypedDict, total=False):
+    made_on: int
+
+
+class Pair(NamedTuple):
+    number: int
+    task: Task
+
+
+class Tree(BaseModel):
+    model_config = OUTPUT_ONLY
+    sub_trees: list["Tree"] = []
+    later: "Later | None" = None
+    plain: Plain | None = None
+    row: Row = {}
+    free: dict[str, Any] = {}
+
+
+TREES = TypedJson(list[Tree])  # Its forward reference is not defined yet.
+
+
+class Later(Task):
+    pass
+
+
+Tree.model_rebuild()
+OLD = Task(made_on=1)
+
+
+@pytest.mark.parametrize(
+    ("value_type", "value"),
+    [
+        (Task, OLD),
+        (Task, Task()),
+        (Note, Note(1)),
+        (list[Task], [Task(), OLD]),
+        (Sequence[Task], [OLD]),
+        (deque[Task], deque([OLD])),
+        (tuple[int, Task], (1, OLD)),
+        (Pair, Pair(1, OLD)),
+        (dict[str, list[Task | None]], {"madeOn": [None, OLD]}),
+        (OrderedDict[str, Task], OrderedDict(a=OLD)),
+        (RootModel[list[Task]], RootModel[list[Task]]([OLD])),
+        (Wallet | Task, OLD),
+        (Wallet | Task, Wallet(credit_cents=1)),
+        (Annotated[Wallet | Task, Field(discriminator="kind")], OLD),
+        (Tree, Tree(sub_trees=[Tree(later=Later(made_on=1), plain=Plain(1), row={"made_on": 1})])),
+        (Tree, Tree(free={"kind": "task", "madeOn": 1})),
+    ],
+)
+def test_a_type_with_an_output_only_alias_is_written_by_names_and_read_in_both_spellings(value_type, value):
+    codec, adapter = TypedJson(value_type), TypeAdapter(value_type)
+    by_names, by_aliases = adapter.dump_json(value, by_alias=False), adapter.dump_json(value)
+    assert codec.encode(value) == by_names != by_aliases
+    assert codec.decode(by_names) == codec.decode(by_aliases) == value
+
+
+def test_a_codec_may_be_created_before_its_type_is_complete():
+    assert TREES.decode(b'[{"later": {"madeOn": 1}}]') == [Tree(later=Later(made_on=1))]
+
+
+def test_invalid_json_is_reported_by_the_validator():
+    with pytest.raises(pydantic.ValidationError, match="Invalid JSON"):
+        TypedJson(Task).decode(b"{")
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "keys"),
+    [
+        ({"alias": "x"}, {}, "xb"),
+        ({"alias": "b"}, {"alias": "a"}, "ba"),
+        ({"serialization_alias": "x", "validation_alias": AliasChoices("y", "x")}, {}, "xb"),
+        ({"serialization_alias": "x", "validation_alias": AliasPath("x")}, {}, "xb"),
+        ({"alias": "x"}, {"validation_alias": AliasPath("y", 0)}, "xb"),
+        ({"serialization_alias": "x", "validation_alias": AliasPath("x", 0)}, {}, "ab"),
+        ({"serialization_alias": "x", "validation_alias": AliasChoices("y", "z")}, {}, "ab"),
+        ({"serialization_alias": "b"}, {"serialization_alias": "a"}, "ab"),
+        ({"serialization_alias": "b"}, {"serialization_alias": "c"}, "ab"),
+        ({"serialization_alias": "b"}, {}, "ab"),
+        ({"alias": "x"}, {"alias": "x"}, "ab"),
+        ({"alias": "x"}, {"validation_alias": "x"}, "ab"),
+    ],
+)
+def test_the_spelling_does_not_depend_on_the_value(a, b, keys):
+    config = ConfigDict(serialize_by_alias=True)
+    model = create_model("Model", __config__=config, a=(int, Field(0, **a)), b=(int, Field(0, **b)))
+    codec = TypedJson(model)
+    for numbers in (0, 0), (1, 1), (0, 1), (1, 2):
+        value = model()
+        value.a, value.b = numbers
+        assert list(json.loads(codec.encode(value)).items()) == list(zip(keys, numbers, strict=True))
+        assert codec.decode(codec.encode(value)) == value
+
+
+def test_a_member_that_its_union_would_confuse_is_still_stored():
+    class Purse(BaseModel, serialize_by_alias=True):
+        coins: int = Field(alias="n")
+
+    class Jar(BaseModel, serialize_by_alias=True):
+        beans: int = Field(alias="n")
+
+    codec = TypedJson(Purse | Jar)
+    assert codec.decode(codec.encode(Jar(n=1))) == Jar(n=1)
+
+
+# ---- Conditions
+
+
+@pytest.mark.parametrize("how", ["commit", "execute", "batch"])
+@pytest.mark.parametrize(
+    ("value", "other", "stored"),
+    [
+        (Wallet(credit_cents=1), Wallet(), '{"kind":"wallet","credit_cents":1}'),
+        (OLD, Task(), '{"kind":"task","madeOn":1}'),
+    ],
+)
+def test_a_condition_matches_both_spellings_of_its_value(how, value, other, stored):
+    @against_one_group
+    async def scenario(group, clerk):
+        values = clerk.namespace("v/", codec=TypedJson(type(value)))
+
+        async def replace(expected):
+            if how == "batch":
+                async with values.batch() as batch:
+                    for key in "abc":
+                        batch.cas(key, expected, other, ttl=60)
+                assert len(set(batch.results)) == 1
+                return batch.results[0]
+            atomic = values.atomic()
+            for key in "abc":
+                atomic.expect(key, expected).put(key, other, ttl=60)
+            is_done = bool(await getattr(atomic, how)())
+            assert atomic.unexpected == (None if is_done else b"v/a")
+            return is_done
+
+        await clerk.put("v/a", stored)
+        await values.put("b", value)
+        await clerk.put("v/c", stored)
+        assert not await replace(other)
+        assert await replace(await values.get("a"))
+        assert not await replace(value)
+        assert [found async for _, found in values.scan()] == [other] * 3
+        assert await values.ttl("a") <= 60
+
+    scenario()
+
+
+@against_one_group
+async def test_the_writes_of_a_batch_to_a_key_keep_their_order(group, clerk):
+    wallets = clerk.namespace("w/", codec=TypedJson(Wallet))
+    await clerk.put("w/a", '{"kind":"wallet","credit_cents":0}')
+    async with wallets.batch() as batch:
+        for before, after in (7, 8), (0, 1), (0, 9), (1, 2):
+            batch.cas("a", Wallet(credit_cents=before), Wallet(credit_cents=after))
+        batch.delete("a")
+        batch.put("b", Wallet())
+    assert batch.results == [False, True, False, True, True, None]
+
+
+def test_a_batch_with_many_conditions_on_an_unavailable_key_ends_by_its_timeout():
+    async def scenario(world, clerk):
+        world.kill(world.of(2)[0])
+        began = now()
+        with pytest.raises(BatchError, match="5 were done"):
+            async with clerk.namespace("", codec=TypedJson(Wallet)).batch() as batch:
+                for key in "az" * 5:
+                    batch.cas(key, Wallet(), Wallet())
+        assert now() - began < clerk.timeout + 0.5
+
+    simulate(scenario)
+
+
+@against_one_group
+async def test_swapped_aliases_do_not_match_the_swapped_value(group, clerk):
+    class Swapped(BaseModel, serialize_by_alias=True):
+        a: int = Field(alias="b")
+        b: int = Field(alias="a")
+
+    values = clerk.namespace("v/", codec=TypedJson(Swapped))
+    await clerk.put("v/k", '{"a":1,"b":2}')
+    assert not await values.atomic().expect("k", Swapped(b=1, a=2)).delete("k").commit()
+
+
+# ---- Excluded fields
+
+
+@dataclass
+class Page:
+    text: Any
+    cache: Annotated[str, Field(exclude=True)] = field(default="", compare=False)
+
+
+class Entity(BaseModel):
+    text: Any
+    cache: str = Field("", exclude=True)
+
+    def __eq__(self, other):
+        return True
+
+
+@pytest.mark.parametrize("kind", [Page, Entity])
+def test_only_the_excluded_field_may_be_lost(kind):
+    codec = TypedJson(dict[str, list[kind]])
+    assert codec.encode({"k": [kind(text="a", cache="b")]}) == b'{"k":[{"text":"a"}]}'
+    with pytest.raises(ValueError, match="text would not read back equal"):
+        codec.encode({"k": [kind(text=(1,), cache="b")]})
