@@ -357,8 +357,9 @@ def celery_stays_apart(source: Source) -> Iterator[str]:
                 yield f"only applications may import {found.file}"
         elif found.top in PACKAGES and not is_celery:
             is_public = found.module == "shardkv" and found.name in ("", *shardkv.__all__)
-            # The advice on installing an extra and the table of former paths are no parts of the clerk.
-            if not is_public and found.file not in ("wire/util/extras.py", "shardkv/_former_paths.py"):
+            # These helpers are no parts of the clerk.
+            helpers = ("wire/util/extras.py", "wire/util/platform.py", "shardkv/_former_paths.py")
+            if not is_public and found.file not in helpers:
                 yield f"{found.module}.{found.name} is not public: import the clerk's names from shardkv"
 
 
