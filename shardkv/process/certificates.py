@@ -49,9 +49,14 @@ class Authority:
         return self.directory / "ca.key"
 
     def ensure(self, days: int = AUTHORITY_DAYS) -> Any:
-        """Return the CA's key. If there is no CA yet, create one that lasts for `days`."""
+        """Return the CA's key. If there is none, create a CA that lasts for `days`. Raises BadCertificate."""
         if self.certificate.exists():
             return serialization.load_pem_private_key(self._key.read_bytes(), None)
+        if self._key.exists():
+            raise BadCertificate(
+                f"{self._key} exists without {self.certificate}, and a new CA would overwrite it: copy the "
+                "CA's ca.pem back from any node or client, or choose another directory"
+            )
         self.directory.mkdir(parents=True, exist_ok=True)
         key = ec.generate_private_key(ec.SECP256R1())
         constraints = x509.BasicConstraints(ca=True, path_length=0)

@@ -132,3 +132,13 @@ def test_the_advice_for_an_expiring_ca_renews_it(days, is_renewed):
     (option,) = re.findall(r"`(--ca-days \d+)`", certificate_advice(status().expiring_ca))
     succeed(f"certs pki --client --name app {option}")
     assert (status().expires_in_seconds > 300 * 86_400) == is_renewed
+
+
+def test_a_new_ca_never_overwrites_the_key_of_another():
+    succeed("certs pki")
+    key = Path("pki/ca.key").read_bytes()
+    Path("pki/ca.pem").rename("ca.pem")  # The operator has moved it to a client.
+    assert_fails("certs pki --client --name app", "pki/ca.key exists without pki/ca.pem")
+    assert Path("pki/ca.key").read_bytes() == key
+    Path("ca.pem").rename("pki/ca.pem")
+    succeed("certs pki --client --name app")
