@@ -16,6 +16,7 @@ from shardkv.backup.creation.create import Backup
 from shardkv.backup.history.archive import ArchivedGroup, Segment, list_segments, watermark_name
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.retention import catalog
+from shardkv.backup.retention.corrupt_backups import CorruptBackups
 from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv.backup.stores.store import DirectoryStore, Store, chunk_name
 from shardkv.shardctrler.client import ControllerUnavailable
@@ -158,6 +159,8 @@ def test_files_of_other_programs_are_no_part_of_a_backup(tmp_path: Path) -> None
         "backups/.DS_Store",
         "chunks/Thumbs.db",
         "pending/desktop.ini",
+        "pending/invoice-17",
+        "corrupt/upload",
         "archive/.DS_Store",
         "notes.txt",
     ]
@@ -171,13 +174,15 @@ def test_files_of_other_programs_are_no_part_of_a_backup(tmp_path: Path) -> None
         for path in [*(tmp_path / name for name in foreign_files), *copies]:
             path.parent.mkdir(exist_ok=True)
             path.write_bytes(b"of another program")
+            os.utime(path, (0, 0))  # An old flag of a backup would be removed.
 
         assert [manifest.id for manifest in await catalog.list_backups(store)] == [first.id, second.id]
         assert (await catalog.find(store, "")).id == second.id
         assert await catalog.delete(store, first.id) is not None
         await catalog.verify(store, second)
         assert {"backups/.DS_Store", "chunks/Thumbs.db", "pending/desktop.ini"} <= store.foreign
-        assert all(path.exists() for path in copies)
+        await CorruptBackups(store).sync()
+        assert all((tmp_path / name).exists() for name in (*foreign_files, *copies))
 
     scenario()
 

@@ -334,11 +334,12 @@ async def test_a_corrupt_backup_is_recorded_once_the_store_has_space(world, *_):
 @scenario
 async def test_a_directory_keeps_the_record_of_a_corrupt_backup(world, tmp_path, monkeypatch):
     store = DirectoryStore(f"file://{tmp_path}", create=True)
-    await store.put(manifest_name("b1"), b"")
-    await CorruptBackups(store).add("b1")
+    id = "20260101T120000Z-0a1b2c"
+    await store.put(manifest_name(id), b"")
+    await CorruptBackups(store).add(id)
     restarted = CorruptBackups(store)
     await restarted.sync()
-    assert "b1" in restarted and not store.foreign
+    assert id in restarted and not store.foreign
 
 
 @scenario

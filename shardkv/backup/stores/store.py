@@ -60,9 +60,12 @@ except ImportError:
 
 # Every object's name begins with one of these.
 TOP_DIRECTORIES = ("chunks", "backups", "pending", "cleaning", "archive", "accounts", "holds", "corrupt")
+# A shared bucket may have other objects in these directories, so the names that get deleted have strict forms.
+BACKUP_ID = r"\d{8}T\d{6}Z-[0-9a-f]{6}"
 OBJECT_NAME = re.compile(
-    r"chunks/[0-9a-f]{2}/[0-9a-f]{64}|backups/[\w-]+\.json|pending/[\w-]+|cleaning/now"
-    r"|cleaning/(heartbeat|removing)-[\w-]+|holds/[\w-]+\.json|corrupt/[\w-]+"
+    r"chunks/[0-9a-f]{2}/[0-9a-f]{64}|backups/[\w-]+\.json|pending/schedule|cleaning/now"
+    r"|cleaning/(heartbeat|removing)-[\w-]+|holds/[\w-]+\.json"
+    rf"|(pending|corrupt)/{BACKUP_ID}"
     r"|accounts/[^/]+/[0-9a-f]{16}-[0-9a-f]{16}-[0-9a-f]{64}"
     r"|archive/[^/]+/\d+(-[0-9a-f]+)*/(watermark|[0-9a-f]+-[0-9a-f]+-[0-9a-f]+)",
     re.ASCII,
