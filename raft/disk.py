@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import os
 import platform
+import re
 import threading
 import time
 from _thread import allocate_lock
@@ -34,6 +35,7 @@ from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_
 log = logger_with_aliases(__name__, "raft.disk")
 
 SLOW_APPEND_SECONDS = 1.0  # An append that takes longer than this is logged.
+NUMBERED_FILE = re.compile(r"[a-z]+-[0-9a-f]{16}(\.log)?")  # The names of log segments and backlog files.
 # A file is preallocated with up to this many bytes of zeros at a time (see `RealFile`).
 PREALLOCATE_BYTES = 1 << 20
 # Only an append of up to this many bytes preallocates space.
@@ -150,7 +152,10 @@ class RealDirectory:
                 f"{path} is in use by another process: is the replica already running?"
             ) from None
         for leftover in path.glob(f"*{TEMPORARY_SUFFIX}"):
-            leftover.unlink()  # A crash interrupted a `replace`, which therefore never took effect.
+            # A crash interrupted a `replace` or a `create`, which therefore never took effect. Any other
+            # temporary file may be the user's. If it is ours, the next write of its fixed name reuses it.
+            if leftover.with_suffix("").is_file() or NUMBERED_FILE.fullmatch(leftover.stem):
+                leftover.unlink()
         sync_directory(path)  # Sync before anything relies on these file names; see `interfaces.Directory`.
 
     def _record_append(self, seconds: float) -> None:

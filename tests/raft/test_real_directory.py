@@ -114,6 +114,13 @@ def test_opening_durably_discards_an_interrupted_replacement(tmp_path, monkeypat
     assert syncs[-1] == ("names", {"a": b"old"})
 
 
+def test_opening_discards_unfinished_log_files_but_not_the_temporary_files_of_the_user(tmp_path):
+    for name in (f"wal-{1:016x}.log.tmp", f"backlog-{1:016x}.tmp", "thesis.tmp"):
+        (tmp_path / name).touch()
+    with closing(RealDirectory(tmp_path)) as directory:
+        assert directory.names() == ["thesis.tmp"]
+
+
 @pytest.mark.parametrize("boundary", ["another file system", "no permission"])
 def test_opening_syncs_the_parents_that_a_replica_may_have_created(tmp_path, monkeypatch, boundary):
     path = tmp_path / "node" / "group" / "replica"
