@@ -91,6 +91,7 @@ class ThrowawayCluster:
     _temporary: Path | None = None  # The directory that this object has made. A user may choose another.
     _watchdog: Watchdog | None = None
     _is_entered = False  # Whether a `with` block owns the cluster.
+    _has_users_files = False  # Whether the user has chosen a directory that had files before that block.
 
     def __init__(
         self,
@@ -123,6 +124,7 @@ class ThrowawayCluster:
 
     def __enter__(self) -> Self:
         self._is_entered = True
+        self._has_users_files = self.directory != self._temporary and any(self.directory.glob("*"))
         try:
             self.up()
         except BaseException:  # `with` does not call `__exit__` if `__enter__` fails.
@@ -150,11 +152,12 @@ class ThrowawayCluster:
         return (self.directory / MANIFEST).exists()
 
     def remove(self) -> None:
-        """Delete the cluster's directory. The end of the `with` block does this."""
+        """Delete the cluster's directory, as the end of `with` does. It stays if `with` found files in it."""
         watchdog, self._watchdog = self._watchdog, None
         if watchdog is not None:
             watchdog.close()
-        shutil.rmtree(self.directory)
+        if not self._has_users_files:
+            shutil.rmtree(self.directory)
 
     def up(self) -> str:
         """Start all processes that are down, and wait until every shard serves. Raises ClusterFailed."""

@@ -134,3 +134,17 @@ def test_with_only_the_client_pytest_runs_and_the_fixtures_name_the_missing_extr
         timeout=60,
     )
     assert "1 passed, 1 error" in run.stdout and "pip install '.[server]'" in run.stdout, run.stdout
+
+
+@pytest.mark.parametrize("names", [[], ["notes.txt"]])
+def test_a_chosen_directory_is_deleted_only_if_it_had_no_files(tmp_path: Path, names: list[str]) -> None:
+    cluster = ThrowawayCluster(no_such_option=True)
+    cluster.remove()
+    cluster.directory = tmp_path / "chosen"
+    cluster.directory.mkdir()
+    for name in names:
+        (cluster.directory / name).touch()
+    with pytest.raises(ClusterFailed, match="no-such-option"), cluster:
+        pass
+    assert [path.name for path in cluster.directory.glob("*")] == names
+    assert cluster.directory.exists() == bool(names)
