@@ -1,8 +1,9 @@
 """Removes the shard boundaries that automatic balancing created for the keys of a benchmark.
 
 The balancer cannot tell a benchmark from real load, and splits shards for it. Once the keys are deleted, such a
-boundary divides nothing. A boundary stays if an operator created it, if a shard next to it is pinned, or if
-removing it would migrate more than a few keys of other users or leave a group without a shard.
+boundary divides nothing. A boundary stays if an operator created it, if it divides a shard that the benchmark
+did not use, if a shard next to it is pinned, or if removing it would migrate more than a few keys of other
+users or leave a group without a shard.
 
 Each merge is requested as an automatic change (`pb.Act`). So it is atomic, it leaves the operators' pins and
 boundaries alone, and it is rejected if someone else has changed the map meanwhile.
@@ -29,10 +30,11 @@ LAST_REPORT_SECONDS = 2.0
 
 
 async def remove_boundaries(
-    session: Session, since: int, timeout: float, show: Callable[[str], None]
+    session: Session, before: Config, keys: list[bytes] | None, timeout: float, show: Callable[[str], None]
 ) -> list[bytes]:
-    """Undo the automatic splits after configuration `since`, newest first. Returns the boundaries that stay.
+    """Undo the automatic splits since `before`, newest first. Returns the boundaries that could not be removed.
 
+    `keys` is a sample of the benchmark's keys, or None if they may be in any shard.
     Raises AccessDenied, AdminRefused, ControllerUnavailable, ShardKVError.
     """
     controller = session.controller
@@ -40,11 +42,14 @@ async def remove_boundaries(
     if any(status and status.auto.mode == ON for status in statuses):
         await asyncio.sleep(LAST_REPORT_SECONDS)
     config = await controller.query(None, timeout)
-    boundaries = await _automatic_boundaries(session, since, config, timeout)
+    boundaries = await _automatic_boundaries(session, before.num, config, timeout)
+    if keys is not None:
+        used_shards = {before.lookup(key).id for key in keys}
+        boundaries = [key for key in boundaries if before.lookup(key).id in used_shards]
     remaining = []
     for key in reversed(boundaries):
         show("merging the shards that were split for the benchmark")
-        if not await _remove(session, key, since, timeout):
+        if not await _remove(session, key, before.num, timeout):
             remaining.append(key)
     return remaining
 

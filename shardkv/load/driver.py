@@ -27,6 +27,7 @@ from shardkv.client.operations import Consistency
 from shardkv.client.transactions import AsyncTransaction
 from shardkv.client.txn.atomic import AtomicBuilderT
 from shardkv.load.results import INTERVAL_SECONDS, Interval
+from shardkv.load.work import Work, total_work, work_functions
 from shardkv.load.workload import (
     COUNT,
     DELETE_RANGE,
@@ -47,7 +48,7 @@ from shardkv.load.workload import (
     Workload,
     compared_keys,
     counter_of,
-    small_range_around,
+    is_lookalike,
     written_keys,
 )
 
@@ -76,6 +77,7 @@ class Recorder:
         self._current = Interval()
         # Callers append each latency to the list for its kind of operation.
         self.latencies: list[list[float]] = [[] for _ in KINDS]
+        self.work: list[Work] = []  # Callers append the work of each operation.
         self.measured_from = 0.0
 
     def record_error(self, error: ShardKVError) -> None:
@@ -96,6 +98,7 @@ class Recorder:
         interval.by_group, self._replies_before = replies - self._replies_before, replies
         for histogram, values in zip(interval.by_kind, self.latencies, strict=True):
             histogram.add_all(_take(values))
+        interval.work = total_work(_take(self.work))
         self._emit(index, interval)
 
 
@@ -138,6 +141,7 @@ async def drive(
     schedule = Schedule(plan, clock(), clock)
     recorder.measured_from = schedule.measured_from
     operations = _async_operations(clerk, source, plan.consistency)
+    work, work_of = recorder.work, work_functions(source.value_bytes)
 
     async def call() -> None:  # Hot path: runs per operation.
         latencies, draw_key, draw_kind = recorder.latencies, source.draw_key, source.draw_kind
@@ -149,12 +153,15 @@ async def drive(
             while open_loop and (early := due - clock()) > 0:
                 await asyncio.sleep(early)
             try:
-                await operations[kind](key)
+                result = await operations[kind](key)
             except ShardKVError as error:
                 recorder.record_error(error)
                 continue
             if due >= measured_from:
                 latencies[kind].append(clock() - due)
+                work.append(work_of[kind](key, result))
+            if kind == INSERT:
+                source.record_insert(key)
 
     flushing = asyncio.create_task(_flush_forever(recorder))
     try:
@@ -186,23 +193,26 @@ async def _flush_forever(recorder: Recorder) -> None:
 def _async_operations(
     clerk: AsyncShardClerk, source: OperationGenerator, consistency: Consistency
 ) -> list[Callable[[bytes], Awaitable[object]]]:
-    """Return one function for each kind of operation, in the order of `KINDS`."""
+    """Return one function for each kind of operation, in the order of `KINDS`. `work.py` reads the results."""
 
-    async def scan(key: bytes) -> None:
-        async for _ in clerk.scan(key, None, source.scan_length(), consistency=consistency):
-            pass
+    async def scan(key: bytes) -> object:
+        return [pair async for pair in clerk.scan(key, None, source.scan_length(), consistency=consistency)]
 
-    async def modify(key: bytes) -> None:
-        await clerk.get(key)
+    async def modify(key: bytes) -> object:
+        value = await clerk.get(key)
         await clerk.put(key, source.value(), ttl=source.ttl)
+        return value
 
-    async def back(key: bytes) -> None:
-        async for _ in clerk.scan(None, key, source.scan_length(), reverse=True, consistency=consistency):
-            pass
+    async def back(key: bytes) -> object:
+        pairs = clerk.scan(None, key + b"\0", source.scan_length(), reverse=True, consistency=consistency)
+        return [pair async for pair in pairs]
 
-    async def transfer(tx: AsyncTransaction, payer: bytes, payee: bytes) -> None:
-        for key, amount in balances_after_transfer(await tx.get_many([payer, payee]), payer, payee).items():
+    async def transfer(tx: AsyncTransaction, payer: bytes, payee: bytes) -> object:
+        old = await tx.get_many([payer, payee])
+        new = balances_after_transfer(old, payer, payee)
+        for key, amount in new.items():
             tx[key] = amount
+        return old, new
 
     return _operations(clerk, source, consistency, {SCAN: scan, MODIFY: modify, REVERSE_SCAN: back}, transfer)
 
@@ -225,7 +235,7 @@ def _operations(
         INSERT: put,
         INCR: lambda key: clerk.incr(counter_of(key), ttl=source.ttl),
         PUT_IF_ABSENT: lambda key: clerk.put_if_absent(key, source.value(), ttl=source.ttl),
-        COUNT: lambda key: clerk.count(*small_range_around(key), consistency=consistency),
+        COUNT: lambda key: clerk.count(*source.small_range_around(key), consistency=consistency),
         DELETE_RANGE: lambda key: clerk.delete_range(*source.range_to_delete(key)),
         TRANSACT: lambda key: build_transaction(clerk.atomic(), source, key, key).commit(),
         TRANSACT_ACROSS: lambda key: build_transaction(
@@ -278,6 +288,7 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
     recorder.measured_from = schedule.measured_from
     failures: list[BaseException] = []
     operations = _blocking_operations(clerk, source, plan.consistency)
+    work, work_of = recorder.work, work_functions(source.value_bytes)
 
     def call() -> None:  # Hot path: runs per operation.
         latencies, measured_from = recorder.latencies, schedule.measured_from
@@ -287,12 +298,15 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
             if plan.rate is not None and (early := due - clock()) > 0:
                 time.sleep(early)
             try:
-                operations[kind](key)
+                result = operations[kind](key)
             except ShardKVError as error:
                 recorder.record_error(error)
                 continue
             if due >= measured_from:
                 latencies[kind].append(clock() - due)
+                work.append(work_of[kind](key, result))
+            if kind == INSERT:
+                source.record_insert(key)
 
     def guarded() -> None:
         try:
@@ -301,10 +315,12 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
             failures.append(error)
 
     threads = [threading.Thread(target=guarded) for _ in range(plan.callers)]
+    recorder.end_warm_up()  # Without a warm-up, the first threads get replies before the last has started.
     for thread in threads:
         thread.start()
-    time.sleep(max(0.0, schedule.measured_from - clock()))
-    recorder.end_warm_up()
+    if plan.warm_up_seconds:
+        time.sleep(max(0.0, schedule.measured_from - clock()))
+        recorder.end_warm_up()
     index = 0
     for thread in threads:
         while thread.is_alive():
@@ -324,51 +340,70 @@ def _blocking_operations(
     """Like `_async_operations`, for the blocking clerk."""
 
     def scan(key: bytes) -> object:
-        return sum(1 for _ in clerk.scan(key, None, source.scan_length(), consistency=consistency))
+        return list(clerk.scan(key, None, source.scan_length(), consistency=consistency))
 
-    def modify(key: bytes) -> None:
-        clerk.get(key)
+    def modify(key: bytes) -> object:
+        value = clerk.get(key)
         clerk.put(key, source.value(), ttl=source.ttl)
+        return value
 
     def back(key: bytes) -> object:
-        pairs = clerk.scan(None, key, source.scan_length(), reverse=True, consistency=consistency)
-        return sum(1 for _ in pairs)
+        return list(clerk.scan(None, key + b"\0", source.scan_length(), reverse=True, consistency=consistency))
 
-    def transfer(tx: Transaction, payer: bytes, payee: bytes) -> None:
-        for key, amount in balances_after_transfer(tx.get_many([payer, payee]), payer, payee).items():
+    def transfer(tx: Transaction, payer: bytes, payee: bytes) -> object:
+        old = tx.get_many([payer, payee])
+        new = balances_after_transfer(old, payer, payee)
+        for key, amount in new.items():
             tx[key] = amount
+        return old, new
 
     return _operations(clerk, source, consistency, {SCAN: scan, MODIFY: modify, REVERSE_SCAN: back}, transfer)
 
 
-# ---- Cleanup after a run
+# ---- The check before a run, and the cleanup after it
 #
-# Spread keys contain the name of their run, and are deleted by prefix. Keys that look like an application's are
-# deleted one by one. For inserted keys, whose number is unknown, this continues until a thousand consecutive
-# keys were absent.
+# A run that cleans up has a random name. Its spread keys are deleted by prefix, and keys of other shapes one by
+# one. For inserted keys, whose number is unknown, this continues until a thousand consecutive keys were absent.
 
 
-DELETE_CONCURRENCY = 200
+CONCURRENCY = 200
+CHECKED_KEYS = 100  # `find_lookalike` reads this many keys of each prefix, so that large series start soon too.
 ABSENT_RUN_LENGTH = 1000
 STRIDE = 0x9E3779B1  # A prime above any number of keys, so its multiples visit each key once.
 
 
+async def find_lookalike(clerk: AsyncShardClerk, workload: Workload) -> bytes | None:
+    """Return a key of an application's table that has the form of the workload's spread keys, if there is one.
+
+    With the name "orders", one row in 9,025 of the table "eu/orders/000000000001"… is also a key of the
+    workload. The other rows reveal the table, because their hashes are wrong.
+    """
+    prefixes = iter(workload.prefixes())
+
+    async def check_some() -> bytes | None:
+        for prefix in prefixes:
+            # The character ":" follows the digits.
+            async for key in clerk.scan(prefix + b"0", prefix + b":", CHECKED_KEYS, keys_only=True):
+                if is_lookalike(key, workload.name):
+                    return key
+        return None
+
+    found = await asyncio.gather(*(check_some() for _ in range(CONCURRENCY)))
+    return min(filter(None, found), default=None)
+
+
 async def clear(clerk: AsyncShardClerk, workload: Workload) -> int:
     """Delete every key of the workload, and return their number. After a ShardKVError, some may be left."""
+    assert not workload.is_kept
     # Deletes in key order look like sequential inserts to the balancer, which would split shards for them.
     if workload.shape == SPREAD:
         prefixes = workload.prefixes()
         Random(0).shuffle(prefixes)
         return await _delete_all(clerk.delete_prefix, prefixes)
-    key_of = workload.key_function()
-    deleted = await _delete_all(clerk.delete, map(key_of, _scattered(workload.keys)))
-    if workload.mix[INCR] or workload.mix[TRANSFER]:
-        deleted += await _delete_all(
-            clerk.delete, (counter_of(key_of(number)) for number in _scattered(workload.keys))
-        )
+    deleted = await _delete_all(clerk.delete, workload.keys_of(_scattered(workload.keys)))
     first = workload.keys
     while workload.mix[INSERT]:
-        existed = await _delete_all(clerk.delete, map(key_of, range(first, first + ABSENT_RUN_LENGTH)))
+        existed = await _delete_all(clerk.delete, workload.keys_of(range(first, first + ABSENT_RUN_LENGTH)))
         if not existed:
             break
         deleted, first = deleted + existed, first + ABSENT_RUN_LENGTH
@@ -390,5 +425,5 @@ async def _delete_all(delete: Callable[[T], Awaitable[int]], targets: Iterable[T
             existed = await delete(target)
             deleted += existed  # The addition must follow the await, because other tasks update the total too.
 
-    await asyncio.gather(*(delete_some() for _ in range(DELETE_CONCURRENCY)))
+    await asyncio.gather(*(delete_some() for _ in range(CONCURRENCY)))
     return deleted

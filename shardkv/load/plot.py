@@ -90,7 +90,8 @@ def _summary(results: RunResults) -> str:
         return "No operation succeeded"
     p50, p99 = (total.all().percentile(fraction) * 1000 for fraction in (0.5, 0.99))
     errors = f", {plural(total.errors, 'error')}" if total.errors else ""
+    misses = f", {plural(total.work.misses, 'miss', 'misses')}" if total.work.misses else ""
     return (
         f"{total.operations / results.seconds:,.0f} ops/s over {results.seconds:,.1f} s, "
-        f"p50 {p50:,.2f} ms, p99 {p99:,.2f} ms{errors}"
+        f"p50 {p50:,.2f} ms, p99 {p99:,.2f} ms{errors}{misses}"
     )

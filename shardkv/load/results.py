@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from struct import Struct
 from typing import Any
 
+from shardkv.load.work import Work, total_work
 from shardkv.load.workload import KINDS
 from shardkv.wire.calls import Reason
 
@@ -28,6 +29,7 @@ class Interval:
     errors: int = 0
     first_error: str = ""
     first_error_reason: Reason = Reason.OTHER  # The advice for a failed run depends on this.
+    work: Work = field(default_factory=Work)
 
     @property
     def operations(self) -> int:
@@ -37,6 +39,7 @@ class Interval:
         for own, added in zip(self.by_kind, other.by_kind, strict=True):
             own.merge(added)
         self.by_group.update(other.by_group)
+        self.work = total_work((self.work, other.work))
         self.errors += other.errors
         if not self.first_error:
             self.first_error = other.first_error
@@ -56,6 +59,7 @@ class Interval:
             "errors": self.errors,
             "first_error": self.first_error,
             "first_error_reason": self.first_error_reason.name,
+            "work": tuple(self.work),
         }
 
     @classmethod
@@ -66,6 +70,7 @@ class Interval:
             data["errors"],
             data["first_error"],
             Reason[data["first_error_reason"]],
+            Work(*data["work"]),
         )
 
 
@@ -118,6 +123,9 @@ class RunResults:
             "ops": total.operations,
             "errors": total.errors,
             **({"first_error": total.first_error} if total.errors else {}),
+            "misses": total.work.misses,
+            "bytes_read": total.work.bytes_read,
+            "bytes_written": total.work.bytes_written,
             **_latencies(total.all()),
             "seconds": round(self.seconds, 3),
             "interrupted": self.interrupted,

@@ -66,6 +66,13 @@ class Job:
     tls: Tls | None = None
     login: Login | Operator | None = None
 
+    @property
+    def writes(self) -> bool:
+        return self.load or self.workload.writes
+
+    def new_clerk(self) -> AsyncShardClerk:
+        return AsyncShardClerk(self.controllers, timeout=self.timeout, tls=self.tls, login=self.login)
+
     def plan_for(self, worker: int) -> LoadPlan:
         """The plan of one worker. The workers' plans add up to the whole."""
 
@@ -116,9 +123,15 @@ def run(job: Job, on_loaded: Callable[[int], None], on_interval: Callable[[int, 
     return results
 
 
+async def find_lookalike(job: Job) -> bytes | None:
+    """Return a key which shows that the job could overwrite those of an application. Raises ShardKVError."""
+    async with job.new_clerk() as clerk:
+        return await driver.find_lookalike(clerk, job.workload)
+
+
 async def delete_keys(job: Job) -> None:
     """Delete all keys that the job may have written. Raises ShardKVError."""
-    async with AsyncShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
+    async with job.new_clerk() as clerk:
         await driver.clear(clerk, job.workload)
 
 
@@ -243,7 +256,7 @@ def _wait_at_barrier(pipe: Connection[Any, Any]) -> None:
 
 def _with_tasks(job: Job, number: int, pipe: Connection[Any, Any]) -> float:
     async def work() -> float:
-        async with AsyncShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
+        async with job.new_clerk() as clerk:
             source = _source(job, number)
             await _prepare(clerk, source, job, number, pipe)
             _wait_at_barrier(pipe)
@@ -259,7 +272,7 @@ def _with_threads(job: Job, number: int, pipe: Connection[Any, Any]) -> float:
     source = _source(job, number)
 
     async def prepare() -> None:
-        async with AsyncShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
+        async with job.new_clerk() as clerk:
             await _prepare(clerk, source, job, number, pipe)
 
     asyncio.run(prepare())

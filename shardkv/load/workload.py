@@ -7,8 +7,9 @@ scattered popular keys, and for D "latest", where the newest keys are read most.
 from __future__ import annotations
 
 import math
+import re
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -17,7 +18,11 @@ from random import Random
 
 # ---- Keys
 #
-# Keys are either spread evenly over a new cluster's shards, or shaped like those of typical applications.
+# Keys are either spread evenly over a new cluster's shards, or begin like those of typical applications. Every
+# key contains the name of its run, so that a run never writes or deletes the key of an application:
+#
+#     spread        XY/NAME/000000000017     XY is a hash of the number.
+#     other shapes  17/NAME/shardkv-bench    The beginning decides the order and the shard.
 
 
 # The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
@@ -37,9 +42,15 @@ def bench_key(number: int, name: str = DEFAULT_RUN_NAME) -> bytes:
 
 
 def spread_prefix(pair: int, name: str) -> bytes:
-    """The prefix of the spread keys with this pair of characters. No other keys have it."""
+    """The prefix of the spread keys with this pair of characters."""
     first, second = divmod(pair, 95)
     return b"%c%c/%s/" % (0x20 + first, 0x20 + second, name.encode())
+
+
+def is_lookalike(key: bytes, name: str) -> bool:
+    """Whether a key with a `spread_prefix` has the form of a spread key, although its hash is wrong."""
+    number = re.match(rb"\d{12}", key[len(spread_prefix(0, name)) :])
+    return number is not None and not key.startswith(bench_key(int(number[0]), name))
 
 
 def _hash64(number: int) -> int:
@@ -116,6 +127,7 @@ KINDS = (
     *("incr", "put-if-absent", "reverse-scan", "count", "delete-range", "transaction", "transfer"),
     "transaction-across",
 )
+PLAIN_READS = (READ, SCAN, REVERSE_SCAN, COUNT)
 
 
 def shares(**named: float) -> tuple[float, ...]:
@@ -143,6 +155,7 @@ DISTRIBUTIONS = ("uniform", "zipfian", "latest")
 # The exponent of the Zipfian distribution, as in YCSB.
 ZIPF_EXPONENT = 0.99
 SCAN_LENGTH = 100  # A scan reads up to this many pairs, as in YCSB.
+RANGE_CHARACTERS = 5  # The keys of a small range differ in this many characters at the end of their shape.
 # Values are slices of this many random bytes.
 POOL_BYTES = 1 << 20
 # From this size on, values are created in advance, because a slice would cost more than the clerk's work.
@@ -191,12 +204,6 @@ def written_keys(key: bytes) -> tuple[bytes, bytes]:
     return key + b"/x", key + b"/y"
 
 
-def small_range_around(key: bytes) -> tuple[bytes, bytes]:
-    """A small range around a key: the keys with the same first characters."""
-    stem = key[:-5]
-    return stem, stem + b"\xff"
-
-
 @dataclass(frozen=True)
 class Workload:
     """The workload that all workers share. Each draws operations from it with its own seed."""
@@ -206,12 +213,30 @@ class Workload:
     keys: int
     value_bytes: int
     shape: str = SPREAD  # The shape of the keys, as named in `SHAPES`.
-    name: str = DEFAULT_RUN_NAME  # This name is part of every spread key, so that a run can find its own keys.
+    name: str = DEFAULT_RUN_NAME  # This name is part of every key.
     ttl: float | None = None  # The TTL in seconds of the keys that puts and counters write.
+    is_kept: bool = False  # The user has chosen the name, so an application may use the same prefixes.
+
+    @property
+    def suffix(self) -> bytes:
+        """What follows the shape in every key."""
+        return b"" if self.shape == SPREAD else b"/%s/shardkv-bench" % self.name.encode()
 
     def key_function(self) -> Callable[[int], bytes]:
         """The function from a number to a key."""
-        return partial(bench_key, name=self.name) if self.shape == SPREAD else SHAPES[self.shape]
+        if self.shape == SPREAD:
+            return partial(bench_key, name=self.name)
+        shaped, suffix = SHAPES[self.shape], self.suffix
+        return lambda number: shaped(number) + suffix
+
+    def keys_of(self, numbers: Iterable[int]) -> Iterator[bytes]:
+        """The keys with these numbers, and those that the workload writes next to them."""
+        for key in map(self.key_function(), numbers):
+            yield key
+            if self.mix[INCR] or self.mix[TRANSFER]:
+                yield counter_of(key)
+            if self.compares:
+                yield from compared_keys(key) + written_keys(key)
 
     def sample_keys(self) -> list[bytes]:
         """All keys if there are few, and otherwise an evenly spaced sample of them."""
@@ -219,7 +244,7 @@ class Workload:
         return list(map(self.key_function(), range(0, self.keys, step)))
 
     def prefixes(self) -> list[bytes]:
-        """The prefixes of this workload's spread keys. No other keys have them."""
+        """The prefixes of this workload's spread keys."""
         if self.keys < PREFIX_COUNT and not self.mix[INSERT]:  # The number of inserted keys is unknown.
             return sorted({bench_key(number, self.name)[:-12] for number in range(self.keys)})
         return [spread_prefix(pair, self.name) for pair in range(PREFIX_COUNT)]
@@ -232,6 +257,16 @@ class Workload:
             for kind in (READ, SCAN, MODIFY, REVERSE_SCAN, COUNT, DELETE_RANGE, TRANSACT, TRANSACT_ACROSS)
         )
 
+    @property
+    def writes(self) -> bool:
+        """Whether any operation of the workload can change a key."""
+        return any(share for kind, share in enumerate(self.mix) if kind not in PLAIN_READS)
+
+    @property
+    def compares(self) -> bool:
+        """Whether the workload needs the `compared_keys`."""
+        return self.mix[TRANSACT] + self.mix[TRANSACT_ACROSS] > 0
+
 
 class OperationGenerator:
     """Draws operations and their keys for one of `workers` workers."""
@@ -242,9 +277,12 @@ class OperationGenerator:
         self._only_kind = workload.mix.index(1.0) if 1.0 in workload.mix else None
         # Different workers must insert different keys.
         self._inserted, self._worker, self._workers = 0, worker, workers
-        self._value_bytes, self.ttl = workload.value_bytes, workload.ttl
-        self._is_spread = workload.shape == SPREAD
-        self.compares = workload.mix[TRANSACT] + workload.mix[TRANSACT_ACROSS] > 0
+        self._acknowledged: list[bytes] = []  # The latest inserted keys, if the distribution needs them.
+        self._draws_latest = workload.distribution == "latest"
+        self.value_bytes, self.ttl = workload.value_bytes, workload.ttl
+        self._owns_prefixes = workload.shape == SPREAD and not workload.is_kept
+        self._stem_end = -len(workload.suffix) - RANGE_CHARACTERS
+        self.compares = workload.compares
         few = workload.keys <= MAX_PRECOMPUTED_KEYS
         self._key_of = workload.key_function()
         self._precomputed = [self._key_of(number) for number in range(workload.keys)] if few else None
@@ -274,16 +312,23 @@ class OperationGenerator:
         self._inserted += 1
         return self._key_of(number)
 
+    def record_insert(self, key: bytes) -> None:
+        """Let "latest" draw this new key. As in YCSB, it does not draw one whose insert is still under way."""
+        if self._draws_latest:
+            self._acknowledged.append(key)
+            if len(self._acknowledged) > 2 * self._keys:
+                del self._acknowledged[: -self._keys]  # No rank reaches these.
+
     def value(self) -> bytes:  # Hot path: runs per operation.
         """Random bytes, which cannot be compressed."""
         if self._large:
             return self._large[int(self._rng.random() * len(self._large))]
         start = int(self._rng.random() * POOL_BYTES)
-        return self._pool[start : start + self._value_bytes]
+        return self._pool[start : start + self.value_bytes]
 
     def known_value(self, key: bytes) -> bytes:  # Hot path: runs per transaction.
         """The value of the keys that transactions compare. Every worker can compute it."""
-        return (key * (self._value_bytes // len(key) + 1))[: self._value_bytes]
+        return (key * (self.value_bytes // len(key) + 1))[: self.value_bytes]
 
     def far_from(self, key: bytes) -> bytes:
         """A key from the other half of the key space.
@@ -296,13 +341,18 @@ class OperationGenerator:
                 break
         return other
 
+    def small_range_around(self, key: bytes) -> tuple[bytes, bytes]:
+        """A small range around a key: the keys with the same first characters."""
+        stem = key[: self._stem_end]
+        return stem, stem + b"\xff"
+
     def range_to_delete(self, key: bytes) -> tuple[bytes, bytes]:
         """A range around a key that contains only keys of the workload.
 
-        Only spread keys have a prefix of their own. With other shapes, a wider range would contain the user's
-        keys: for a short decimal key, nearly all of them.
+        Only spread keys with a random name have prefixes of their own. Between any other two keys of a run,
+        there may be keys of an application.
         """
-        return small_range_around(key) if self._is_spread else (key, key + b"\0")
+        return self.small_range_around(key) if self._owns_prefixes else (key, key + b"\0")
 
     def scan_length(self) -> int:
         return self._rng.randint(1, SCAN_LENGTH)
@@ -324,7 +374,7 @@ class OperationGenerator:
 
         Rank 0 is the newest key that was preloaded or inserted by this worker.
         """
-        rank = self._rank()
-        if rank < self._inserted:
-            return self._key_of(self._keys + (self._inserted - 1 - rank) * self._workers + self._worker)
-        return self._key_of((self._keys - 1 - (rank - self._inserted)) % self._keys)
+        rank, inserted = self._rank(), len(self._acknowledged)
+        if rank < inserted:
+            return self._acknowledged[-1 - rank]
+        return self._key(self._keys - 1 - (rank - inserted))

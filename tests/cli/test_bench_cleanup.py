@@ -17,6 +17,7 @@ from shardkv.load.workload import DELETE_RANGE, SHAPES, WORKLOADS, OperationGene
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.split_keys import has_sequential_keys
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.shard_map import Config
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
@@ -64,11 +65,13 @@ async def split_automatically(world: World, key: bytes, to: int = 0) -> None:
     await balance(world, split=pb.SplitShard(shard=(await world.config()).lookup(key).id, key=key), to=to)
 
 
-async def clean_up(world: World, since: int, name: str = "bench:1") -> list[bytes]:
+async def clean_up(
+    world: World, before: Config, name: str = "bench:1", keys: list[bytes] | None = None
+) -> list[bytes]:
     dialer = SimDialer(world.network, name)
     session = Session(tuple(world.controllers), cast(Any, dialer))
     session.controller = ControllerClient(world.controllers, dialer, Random(name))
-    return await remove_boundaries(session, since, 60, print)
+    return await remove_boundaries(session, before, keys, 60, print)
 
 
 async def starts(world: World) -> list[bytes]:
@@ -89,7 +92,7 @@ async def test_only_automatic_boundaries_without_much_data_are_removed(world: Wo
     for key, to in ((b"3", 2), (b"4", 1), (b"m", 1)):
         await split_automatically(world, key, to)
     await world.split(1, b"1")
-    assert await clean_up(world, before.num) == [b"m"]
+    assert await clean_up(world, before) == [b"m"]
     assert await starts(world) == [b"", b"1", before.by_id[2].start, b"m"]
     assert not machine.auto.pinned
     assert machine.auto.manual_boundaries == {(await world.config()).lookup(b"1").id}, (
@@ -108,9 +111,19 @@ async def test_the_operators_pins_and_recreated_boundaries_stay(world: World) ->
     await split_automatically(world, b"m")
     pinned = (await world.config()).lookup(b"m").id
     await world.controller.admin(pb.AdminRequest(pin=pb.Pin(shard=pinned, pinned=True)), 60)
-    assert await clean_up(world, before.num) == [b"m"]
+    assert await clean_up(world, before) == [b"m"]
     assert await starts(world) == [b"", b"a", b"m"]
     assert world.of(0)[0].controller.machine.auto.pinned == {pinned}
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=2)
+async def test_a_boundary_stays_in_a_shard_that_the_benchmark_did_not_use(world: World) -> None:
+    await world.set_auto("on")
+    before, original = await world.config(), await starts(world)
+    for key in (b"1", b"m"):
+        await split_automatically(world, key)
+    assert await clean_up(world, before, keys=[b"2"]) == []
+    assert await starts(world) == [*original, b"m"]
 
 
 @in_world(groups=(1,), replicas=1, controllers=1, shards=2)
@@ -119,7 +132,7 @@ async def test_two_benchmarks_that_end_together_remove_only_their_boundaries(wor
     before, original = await world.config(), await starts(world)
     for key in (b"1", b"2"):
         await split_automatically(world, key)
-    assert await asyncio.gather(*(clean_up(world, before.num, f"bench:{n}") for n in (1, 2))) == [[], []]
+    assert await asyncio.gather(*(clean_up(world, before, f"bench:{n}") for n in (1, 2))) == [[], []]
     assert await starts(world) == original
 
 
@@ -132,7 +145,7 @@ async def test_a_shard_is_not_merged_while_it_migrates(world: World) -> None:
     world.network.blocked_links = {(target.address, source.address), (source.address, target.address)}
     await world.controller.admin(pb.AdminRequest(move=pb.MoveShard(shard=3, gid=2)), 60)
     await world.controller.admin(pb.AdminRequest(pin=pb.Pin(shard=3, pinned=False)), 60)
-    assert await clean_up(world, before.num) == [b"3"]
+    assert await clean_up(world, before) == [b"3"]
 
 
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=1)
@@ -140,7 +153,7 @@ async def test_every_group_keeps_a_shard(world: World) -> None:
     await world.set_auto("on")
     before = await world.config()
     await split_automatically(world, b"m", to=2)
-    assert await clean_up(world, before.num) == [b"m"]
+    assert await clean_up(world, before) == [b"m"]
 
 
 @pytest.mark.costly

@@ -15,9 +15,11 @@ from shardkv.shardctrler.shard_map import Config
 @pytest.fixture
 def steps():
     names = ("run", "run_at_multiple", "delete_keys", "_restore_map", "_query_map", "_print_results")
+    names += ("find_lookalike",)
     with mock.patch.multiple(bench, autospec=True, **dict.fromkeys(names, mock.DEFAULT)) as doubles:
         steps = SimpleNamespace(**doubles)
         steps._query_map.return_value = Config()
+        steps.find_lookalike.return_value = None
         steps.run.side_effect = begun_load()
         steps.run_at_multiple.return_value = bench.RunResults(), 100.0
         yield steps
@@ -84,3 +86,26 @@ def test_an_unavailable_cluster_gets_no_cleanup_but_a_warning_if_it_may_have_key
 def test_keep_leaves_the_keys_and_the_boundaries(steps):
     assert run_bench("--keep", "mine").exit_code == 0
     assert not steps.delete_keys.called and not steps._restore_map.called
+
+
+@pytest.mark.parametrize(("option", "deletes"), [("--no-load", False), ("--load", True)])
+def test_a_run_that_writes_nothing_deletes_nothing(steps, option, deletes):
+    assert run_bench("--workload", "get", option).exit_code == 0
+    assert steps.delete_keys.called is deletes and steps._restore_map.called
+
+
+@pytest.mark.parametrize(
+    ("options", "is_refused"),
+    [
+        ("--keep orders", True),
+        ("--keep orders --workload get", True),
+        ("--keep orders --workload get --no-load", False),
+        ("--keep orders --key-shape user", False),
+        ("", False),
+    ],
+)
+def test_a_lookalike_stops_only_a_run_that_could_overwrite_its_table(steps, options, is_refused):
+    steps.find_lookalike.return_value = b"eu/orders/000000000001"
+    result = run_bench(*options.split())
+    assert (result.exit_code, steps.run.called) == (int(is_refused), not is_refused)
+    assert ("eu/orders/000000000001" in result.stderr) is is_refused

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import random
 import signal
@@ -90,9 +91,12 @@ def test_keys_of_every_shape_differ(shape: str) -> None:
 
 def test_latest_reads_what_was_inserted_last_and_zipf_has_favourites() -> None:
     source = OperationGenerator(Workload(WORKLOADS["d"][0], "latest", 1000, 1), 0, 1, random.Random(1))
-    fresh = [source.new_key() for _ in range(100)]
+    fresh = [source.new_key() for _ in range(2500)]
+    for key in fresh:
+        source.record_insert(key)
+    unacknowledged = source.new_key()
     drawn = Counter(source.draw_key() for _ in range(10_000))
-    assert drawn.most_common(1)[0][0] == fresh[-1]
+    assert drawn.most_common(1)[0][0] == fresh[-1] and unacknowledged not in drawn
     zipf = OperationGenerator(Workload(WORKLOADS["c"][0], "zipfian", 1000, 1), 0, 1, random.Random(1))
     counts = Counter(zipf.draw_key() for _ in range(10_000))
     assert counts.most_common(1)[0][1] > 10 * 10_000 / 1000
@@ -212,6 +216,22 @@ def test_processes_share_a_load_and_it_is_drawn(live: LiveCluster, tmp_path: Pat
 def test_bench_says_why_a_group_was_idle(live: LiveCluster) -> None:
     done = bench(live, "--key-shape", "user", "--keys", "50", "--ops", "100")
     assert done.returncode == 0 and "served no operations: shards are ranges of keys" in done.stderr, done
+
+
+@pytest.mark.processes
+def test_a_series_finds_its_keys_and_a_mistyped_name_gets_a_warning(live: LiveCluster) -> None:
+    reads = ("--workload", "get", "--keys", "20", "--ops", "40", "--value-size", "50", "--keep")
+    try:
+        loaded = live.json("bench", *reads, "first")
+        found = bench(live, *reads, "first", "--no-load", "--blocking")
+        missed = bench(live, *reads, "frist", "--no-load", "-o", "json")
+    finally:
+        with live.clerk() as clerk:
+            clerk.delete_range(None, None)
+    assert (loaded["misses"], loaded["bytes_read"], loaded["bytes_written"]) == (0, 2000, 0)
+    assert "40 operations, 0 misses, 2.0 kB read, 0 bytes written" in found.stdout and not found.stderr
+    assert (missed.returncode, json.loads(missed.stdout)["misses"]) == (0, 40)
+    assert "40 operations did not find the expected data: check the name in --keep frist" in missed.stderr
 
 
 @pytest.mark.processes

@@ -40,15 +40,24 @@ from shardkv.load.driver import LoadPlan
 from shardkv.load.idle_groups import explain_idle_groups
 from shardkv.load.plot import load_matplotlib, plot
 from shardkv.load.results import INTERVAL_SECONDS, Interval, RunResults
-from shardkv.load.workers import MAX_CALLERS, Job, WorkerFailed, delete_keys, run, run_at_multiple
+from shardkv.load.work import explain_work
+from shardkv.load.workers import (
+    MAX_CALLERS,
+    Job,
+    WorkerFailed,
+    delete_keys,
+    find_lookalike,
+    run,
+    run_at_multiple,
+)
 from shardkv.load.workload import (
-    COUNT,
+    DEFAULT_RUN_NAME,
     DISTRIBUTIONS,
+    INSERT,
     KINDS,
-    READ,
-    REVERSE_SCAN,
-    SCAN,
+    PLAIN_READS,
     SHAPES,
+    SPREAD,
     WORKLOADS,
     Workload,
     mix_of_reads,
@@ -58,7 +67,7 @@ from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUna
 from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.wire.kv.frames import MAX_VALUE_BYTES
 from shardkv.wire.util.extras import install_advice
-from shardkv.wire.util.text import plural
+from shardkv.wire.util.text import format_size, plural
 
 DEFAULT_OPS = 50_000
 # The largest width of the live view, including its bars, in characters.
@@ -246,9 +255,8 @@ class Rate(Seconds):
     type=click.Choice(list(SHAPES)),
     default="spread",
     show_default=True,
-    help="Form of the keys. `time`, and the new keys of `decimal` and `big-endian`, are sequential. "
-    "Only `spread` keys are unique to the run: with the others, it overwrites and deletes any of your keys "
-    "that has the same name.",
+    help="How the keys begin. `time`, and the new keys of `decimal` and `big-endian`, are sequential. "
+    "Except with `spread`, /NAME/shardkv-bench follows the shape.",
 )
 @click.option(
     "--distribution",
@@ -287,8 +295,8 @@ class Rate(Seconds):
 )
 @controllers_option
 @output_option_with(
-    "by_group, by_kind, errors, interrupted, max_ms, ops, ops_per_s, p50_ms, p95_ms, p999_ms, p99_ms, "
-    "seconds, timeline (the same figures by group, by kind and by half second)"
+    "by_group, by_kind, bytes_read, bytes_written, errors, interrupted, max_ms, misses, ops, ops_per_s, "
+    "p50_ms, p95_ms, p999_ms, p99_ms, seconds, timeline (the same figures by group, by kind and by half second)"
 )
 @handle_errors
 def bench(
@@ -319,8 +327,11 @@ def bench(
 
     By default the load is a closed loop: each caller waits for its reply. With --rate, operations start at
     even intervals however slow the cluster is, and latency counts from the moment when each operation was due.
-    Ctrl-C ends the load and shows the figures until then. Unless you give --keep, the command then deletes its
-    keys, and merges the shards that automatic balancing has split for them.
+    Ctrl-C ends the load and shows the figures until then. They include the bytes of the values read and
+    written, and the misses: operations that did not find their key, or the values that they compare.
+
+    The command changes only its own keys, which contain a random name or that of --keep. Unless you give
+    --keep, it deletes them at the end, and merges the shards that automatic balancing has split for them.
 
     \b
     Example:
@@ -340,7 +351,7 @@ def bench(
         winner = "--mix" if mix else "--read-ratio"
         remainder = "" if distribution else f", except for its {default_distribution} distribution"
         warn(f"shardkv: --workload is ignored with {winner}{remainder}")
-    if consistency != "leader" and not any(shares[kind] for kind in (READ, SCAN, REVERSE_SCAN, COUNT)):
+    if consistency != "leader" and not any(shares[kind] for kind in PLAIN_READS):
         warn("shardkv: --consistency is ignored, because this workload has no plain reads")
     if keys > MAX_SKEWED_KEYS and (distribution or default_distribution) != "uniform":
         raise click.UsageError(
@@ -357,6 +368,7 @@ def bench(
         shape=key_shape,
         name=keep or f"bench-{secrets.token_hex(3)}",
         ttl=ttl,
+        is_kept=keep is not None,
     )
     multiple = -rate if rate is not None and rate < 0 else None  # See `Rate`.
     job = Job(
@@ -380,10 +392,13 @@ def bench(
     name = workload if mix is None and read_ratio is None else _describe(shares)
     view = LiveView(keys if job.load else 0, output)
     before = _query_map(controllers, timeout)
+    _check_name_is_free(job)
     with nullcontext() if keep else _cleaning_up(job, view, controllers, before, output):
         results, capacity = _measure(job, multiple, view)
         results.groups = set(before.groups)
         _print_results(results, name, clients, output, capacity)
+        for line in explain_work(results.total().work, load_shape, job.load):
+            warn(f"shardkv: {line}")
         if output != "json":
             for line in explain_idle_groups(results, load_shape, before):
                 print_line(line, err=True)
@@ -395,6 +410,20 @@ def bench(
     total = results.total()
     if total.errors and capacity is None:  # Errors are expected if the load deliberately exceeds the capacity.
         raise Failed(f"{plural(total.errors, 'operation')} failed; the first: {total.first_error}")
+
+
+def _check_name_is_free(job: Job) -> None:
+    """Raise Failed if the job could overwrite an application's keys. Only a name from --keep allows that."""
+    workload = job.workload
+    # The scripts in bench/ use the default name, and the check would distort their figures for CPU and caches.
+    is_marked = workload.shape != SPREAD or workload.name == DEFAULT_RUN_NAME
+    if is_marked or not workload.is_kept or not job.writes:
+        return
+    if (key := run_async(lambda: find_lookalike(job))) is not None:
+        raise Failed(
+            f"--keep {workload.name} could overwrite keys that no benchmark wrote, because {quote_key(key)} "
+            "has the form of this run's keys: choose another name"
+        )
 
 
 def _measure(job: Job, multiple: float | None, view: LiveView) -> tuple[RunResults, float | None]:
@@ -418,10 +447,10 @@ def _cleaning_up(
         raise
     finally:
         if view.has_begun:
-            if not is_reachable:
+            if is_reachable and (not job.writes or _delete_keys(job, output)):
+                _restore_map(job, controllers, before, output)
+            elif not is_reachable and job.writes:
                 _warn_keys_remain(job, "the cluster does not answer")
-            elif _delete_keys(job, output):
-                _restore_map(controllers, before, job.timeout, output)
 
 
 def _query_map(controllers: str | None, timeout: float) -> Config:
@@ -432,12 +461,13 @@ def _query_map(controllers: str | None, timeout: float) -> Config:
         raise with_certificate_reason(Unavailable(str(error)), error) from None
 
 
-def _restore_map(controllers: str | None, before: Config, timeout: float, output: str) -> None:
+def _restore_map(job: Job, controllers: str | None, before: Config, output: str) -> None:
     """Remove the shard boundaries that the run has caused. Prints a warning if any may remain."""
+    keys = None if job.workload.mix[INSERT] else job.workload.sample_keys()  # Inserts may reach any shard.
 
     async def run(session: Session) -> list[bytes]:
         with ProgressLine(output) as progress:
-            return await remove_boundaries(session, before.num, timeout, progress.show)
+            return await remove_boundaries(session, before, keys, job.timeout, progress.show)
 
     try:
         reason = ", ".join(map(quote_key, with_session(controllers, run)))
@@ -509,6 +539,11 @@ def _print_results(results: RunResults, name: str, clients: int, output: str, ca
     if len(shares) > 1:
         rate = total.operations / results.seconds
         print_table(("group", "ops/s"), [(gid, f"{share * rate:,.0f}") for gid, share in shares.items()])
+    work = total.work
+    click.echo(
+        f"{plural(total.operations, 'operation')}, {plural(work.misses, 'miss', 'misses')}, "
+        f"{format_size(work.bytes_read)} read, {format_size(work.bytes_written)} written"
+    )
 
 
 def _check_can_plot(plot_file: Path) -> None:
