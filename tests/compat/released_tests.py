@@ -50,8 +50,8 @@ INTERNAL_TESTS = {
     "http": "chaos_callers",
     "resp": "parser",
 }
-# This helper lies beside public tests, but resets the internal state of the command line.
-COMMAND_RUNNER = "tests/cli/commands.py"
+# These helpers lie beside public tests, but depend on internal classes, so they are today's too.
+INTERNAL_HELPERS = ("tests/cli/commands.py", "tests/resp/simulated.py")
 PLUGIN = Path(__file__).with_name("released_plugin.py")
 ACCEPTED_FAILURES = Path(__file__).with_name("accepted_failures.toml")
 WORK = ROOT / "build/released-tests"
@@ -103,7 +103,8 @@ def update_shared_helpers(checkout: Path) -> None:
         if not is_released and not helper.match("test_*.py"):
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(helper, target)
-    shutil.copy(ROOT / COMMAND_RUNNER, checkout / COMMAND_RUNNER)
+    for name in INTERNAL_HELPERS:
+        shutil.copy(ROOT / name, checkout / name)
 
 
 def remove_internal_tests(checkout: Path) -> None:
