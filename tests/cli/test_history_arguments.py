@@ -57,6 +57,7 @@ def retain(old, arguments, answer=None):
         (MONTH, "a/ --for 2592000", (43_200, 5000), "counts as seconds. Add"),
         (MONTH, "a/ --for 2592001", (43_201, 5000), "counts as seconds. Add"),
         (None, "a/ --for 168", (3, 1024), "counts as seconds. Add"),
+        (MONTH, "a/ --for 99", (43_200, 5000), "so the time stays 720h"),
         (MONTH, "a/ --for 72s", (2, 5000), "from 720h to 2m"),
         (None, "a/ --for 72", (2, 1024), "counts as seconds. Add the unit that you mean: 72s, 72h or 72d"),
         (Retention((b"a/",), 2, 10**6), "a/ --for 72", (2, 1), "counts as seconds. Add"),
@@ -75,6 +76,7 @@ def test_a_rule_keeps_omitted_limits_and_warns_of_each_surprise(old, arguments, 
 @pytest.mark.parametrize(
     ("duration", "answer", "is_asked", "minutes"),
     [
+        ("100", None, False, 2),
         ("3600", None, False, 60),
         ("3600", "y\n", True, 60),
         ("3600", "n\n", True, None),

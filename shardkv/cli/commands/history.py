@@ -20,7 +20,14 @@ from shardkv.admin.retention import (
 )
 from shardkv.admin.session import Session
 from shardkv.cli.clerk import open_clerk
-from shardkv.cli.common import Duration, UnitlessSeconds, handle_errors, output_option_with, timeout_option
+from shardkv.cli.common import (
+    AmbiguousSeconds,
+    Duration,
+    UnitlessSeconds,
+    handle_errors,
+    output_option_with,
+    timeout_option,
+)
 from shardkv.cli.key_ranges import warn_about_wildcard
 from shardkv.cli.keyboard import has_keyboard
 from shardkv.cli.keys import escaped_option, format_key, key_bytes
@@ -46,7 +53,8 @@ MAX_SECONDS = 3650 * 24 * 3600
     "seconds",
     type=Duration(60, MAX_SECONDS),
     help="How long to keep changes, such as 72h. A number without a unit means seconds. At a terminal, the "
-    "command asks before such a number shortens the retention. Default: as before, or 24h.",
+    "command asks before such a number shortens the retention. A number below 100 never shortens it. "
+    "Default: as before, or 24h.",
 )
 @click.option(
     "--max-mb",
@@ -143,6 +151,9 @@ def _new_rule(
     if isinstance(seconds, UnitlessSeconds):
         number = f"{seconds:.12g}"  # The default precision would print a month with an exponent.
         reading = f"--for {number} has no unit, so it counts as seconds"
+        if isinstance(seconds, AmbiguousSeconds) and minutes < old.minutes:
+            minutes = old.minutes
+            reading += f". That would delete changes, so the time stays {format_period(old)}"
         warn(f"shardkv: {reading}. Add the unit that you mean: {number}s, {number}h or {number}d")
     return replace(rule, minutes=minutes)
 
