@@ -151,7 +151,7 @@ def _new_rule(
     if isinstance(seconds, UnitlessSeconds):
         number = f"{seconds:.12g}"  # The default precision would print a month with an exponent.
         reading = f"--for {number} has no unit, so it counts as seconds"
-        if isinstance(seconds, AmbiguousSeconds) and minutes < old.minutes:
+        if seconds < AmbiguousSeconds.BELOW and minutes < old.minutes:
             minutes = old.minutes
             reading += f". That would delete changes, so the time stays {format_period(old)}"
         warn(f"shardkv: {reading}. Add the unit that you mean: {number}s, {number}h or {number}d")
