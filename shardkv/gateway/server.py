@@ -34,7 +34,7 @@ MAX_REQUEST_BYTES = 16 << 20
 # A connection has room for its running calls, all the parked calls of a user, and its streams.
 MAX_OPEN_CALLS = LIMITS.calls_per_connection + LIMITS.calls_per_owner + LIMITS.streams_per_connection
 GRPC_OPTIONS = (
-    # These limits bound the memory of a connection: its open calls, and a small read-ahead for each. A client
+    # These limits bound the memory of a connection: its open calls, each with its buffered request. A client
     # queues the calls beyond the first limit without an error, so watches must never be able to reach it.
     ("grpc.max_concurrent_streams", MAX_OPEN_CALLS),
     # gRPC refuses new calls while too many have ended but are not freed yet, which bounds a flood of cancelled
