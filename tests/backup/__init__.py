@@ -8,5 +8,6 @@ Begin with `test_create.py`, which makes backups, and then read `test_restore.py
     archived_logs.py       archived Raft logs in memory, and point-in-time restores from them
     busy_cluster.py        backups of a simulated cluster whose map keeps changing
     scheduled_cluster.py   a cluster and a store without I/O, for the tests of the schedule
+    large_cluster.py       a cluster of many groups and a distant store, for the tests of the archiver
     object_servers.py      local S3 servers, at which `s3_stores.py` opens stores
 """

@@ -239,6 +239,7 @@ class Archiver:
                 entries = await newest.entries(self._store)
                 term = entries[-1].term
         if watermark is not None and watermark.last_index > last:
+            await self._watermarks.check_listed(group)
             log.warning(
                 "group %d: the archived entries %d to %d are missing: archiving them again",
                 group.gid,
@@ -516,6 +517,7 @@ class Archiver:
             watermark = Watermark(last, self._last_term[group], time_ms, clock_ms)
             async with transfers:
                 await self._watermarks.advance(member, group, watermark)
+                await self._watermarks.check_listed(group)
             member.archived_at = began_at
         return RoundResult(gid, last, count, gap_after, member.name.incarnation)
 

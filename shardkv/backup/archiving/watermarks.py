@@ -7,7 +7,7 @@ is opened before its log is read, so it names no entry and no time at first. `ad
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from dataclasses import replace
 
 from shardkv.backup.archiving.roster import Member, Stage
@@ -15,6 +15,8 @@ from shardkv.backup.history.archive import ArchivedGroup, Watermark, read_waterm
 from shardkv.backup.stores.store import Store
 
 EMPTY = Watermark(last_index=0, term=0, time_ms=0, clock_ms=0)
+# After a check of a listing, a group skips one round for each this many names that the check has read.
+NAMES_PER_ROUND = 10
 
 
 class Watermarks:
@@ -27,6 +29,7 @@ class Watermarks:
         self._newest: dict[ArchivedGroup, tuple[ArchivedGroup, Watermark]] = {}
         # One group's task may open the watermark of another, whose own task is running.
         self._locks = defaultdict[ArchivedGroup, asyncio.Lock](asyncio.Lock)
+        self._rounds_until_check = Counter[ArchivedGroup]()
 
     @property
     def groups(self) -> list[ArchivedGroup]:
@@ -73,6 +76,18 @@ class Watermarks:
             if member.stage is Stage.OPEN:
                 watermark = replace(watermark, has_left=False, joined=max(known.joined, member.joined))
             await self._write(series, watermark)
+
+    async def check_listed(self, series: ArchivedGroup) -> None:
+        """Check that the store lists a whole series. Call this in each round: it limits its own cost.
+
+        The watermark's name sorts after those of all segments, so a listing that ends early lacks it.
+        """
+        if self._rounds_until_check[series]:
+            self._rounds_until_check[series] -= 1
+            return
+        name = watermark_name(self.cluster, series)
+        listed = await self._store.plain.check_listing(name.removesuffix("watermark"), name)
+        self._rounds_until_check[series] = listed // NAMES_PER_ROUND
 
     async def close(self, member: Member, absent_from_ms: int) -> None:
         """Record that a group no longer belongs to the archive, because it had no shard from that time on."""

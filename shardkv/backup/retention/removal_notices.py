@@ -9,8 +9,8 @@ check may remove a chunk at any later time. A backup cannot prevent that, but it
   each announced chunk, which gives that another name.
 
 If a backup misses a notice, then either its removals have ended, or its check is yet to come and will find the
-backup. This needs no clock. A deletion that is killed or fails leaves its notice for good, because its last
-removal may still arrive. Later backups then share the padded chunks.
+backup. This needs no clock. A deletion that is killed, fails or has to repeat a removal leaves its notice for
+good, because an unconfirmed request may still arrive. Later backups then share the padded chunks.
 
 A notice is an empty object, for which even a full store usually has room. Its name has the start of each
 digest. A chunk that matches by chance is padded needlessly, which does no harm.
@@ -41,8 +41,10 @@ async def announcing_removal(store: Store, chunk_names: Iterable[str]) -> AsyncI
     notice = f"{NOTICE_PREFIX}{secrets.token_hex(4)}-{'-'.join(starts)}"
     with suppress(StoreFull):  # Only removals can make room, so they must then rely on their checks alone.
         await store.plain.put(notice, b"")
-    yield
-    await store.delete(notice)  # After an error the notice stays, because a removal may still be in flight.
+    unconfirmed_before = store.plain.unconfirmed_deletions
+    yield  # After an error the notice stays too, because a removal may still be in flight.
+    if store.plain.unconfirmed_deletions == unconfirmed_before:
+        await store.delete(notice)
 
 
 @dataclass(frozen=True)

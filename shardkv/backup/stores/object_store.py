@@ -2,7 +2,8 @@
 
 obstore retries a request for a few seconds after a transient failure. An outage may last longer, so this module
 keeps retrying if the store has replied before. A store that has never replied probably has a wrong address, so
-its error is raised at once.
+its error is raised at once. Only this module retries the deletion of a single object, because a failed attempt
+may still take effect later, and obstore would not report that there was one.
 
 A bucket with Object Lock rejects uploads without a checksum, whereas some other stores reject the header
 `x-amz-checksum-sha256`. So uploads have that header only once the store has asked for a checksum.
@@ -16,7 +17,7 @@ import asyncio
 import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -39,6 +40,7 @@ RETRIES = {"max_retries": 5, "retry_timeout": timedelta(seconds=30)}
 # After obstore gives up, a request is retried for this long, at the interval below.
 OUTAGE_SECONDS = 300.0
 RETRY_SECONDS = 1.0
+PAGE_OBJECTS = 1000  # One reply to a listing has at most this many objects.
 MISSING = (NotFoundError, FileNotFoundError)  # obstore may raise either.
 EXISTS = (AlreadyExistsError, PreconditionError, FileExistsError)
 # A retry would not help with these errors.
@@ -62,13 +64,16 @@ class ChecksumRequired(BackupError):
 class ObjectStore(Store):
     """A backup store in an S3 bucket."""
 
-    def __init__(self, url: str, inner: Any, with_checksums: Any = None, bulk: Any = None) -> None:
-        """`inner` is obstore's client. `with_checksums` sends a checksum with each upload, and `bulk` deletes
-        many objects with one request.
+    def __init__(
+        self, url: str, inner: Any, with_checksums: Any = None, bulk: Any = None, without_retries: Any = None
+    ) -> None:
+        """`inner` is obstore's client, and the others are variants of it. `with_checksums` sends a checksum
+        with each upload, and `bulk` deletes many objects with one request.
         """
         super().__init__(url)
         self._inner = inner
         self._with_checksums = with_checksums or inner
+        self._without_retries = without_retries or inner
         self._bulk = bulk or inner
         self._single_deletions_left = 0  # This many objects are deleted singly before the next bulk request.
         self._has_replied = False
@@ -110,10 +115,16 @@ class ObjectStore(Store):
             raise Missing(f"{self.url}: {name} is missing") from None
 
     async def delete(self, name: str) -> None:
-        try:
-            await self._request(name, "not deleted", lambda: obstore.delete_async(self._inner, name))
-        except MISSING:
-            pass  # Another run has already deleted it.
+        async def delete_once() -> None:
+            try:
+                await obstore.delete_async(self._without_retries, name)
+            except MISSING:
+                pass  # Another run has already deleted it.
+            except (BaseError, OSError):
+                self.unconfirmed_deletions += 1
+                raise
+
+        await self._request(name, "not deleted", delete_once)
 
     async def delete_some(self, names: Sequence[str]) -> int:
         if not self._single_deletions_left:
@@ -163,6 +174,28 @@ class ObjectStore(Store):
             return ""
 
         return await self._request(prefix, "not listed", read_first)
+
+    async def check_listing(self, prefix: str, last_name: str) -> int:
+        # SeaweedFS 4.18 counts delete markers toward a page's size, and takes the short page for the last one.
+        # Pruning leaves them only before all other names, so a listing that gets past one page is complete.
+        async def read_start() -> set[str]:
+            names = set[str]()
+            async for page in obstore.list(self._inner, prefix):
+                names.update(item["path"] for item in page)
+                if len(names) > PAGE_OBJECTS:
+                    break
+            return names
+
+        names = await self._request(prefix, "not listed", read_start)
+        if last_name not in names and len(names) <= PAGE_OBJECTS:
+            with suppress(Missing):  # `backup delete` has just pruned it.
+                await self.get(last_name)
+                raise BackupError(
+                    f"{self.url}: the store's listing of {prefix} ends early, so a restore would miss the "
+                    "newest segments. SeaweedFS does this after many deletions in a bucket with versioning: "
+                    "use a bucket without versioning"
+                )
+        return len(names)
 
     async def _request(self, name: str, what: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run a request, with retries during an outage. Raises BackupError, or one of MISSING and EXISTS."""
@@ -241,7 +274,9 @@ def open_object_store(url: str, endpoint: str, region: str) -> ObjectStore:
             # obstore would delete even one object with a bulk request, which not every store supports. Its
             # older versions lack this option, but ignore unknown environment variables.
             with _environment_variable("AWS_DISABLE_BULK_DELETE", "true"):
-                return ObjectStore(url, connect(), connect(checksum_algorithm="SHA256"), bulk)
+                with_checksums = connect(checksum_algorithm="SHA256")
+                without_retries = connect(retry_config={"max_retries": 0})
+                return ObjectStore(url, connect(), with_checksums, bulk, without_retries)
     except (BaseError, ValueError) as error:
         raise BackupError(f"{url}: {error}") from None
 

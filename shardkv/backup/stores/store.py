@@ -104,6 +104,7 @@ class Store(ABC):
         # This callback receives a message when the store is unreachable for a while.
         self.on_wait: Callable[[str], None] = lambda message: None
         self.foreign = set[str]()  # `list` has skipped these names of other programs' files.
+        self.unconfirmed_deletions = 0  # The failed requests of `delete`, which may still take effect later.
 
     @abstractmethod
     async def put(self, name: str, data: bytes) -> None:
@@ -162,6 +163,10 @@ class Store(ABC):
     async def first_name_after(self, prefix: str, offset: str) -> str:
         """The first name of a listing from `offset`. Empty if there is none, or the store ignores offsets."""
         return ""
+
+    async def check_listing(self, prefix: str, last_name: str) -> int:
+        """Raise BackupError if a listing ends before its last object. Returns how many names the check read."""
+        return 0
 
     # ---- Chunks
 
