@@ -52,3 +52,10 @@ def test_the_server_itself_rejects_a_client_of_another_founding(server, client, 
     hello = ClientHandshake(None, "c", "127.0.0.1:1", None, founding=FoundingId(client)).begin(Channel())
     greeting = Authenticator(A, founding=FoundingId(server)).greet(*cut(hello), Channel())
     assert ("founded anew" in greeting.rejection) == is_rejected
+
+
+@pytest.mark.parametrize(("name", "founding"), [("earlier", 0), ("c", 2)])
+def test_a_clerk_of_an_earlier_cluster_learns_what_helps(name, founding):
+    hello = ClientHandshake(None, name, "127.0.0.1:1", None, founding=FoundingId(founding)).begin(Channel())
+    greeting = Authenticator(A, founding=FoundingId(1)).greet(*cut(hello), Channel())
+    assert greeting.rejection.endswith("restart the program or create a new clerk")

@@ -90,10 +90,16 @@ class FoundingId:
         return both_are_known and self.value != other
 
 
+_OTHER_CLUSTER_ADVICE = (
+    "the cluster was founded anew, or the address is wrong. A clerk stays with its first cluster, so to use "
+    "the new one, restart the program or create a new clerk"
+)
+
+
 def _other_cluster(name: str, server: int, client: int) -> str:
     return (
         f"this server belongs to cluster {name!r} with the founding id {server:016x}, not {client:016x}: "
-        "the cluster was founded anew, or the address is wrong"
+        f"{_OTHER_CLUSTER_ADVICE}"
     )
 
 
@@ -495,7 +501,8 @@ class Authenticator:
 
     def _greet(self, hello: Hello, channel: Channel) -> Greeting:
         if hello.cluster and hello.cluster != self.member.cluster:
-            return _reject(f"this server belongs to cluster {self.member.cluster!r}, not {hello.cluster!r}")
+            mismatch = f"this server belongs to cluster {self.member.cluster!r}, not {hello.cluster!r}"
+            return _reject(mismatch if hello.kind is LoginKind.NODE else f"{mismatch}: {_OTHER_CLUSTER_ADVICE}")
         self.on_dialled(hello.dialled)
         expected = _founding_in(hello.nonce)
         if self._founding.excludes(expected):
