@@ -72,16 +72,20 @@ def show_waiting(
         return
     migrations = describe_migrations(overview, moves.copies if moves else None)
     reasons = ([] if is_starting else unserved_reasons(overview)) + migrations
-    reasons = reasons or list(dict.fromkeys(_describe_delay(overview, shard) for shard in unserved))
     # Clients can use a shard that has yet to arrive, but only arrivals advance the bar.
     arrived, total = overview.served_counts()
+    available = count_available(overview)
+    delays = (_describe_delay(overview, shard, available == total) for shard in unserved)
+    reasons = reasons or list(dict.fromkeys(delays))
     summary = moves.describe() if moves else ""
-    served = f"{count_available(overview)} of {total} shards serve" + (f" ({summary})" if summary else "")
+    served = f"{available} of {total} shards serve" + (f" ({summary})" if summary else "")
     progress.show(f"waiting: {served}: {'; '.join(reasons[:MAX_REASONS])}", arrived, total)
 
 
-def _describe_delay(overview: Overview, shard: Shard) -> str:
+def _describe_delay(overview: Overview, shard: Shard, is_available: bool) -> str:
     leader = overview.leader(shard.gid)
     if leader is not None and leader.config_num < overview.config.num:
         return f"group {shard.gid} has yet to learn configuration {overview.config.num}"
+    if is_available:
+        return f"shard {shard.id} is about to move to group {shard.gid}"
     return f"group {shard.gid} does not serve shard {shard.id} yet"

@@ -102,3 +102,11 @@ def test_undoing_a_move_to_a_dead_group_is_advised_only_for_unchanged_boundaries
 def test_a_wait_counts_the_shards_that_clients_can_use(second, line, capsys):
     show_waiting(ProgressLine("json"), cluster(leader({1: row("SERVING", b"", b"m", epoch=1)}), second))
     assert capsys.readouterr().err.startswith(f"waiting: {line}")
+
+
+def test_a_shard_that_its_old_group_still_serves_is_not_called_unserved(capsys):
+    source = leader({1: row("SERVING", b"", b"m", epoch=1), 2: row("SERVING", b"m", epoch=1)}, config_num=1)
+    show_waiting(ProgressLine("json"), cluster(source, leader({})))
+    line = capsys.readouterr().err
+    assert "2 of 2 shards serve" in line and "shard 2 is about to move to group 2" in line
+    assert "does not serve" not in line
