@@ -52,7 +52,7 @@ MEANINGS = {
     "ChangesLost": "The servers no longer have all the changes that the command asked for.",
     "UndoConflict": "`undo --strict` wrote nothing, because it would skip a key that has changed since.",
     "Conflict": "`tx` did nothing, because a key did not have the expected value.",
-    "Disk": "The replica has stopped, because its disk has failed.",
+    "Disk": "The replica has stopped, because it cannot read or write a file. The message gives the cause.",
     "Interrupted": "Ctrl-C or another signal interrupted the command.",
     "LeftOut": "`load` has finished, but it skipped some keys, or its source was incomplete.",
     "Memory": "The replica has stopped, because it ran out of memory.",

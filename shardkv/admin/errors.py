@@ -6,13 +6,13 @@
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from shardkv.process.secret_file import BadSecretFile
 from shardkv.wire.security.tls import BadCertificate
 from shardkv.wire.upgrades import with_upgrade_hint
+from shardkv.wire.util.os_errors import describe_os_error
 
 REJECTED, USAGE, UNREACHABLE, INTERRUPTED = 1, 2, 3, 130
 # The default error kind for each exit status. Scripts read it in JSON output.
@@ -118,12 +118,10 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
             return with_upgrade_hint(f"{type(error).__name__}: {error}"), REJECTED
         case BrokenPipeError():
             return None  # The reader of the output has exited, and click ends the command silently.
+        case OSError() if error.filename is not None or error.errno in (errno.EMFILE, errno.ENFILE):
+            return describe_os_error(error), REJECTED
         case OSError() if error.errno in DISK_ERRNOS:
-            where = "the output" if error.filename is None else os.fsdecode(error.filename)
-            return f"{where} cannot be written or read: {error.strerror}", REJECTED
-        case OSError() if error.filename is not None:
-            where = os.fsdecode(error.filename)
-            return f"{where}: {error.strerror}: check the path and its permissions", REJECTED
+            return f"the output cannot be written or read: {describe_os_error(error)}", REJECTED
         case UnicodeEncodeError():  # Only command-line arguments can contain text that is not UTF-8.
             return f"{error.object[:MAX_ARGUMENT_CHARACTERS]!r} is not UTF-8", USAGE
         case MemoryError():

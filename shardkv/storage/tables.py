@@ -40,6 +40,7 @@ from shardkv.storage.database import (
 )
 from shardkv.storage.engine import ViewGone
 from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.os_errors import ADVICE
 
 log = logger_with_aliases(__name__, "shardkv.storage.faults")
 
@@ -297,7 +298,7 @@ class RocksView:
 # ---- Classifying RocksDB's errors
 
 
-FILE_IN_ERROR = re.compile(r"(?: in |: )(/[^\n:]*?(?:\.sst|MANIFEST-\d+|CURRENT|IDENTITY))\b")
+FILE_IN_ERROR = re.compile(r"(?: in |: )([^\s:]*/[^\n:]*?(?:\.sst|MANIFEST-\d+|CURRENT|IDENTITY))\b")
 CORRUPTION_PREFIXES = ("Corruption", "Not implemented", "Invalid argument", "NotFound")
 UNSUPPORTED_FORMAT = re.compile(r"unsupported format_version: (\d+)")
 # RocksDB's descriptions of reads (env/io_posix.cc, env/fs_posix.cc).
@@ -327,14 +328,17 @@ def classify_error(error: Exception, directory: Path) -> Exception:
             f"the table has format_version {version[1]}, which the installed RocksDB cannot read. "
             "Install the version of rocksdict that wrote it, or a newer one",
         )
+    # RocksDB may report a file that it could not open as corruption, although the file is intact.
+    for number in ADVICE:
+        if os.strerror(number) in text:
+            return OSError(number, f"RocksDB: {text}")
     cannot_read = READ_OPERATIONS.search(text) is not None and any(
         message in text for message in READ_ERROR_TEXTS
     )
     if cannot_read or text.startswith(CORRUPTION_PREFIXES) or "No such file or directory" in text:
         log.error("RocksDB: %s", text)  # Log the original text for experts. The error itself uses plain words.
         return CorruptState(file, describe_corruption(text))
-    full = "No space left on device" in text
-    return OSError(errno.ENOSPC if full else errno.EIO, f"RocksDB: {text}")
+    return OSError(errno.EIO, f"RocksDB: {text}")
 
 
 def describe_corruption(text: str) -> str:
@@ -354,9 +358,9 @@ def describe_corruption(text: str) -> str:
 def is_in_use(error: Exception) -> bool:
     """Whether the error means that another process has the database open.
 
-    This looks for the lock file's name, because the word "lock" would also match "block".
+    An error in opening the lock file, such as a missing permission, is not that.
     """
-    return "/LOCK: " in str(error) or "lock hold by current process" in str(error)
+    return "While lock file: " in str(error) or "lock hold by current process" in str(error)
 
 
 class FaultReporter:

@@ -47,7 +47,7 @@ def test_corruption_without_details_names_the_database_and_keeps_its_text():
     [
         (f"IO error: While appending to file: {TABLE}: {EIO}", errno.EIO),
         (f"IO error: While appending to file: {TABLE}: No space left on device", errno.ENOSPC),
-        (f"IO error: While open a file for random read: {TABLE}: Too many open files", errno.EIO),
+        (f"IO error: While open a file for random read: {TABLE}: Too many open files", errno.EMFILE),
     ],
 )
 def test_a_failed_write_or_a_lack_of_resources_is_not_corruption(text, number):

@@ -9,7 +9,8 @@ Begin with `steps.py`, because the servers' long computations build on it.
                      `daemon_calls.py` runs blocking calls that may never return. `tasks.py` and `shield.py`
                      help with tasks and futures.
     Files            `files.py` replaces a file atomically, `text_files.py` reads what a person has edited, and
-                     `scratch.py` makes directories that do not pile up after crashes.
+                     `scratch.py` makes directories that do not pile up after crashes. `os_errors.py` turns an
+                     `OSError` into advice.
     Encodings        `document.py` has typed JSON objects, and `bounded_json.py` parses untrusted JSON.
                      `proto_fields.py` joins and divides encoded protobuf messages. `descriptors.py` presents
                      two .proto files as one.

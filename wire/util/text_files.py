@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from shardkv.wire.util.os_errors import ADVICE
 from shardkv.wire.util.text import format_mib
 
 # The size limit of a whole file, or of one line of a streamed file.
@@ -44,7 +45,8 @@ def read_text(path: str | os.PathLike[str], max_bytes: int = MAX_BYTES) -> str:
         with Path(path).open("rb") as file:
             data = file.read(max_bytes + 1)
     except OSError as error:
-        raise UnreadableText(f"{name}: {error.strerror}") from error
+        advice = f". {ADVICE[error.errno]}" if error.errno in ADVICE else ""
+        raise UnreadableText(f"{name}: {error.strerror}{advice}") from error
     if len(data) > max_bytes:
         raise UnreadableText(f"{name} is too large: the limit is {max_bytes:,} bytes")
     return decode_text(data, name)

@@ -39,6 +39,7 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.util.bounded_json import parse_json
+from shardkv.wire.util.os_errors import BAD_PATH_ERRNOS, describe_os_error
 
 log = logging.getLogger("shardkv.process.identity")
 
@@ -54,16 +55,6 @@ WARN_AFTER_SECONDS = 2.0  # After this much of that time, it logs why they have 
 LOST_DISK_ADVICE = (
     "Treat this like a lost disk: move the directory away, start the replica again with the same command, "
     "and add it again with `shardkv admin member replace`"
-)
-# These errors mean that the path is unusable, and not that the disk has failed.
-BAD_PATH_ERRORS = (
-    errno.ENOENT,
-    errno.EEXIST,
-    errno.ENOTDIR,
-    errno.EACCES,
-    errno.EPERM,
-    errno.EROFS,
-    errno.ENAMETOOLONG,
 )
 
 
@@ -162,8 +153,10 @@ def open_data(path: Path) -> RealDirectory:
     try:
         return RealDirectory(path)
     except OSError as error:
-        if error.errno not in BAD_PATH_ERRORS:
-            raise  # The disk has failed.
+        if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):  # The directory may have the data.
+            raise CannotStart(f"--data {path} cannot be used: {describe_os_error(error)}") from None
+        if error.errno not in BAD_PATH_ERRNOS:
+            raise
         raise CannotStart(
             f"--data {path} cannot be used: {error.strerror}: {os.fsdecode(error.filename or path)}. "
             "Choose a directory that this user can create and write"

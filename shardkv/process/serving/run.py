@@ -59,6 +59,7 @@ from shardkv.wire.security.sealing import Sealing, seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.address import split_address
+from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.scratch import remove_abandoned_scratch
 from shardkv.wire.util.tasks import cancel
@@ -280,7 +281,7 @@ def run(options: ProcessOptions) -> None:
             "Memory", "out of memory, so this replica has stopped: give it more, and start it again"
         ) from None
     except OSError as error:
-        text = f"the disk has failed, so this replica has stopped: {error}"
+        text = f"this replica has stopped: {describe_os_error(error)}"
         if error.errno != errno.ENOSPC:
             raise CannotServe("Disk", text) from None
         print(f"shardkv: {text}", file=sys.stderr)
@@ -302,9 +303,7 @@ def _restart_for_repair(options: ProcessOptions, error: StateCorrupted) -> None:
         try:
             delay = record_corruption_when_space_is_free(options, error.corruption)
         except OSError as failed:
-            raise CannotServe(
-                "Disk", f"the disk has failed, so the corruption cannot be recorded: {failed}"
-            ) from None
+            raise CannotServe("Disk", f"this replica has stopped: {describe_os_error(failed)}") from None
     if delay:
         print(
             "shardkv: corruption keeps recurring, probably because of the disk: replace it. Waiting "
