@@ -161,13 +161,19 @@ class Lifecycle:
             raise Failed("\n! ".join(lines)) from None
         display.show_success(overview, started, took_ms)
 
-    def monitor(self, interrupted: Callable[[], bool]) -> None:
-        """Report processes that exit, until Ctrl-C. Another `up` can restart them."""
+    def monitor(self, interrupted: Callable[[], bool]) -> bool:
+        """Report processes that exit, until Ctrl-C or `down`. Returns False after `down`.
+
+        Another `up` can restart them. Raises Failed if all have exited by themselves.
+        """
         monitor = ExitMonitor(self.cluster)
-        while not interrupted():
+        while monitor.is_running and not interrupted():
             time.sleep(POLL_SECONDS)
             for line in monitor.poll():
                 self._notify(line)
+        if not monitor.is_running and not monitor.is_stopped:
+            raise Failed("all processes of the cluster have ended")
+        return monitor.is_running
 
     def stop(self) -> int:
         """Stop all processes of the cluster, and return how many were running."""

@@ -72,6 +72,9 @@ def prepare_plan(data: Path, options: PlanOptions, tls: TlsOptions, notify: Call
         cluster = Cluster.load(data)
         check_versions(cluster)
         find_restarted(cluster)
+        # A copy must not even start a replica whose port is free, which would join the original with old data.
+        if (foreign := cluster.find_foreign_server(cluster.members)) is not None:
+            raise Failed(cluster.describe_foreign_server(foreign))
         options = _reconcile_options(cluster, options)
         _switch_tls(cluster, tls)
     else:

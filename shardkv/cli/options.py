@@ -11,6 +11,8 @@ import os
 from collections.abc import Callable, Collection, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -20,19 +22,21 @@ from shardkv.admin.errors import Failed, convert_errors
 from shardkv.cli.common import NonEmptyPath, PrintableText
 from shardkv.cli.output import print_line
 from shardkv.process.secret_file import MANIFEST, SECRET, read_secrets
+from shardkv.wire.rpc.resolver import resolve_blocking
 from shardkv.wire.security.auth import Login, Operator, common_name
 from shardkv.wire.security.tls import BadCertificate, Tls
-from shardkv.wire.util.address import split_addresses
+from shardkv.wire.util.address import split_address, split_addresses
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.text_files import UnreadableText, read_entries, read_text
 
 if TYPE_CHECKING:
-    from shardkv.process.local_cluster import Cluster
+    from shardkv.process.local_cluster import Cluster, ServeProcess
 
 T = TypeVar("T")
 
 DEFAULT_DATA = "data"
 CLEAN_UP_SECONDS = 1.0  # How long cancelled work may clean up after Ctrl-C.
+LOOKUP_SECONDS = 2.0  # A host name that takes longer to look up is not a name of the local cluster.
 CONTROLLERS_VARIABLE = "SHARDKV_CONTROLLERS"
 TLS_FILES = {"cert", "key", "ca", "crl"}
 
@@ -42,12 +46,12 @@ class ConnectionOptions:
     """What the command line and the environment say about the running command's connections."""
 
     tls_files: dict[str, Path] = field(default_factory=dict)  # By their names in `TLS_FILES`.
-    # These three have the names of their options' parameters.
+    # These four have the names of their options' parameters.
     user: str | None = None
     token_file: Path | None = None
     secret_file: Path | None = None
+    controllers: str | None = None
     is_secret_forced: bool = False  # `use_secret` has replaced the login options.
-    is_other_cluster: bool = False  # `find_controllers` was given another cluster than the one in ./data.
     printed_warnings: set[str] = field(default_factory=set)
 
 
@@ -98,19 +102,20 @@ def find_controllers(given: str | None) -> tuple[str, ...]:
     Raises Failed.
     """
     if given is not None:
+        _options.controllers = given  # The proxies have an option of their own.
         try:
-            addresses = split_addresses(given)
+            return split_addresses(given)
         except ValueError as error:
             hint = "" if given.strip() else ": leave the option out for the cluster in ./data"
             raise click.UsageError(f"--controllers: {error}{hint}") from None
-        # The secret in ./data belongs to the cluster in ./data, and must not be used to log in to another one.
-        _options.is_other_cluster = not _is_local_cluster(addresses)
-        return addresses
     # This happens when a script fills the variable from one that is not set.
     is_empty = os.environ.get(CONTROLLERS_VARIABLE) == ""
     if (manifest := _read_manifest()) is not None:
         if is_empty:
             _warn_once(f"{CONTROLLERS_VARIABLE} is empty, so this is the cluster in ./{DEFAULT_DATA}")
+        cluster = _load_cluster(Path(DEFAULT_DATA))
+        if cluster is not None and (foreign := _find_foreign_controller(cluster)) is not None:
+            _warn_once(f"this command uses another cluster, as {cluster.describe_foreign_server(foreign)}")
         return tuple(manifest["controllers"])
     raise click.UsageError(
         f"{f'{CONTROLLERS_VARIABLE} is empty' if is_empty else 'no cluster given'}: use --controllers "
@@ -120,27 +125,57 @@ def find_controllers(given: str | None) -> tuple[str, ...]:
 
 
 def _is_local_cluster(addresses: Collection[str]) -> bool:
-    """Return whether all these addresses are controllers of the cluster in ./data."""
+    """Return whether these addresses lead to the cluster in ./data, or to a copy of it."""
     try:
         manifest = _read_manifest()
     except Failed:
         return False
-    return manifest is not None and set(addresses) <= set(manifest["controllers"])
+    if manifest is None or not _overlap(addresses, manifest["controllers"]):
+        return False
+    # While the cluster is stopped, another project's may run at its addresses.
+    cluster = _load_cluster(Path(DEFAULT_DATA))
+    foreign = _find_foreign_controller(cluster) if cluster is not None else None
+    return foreign is None or foreign.option("cluster") == manifest["cluster"]
+
+
+def _overlap(first: Collection[str], second: Collection[str]) -> bool:
+    """Return whether two lists have an address in common, in any spelling."""
+    pairs = product(map(split_address, first), map(split_address, second))
+    return not set(first).isdisjoint(second) or any(
+        port == other_port and _ips_of(host) & _ips_of(other_host)
+        for (host, port), (other_host, other_port) in pairs
+    )
+
+
+@cache
+def _ips_of(host: str) -> set[str]:
+    ips = {ip.removeprefix("::ffff:") for ip in resolve_blocking(host, LOOKUP_SECONDS)}
+    return {"127.0.0.1" if ip == "0.0.0.0" else ip for ip in ips}
+
+
+def _load_cluster(directory: Path) -> Cluster | None:
+    with suppress(ModuleNotFoundError):  # A client's installation lacks the packages of a local cluster.
+        from shardkv.process.local_cluster import Cluster, ClusterError
+
+        with suppress(ClusterError):
+            return Cluster.load(directory)
+    return None
+
+
+def _find_foreign_controller(cluster: Cluster) -> ServeProcess | None:
+    with suppress(ModuleNotFoundError):  # Without /proc, this needs the package psutil.
+        return cluster.find_foreign_server(cluster.replicas("controller", 0))
+    return None
 
 
 def find_local_cluster(given: str | None) -> Cluster | None:
     """Return the cluster that `given` names if `shardkv up` made it, in ./data or beside the secret file."""
     addresses, secret = find_controllers(given), find_secret_file()
     for directory in (Path(DEFAULT_DATA), *([secret.parent] if secret else [])):
-        if os.path.exists(directory / MANIFEST):
-            # A client's installation lacks the packages that a local cluster needs.
-            with suppress(ModuleNotFoundError):
-                from shardkv.process.local_cluster import Cluster, ClusterError
-
-                with suppress(ClusterError):
-                    cluster = Cluster.load(directory)
-                    if set(addresses) <= set(cluster.addresses("controller", 0)):
-                        return cluster
+        cluster = _load_cluster(directory) if os.path.exists(directory / MANIFEST) else None
+        is_named = cluster is not None and _overlap(addresses, cluster.addresses("controller", 0))
+        if cluster is not None and is_named and _find_foreign_controller(cluster) is None:
+            return cluster
     return None
 
 
@@ -209,9 +244,10 @@ def read_token(path: Path) -> str:
     return tokens[0][1]
 
 
-def _store_login_option(context: click.Context, parameter: click.Parameter, value: object) -> None:
+def _store_login_option(context: click.Context, parameter: click.Parameter, value: T) -> T:
     if value is not None and parameter.name is not None:
         setattr(_options, parameter.name, value)
+    return value
 
 
 def login_options(command: Callable[..., T]) -> Callable[..., T]:
@@ -305,7 +341,9 @@ def find_secret_file() -> Path | None:
         return _options.secret_file
     default = Path(DEFAULT_DATA) / SECRET
     ours = os.path.exists(default.with_name(MANIFEST)) and os.access(default, os.R_OK)
-    return default if ours and not _options.is_other_cluster else None
+    # The secret in ./data belongs to the cluster in ./data, and must not be used to log in to another one.
+    given = _options.controllers
+    return default if ours and (given is None or _is_local_cluster(find_controllers(given))) else None
 
 
 def controllers_option(command: Callable[..., T]) -> Callable[..., T]:
@@ -314,6 +352,7 @@ def controllers_option(command: Callable[..., T]) -> Callable[..., T]:
         "--controllers",
         envvar=CONTROLLERS_VARIABLE,
         metavar="HOST:PORT,…",
+        callback=_store_login_option,
         help="Addresses of the controllers. By default ./data/cluster.json names them.",
     )(tls_options(login_options(command)))
 

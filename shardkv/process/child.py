@@ -24,6 +24,7 @@ FOUNDING_VARIABLE = "SHARDKV_FOUNDING"
 ABANDONED_VARIABLE = "SHARDKV_ABANDONED"
 HANDOFF_VARIABLE = "SHARDKV_HANDOFF"  # The descriptor over which a node passes gRPC connections to a replica.
 LOG_VARIABLE = "SHARDKV_LOG_FILE"  # The path of the log, for a proxy, which does not know its directory.
+PATH_VARIABLE = re.compile(r"PYTHONPATH|SHARDKV_\w*(FILE|CONFIG|TLS_[A-Z]+)")  # These variables have paths.
 STOP_SECONDS = 10.0  # A process gets this long to exit after SIGTERM, and is then killed.
 LOG_TAIL_BYTES = 64 << 10  # The reason for an exit is searched in this many bytes at the end of the log.
 
@@ -60,6 +61,15 @@ def log_from_parent() -> Path | None:
 def serve_command(role: str) -> list[str]:
     """The command line of a server, without its options."""
     return [sys.executable, "-P", "-m", "shardkv.cli.main", "serve", role]
+
+
+def portable_environment() -> dict[str, str]:
+    """This process's environment with absolute paths, for a child that gets another working directory."""
+    variables = dict(os.environ)
+    for name, value in os.environ.items():
+        if value and PATH_VARIABLE.fullmatch(name):
+            variables[name] = os.pathsep.join(map(os.path.abspath, value.split(os.pathsep)))
+    return variables
 
 
 def spawn(

@@ -3,13 +3,18 @@
 The manifest, DIR/cluster.json, holds the plan and the current state of every process. The whole file is
 replaced whenever a process starts. Each process has its own directory with its log file, so that any process
 can be killed and restarted separately.
+
+DIR may be moved or copied at any time. Replicas run in it with relative paths, so they move with it. The paths
+and pids in the manifest may then be outdated, so a process's open files decide to which copy it belongs.
 """
 
 from __future__ import annotations
 
+import errno
 import itertools
 import json
 import os
+import re
 import secrets
 import shlex
 import signal
@@ -23,15 +28,16 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from shardkv.process.child import STOP_SECONDS, exit_reason, serve_command, spawn
-from shardkv.process.file_names import IDENTITY
+from shardkv.process.child import STOP_SECONDS, exit_reason, portable_environment, serve_command, spawn
+from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.process.secret_file import MANIFEST, SECRET, fresh_secret, write_secrets
 from shardkv.raft.file_permissions import make_directory
 from shardkv.shardctrler.balance.state import DRY_RUN
 from shardkv.wire.util.address import HTTP_PORT, split_address
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_file
-from shardkv.wire.util.platform import MachineLock, command_line, find_processes
+from shardkv.wire.util.os_errors import describe_os_error
+from shardkv.wire.util.platform import MachineLock, command_line, find_processes, open_files
 from shardkv.wire.util.text_files import UnreadableText, read_text
 
 MANIFEST_ADVICE = (
@@ -93,7 +99,11 @@ class Process:
     @property
     def is_lost(self) -> bool:
         """Whether its directory had a replica's data, and is empty or not mounted now."""
-        return self.has_data and not (Path(self.data) / IDENTITY).exists()
+        try:
+            (Path(self.data) / IDENTITY).stat()
+        except OSError as error:  # A file that this user may not see is not lost.
+            return self.has_data and isinstance(error, FileNotFoundError | NotADirectoryError)
+        return False
 
     @property
     def running(self) -> bool:
@@ -109,10 +119,12 @@ class Process:
         if not arguments:
             return arguments is not None  # A process that is exiting still has its files and its port.
         if self.started_as:
-            return arguments == [argument.encode() for argument in self.started_as]
-        own = split_address(self.address)[1] if self.role in PROXIES else self.data
-        return str(own).encode() in arguments or any(
-            each.data == self.data for each in find_serve_processes([self.pid])
+            is_as_planned = arguments == [argument.encode() for argument in self.started_as]
+        else:
+            own = split_address(self.address)[1] if self.role in PROXIES else self.data
+            is_as_planned = str(own).encode() in arguments
+        return is_as_planned or any(
+            each.address == self.address or each.data == self.data for each in find_serve_processes([self.pid])
         )
 
     @property
@@ -153,6 +165,8 @@ class Cluster:
         except UnreadableText as error:
             if isinstance(error.__cause__, FileNotFoundError):
                 raise ClusterError(f"no cluster was started in {directory}: {path} does not exist") from None
+            if isinstance(error.__cause__, OSError):
+                raise ClusterError(describe_os_error(error.__cause__)) from None
             raise ClusterError(f"{error}. {MANIFEST_ADVICE}") from None
         except ValueError as error:
             raise ClusterError(f"{path} is corrupt: {error}. {MANIFEST_ADVICE}") from None
@@ -179,36 +193,68 @@ class Cluster:
             for each in loaded.processes
         ):
             raise ClusterError(f"{path} is corrupt: a field has a value of a wrong type. {MANIFEST_ADVICE}")
-        loaded._follow_directory(str(found.get("directory", "")))
+        loaded._follow_directory(Path(str(found.get("directory", directory.resolve()))))
+        if any(loaded._is_other_cluster(home) for home in loaded.running_directories()):
+            for process in loaded.processes:  # This is a copy, which must not stop the original's processes.
+                process.pid = 0
         return loaded
 
-    def _follow_directory(self, before: str) -> None:
-        """Update the paths of the processes if the directory was moved or copied from `before`.
-
-        If the original still exists, the running processes belong to it, and the copy must not start or stop
-        them.
-        """
+    def _follow_directory(self, before: Path) -> None:
+        """Update the plan's paths if the directory was moved or copied from `before`."""
         now = self.directory.resolve()
-        then = Path(before)
-        if not before or now == then:
-            return
 
         def moved(path: str) -> str:
-            return str(now / Path(path).relative_to(then)) if Path(path).is_relative_to(then) else path
+            if now == before or not os.path.isabs(path):
+                return path
+            # A path outside the directory, such as ../pki/ca.pem, has moved too if the whole project has.
+            candidate = os.path.normpath(now / os.path.relpath(path, before))
+            return candidate if Path(path).is_relative_to(before) or os.path.exists(candidate) else path
 
-        is_copy = _has_cluster(then, self.cluster)
         for process in self.processes:
-            if is_copy:
-                process.pid = 0
-            if not process.started_as and not process.running:
-                process.data = moved(process.data)
+            process.data, process.started_in = moved(process.data), moved(process.started_in)
+            split_arguments = (re.split("(=)", argument, maxsplit=1) for argument in process.started_as)
+            process.started_as = ["".join(map(moved, parts)) for parts in split_arguments]
+            # Releases up to 0.12 saved the old paths of running processes together with the new `directory`.
+            planned = now / Path(process.data).name
+            if not process.started_as and os.path.exists(planned):
+                process.data = str(planned.resolve())
         self.tls = {name: moved(path) for name, path in self.tls.items()}
+
+    def running_directories(self) -> Iterator[Path]:
+        """For each running process, the directory in which its own directory is now."""
+        for process in self.processes:
+            found = _open_directory(process.pid, Path(process.data).name) if process.pid else None
+            if found is not None:
+                yield found.parent
+
+    def _is_other_cluster(self, directory: Path) -> bool:
+        """Whether `directory` has another local cluster, or another copy of this one."""
+        return os.path.exists(directory / MANIFEST) and not directory.samefile(self.directory)
+
+    def find_foreign_server(self, processes: list[Process]) -> ServeProcess | None:
+        """A server at the address of one of `processes` whose data is another cluster's, or deleted."""
+        addresses = {process.address for process in processes}
+        pids = [process.pid for process in processes] if all(process.running for process in processes) else None
+        for found in find_serve_processes(pids):
+            if found.address in addresses:
+                home = Path(found.data).parent
+                if self._is_other_cluster(home) or not os.path.exists(home):
+                    return found
+        return None
+
+    def describe_foreign_server(self, server: ServeProcess) -> str:
+        """Say which cluster runs in place of this one, and how to stop it."""
+        home = Path(server.data).parent
+        text = f"the cluster at {server.address} runs on the data in {home}, not in {self.directory.resolve()}"
+        # If a move to another file system has deleted its directory, our manifest has its pids.
+        holder = home if os.path.exists(home) else self.directory
+        return f"{text}: `shardkv down --data {shlex.quote(str(holder))}` stops it"
 
     def save(self) -> None:
         """Write the plan. Raises ClusterError if that fails, as on a full disk."""
         path = self.directory / MANIFEST
         for process in self.processes:
-            process.has_data |= (Path(process.data) / IDENTITY).exists()
+            process.has_data |= os.path.exists(Path(process.data) / IDENTITY)
         manifest = {
             "directory": str(self.directory.resolve()),
             "controllers": self.addresses("controller", 0),
@@ -225,7 +271,7 @@ class Cluster:
         try:
             replace_file(path, (json.dumps(manifest, indent=1) + "\n").encode())
         except OSError as error:
-            raise ClusterError(f"cannot write {path}: {error.strerror}") from None
+            raise ClusterError(f"cannot write {describe_os_error(error)}") from None
 
     @property
     def secret_file(self) -> Path:
@@ -351,7 +397,14 @@ class Cluster:
         check_free([process.listen or process.address], "stop that program, because a cluster keeps its ports")
         data = Path(process.data)
         make_directory(data)
-        child = spawn(self.command(process), data, process.started_in or None)
+        if process.started_as or process.role in PROXIES:
+            child = spawn(self.command(process), data, process.started_in or None)
+        else:
+            # After a move, absolute paths would lead nowhere, or into the cluster that has taken our place.
+            home = self.directory.resolve()
+            program, *arguments = self.command(process)
+            relative = [argument.removeprefix(f"{home}{os.sep}") for argument in arguments]
+            child = spawn([program, *relative], data, home, portable_environment())
         process.pid, process.stopping = child.pid, False
         _children[child.pid] = child
         self.save()
@@ -446,7 +499,9 @@ def check_free(addresses: Iterable[str], advice: str = "", option: str = "--port
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind((host, port))
-            except OSError:
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise ClusterError(f"cannot listen at {address}: {error.strerror}") from None
                 advice = advice or (
                     f"stop that program, or choose other ports with {option} "
                     f"{port + 1000 if port < 64000 else 7400} (`make up UP='{option} …'`)"
@@ -454,11 +509,15 @@ def check_free(addresses: Iterable[str], advice: str = "", option: str = "--port
                 raise ClusterError(f"port {port} is in use by another program: {advice}") from None
 
 
-def _has_cluster(directory: Path, cluster: str) -> bool:
-    try:
-        return cluster in read_text(directory / MANIFEST)
-    except UnreadableText:
-        return False
+def _open_directory(pid: int, name: str) -> Path | None:
+    """The present path of the directory with this name in which a process has its lock, or else its log."""
+    found = None
+    for file in open_files(pid):
+        if file.parent.name == name and file.name == ".lock":
+            return file.parent
+        if file.parent.name == name and file.name == LOG_FILE:
+            found = file.parent
+    return found
 
 
 def _has_same_types(loaded: Cluster | Process, sample: Cluster | Process) -> bool:
@@ -568,11 +627,11 @@ class ServeProcess:
 
     @property
     def data(self) -> str:
-        """The data directory, which may have been typed relative to where the process was started; empty if it
-        was not given.
-        """
-        given = self.option("data")
-        return str((Path(self.directory) / given).resolve()) if given else ""
+        """Where its data directory is now; empty if the command line does not have it."""
+        if not self.option("data"):
+            return ""
+        given = (Path(self.directory) / self.option("data")).resolve()
+        return str(_open_directory(self.pid, given.name) or given)
 
     def as_process(self, role: str, gid: int, number: int) -> Process:
         return Process(

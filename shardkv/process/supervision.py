@@ -5,6 +5,7 @@ Unlike a supervisor such as systemd, it only reports a process that exits, and n
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 import time
@@ -112,19 +113,27 @@ class ExitMonitor:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._reported_pids: set[int] = set()
-        self._was_running = True
+        self.is_running = True  # Whether any process ran, or was being stopped, at the last poll.
+        self.is_stopped = False  # Whether a command has stopped them all.
         # The last error from reading the manifest, kept so that it is reported only once.
         self._last_error = ""
 
     def poll(self) -> list[str]:
         """Return the messages about what has happened since the last poll."""
         cluster = self._cluster
+        home = next(cluster.running_directories(), cluster.directory)
+        if os.path.exists(home / MANIFEST) and home.resolve() != cluster.directory.resolve():
+            cluster.directory = home  # The directory has been moved.
         try:
             saved = Cluster.load(cluster.directory)
-            cluster.processes, cluster.left = saved.processes, saved.left
+            if saved.cluster != cluster.cluster:
+                raise ClusterError(f"{cluster.directory} has another cluster now")
+            cluster.processes, cluster.left, cluster.tls = saved.processes, saved.left, saved.tls
         except ClusterError as error:
             # The directory may have been removed. The processes must still be stopped on Ctrl-C.
-            is_new, self._last_error = str(error) != self._last_error, str(error)
+            self.is_running = any(process.running for process in cluster.processes)
+            self.is_stopped = not self.is_running  # `down` deletes the manifest of an ephemeral cluster.
+            is_new, self._last_error = self.is_running and str(error) != self._last_error, str(error)
             return [f"{error}. Ctrl-C stops the processes that were started"] if is_new else []
         restart_hint = f"`shardkv up --data {shlex.quote(str(cluster.directory))} --detach` starts"
         ended = [
@@ -134,8 +143,9 @@ class ExitMonitor:
         ]
         self._reported_pids |= {process.pid for process in ended}
         lines = [f"{line}; {restart_hint} it again" for line in describe_exits(cluster, ended)]
-        is_running = any(process.pid for process in cluster.members)
-        if self._was_running and not is_running:
+        self.is_running = any(process.running or process.stopping for process in cluster.members)
+        is_stopped = not any(process.pid for process in cluster.members)
+        if is_stopped and not self.is_stopped:
             lines.append(f"another command has stopped the cluster; {restart_hint} it again")
-        self._was_running = is_running
+        self.is_stopped = is_stopped
         return lines

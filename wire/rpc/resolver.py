@@ -21,6 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
+from queue import Empty, SimpleQueue
 from typing import Generic, TypeVar
 
 from shardkv.wire.util import tasks
@@ -301,6 +302,16 @@ def shared_resolver() -> Resolver:
 async def resolve(host: str) -> list[str]:
     """See `Resolver.resolve`."""
     return await _shared.resolve(host)
+
+
+def resolve_blocking(host: str, timeout: float) -> list[str]:
+    """The IP addresses of a host, or none if the lookup fails or takes longer than `timeout` seconds."""
+    results: SimpleQueue[LookupResult] = SimpleQueue()
+    _LookupThreads().start(host, results.put)
+    with suppress(Empty):
+        result = results.get(timeout=timeout)
+        return [] if isinstance(result, Exception) else result
+    return []
 
 
 def is_missing_name(error: Exception) -> bool:

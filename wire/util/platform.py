@@ -356,6 +356,20 @@ def find_processes(
                 yield ProcessInfo(int(found.name), tuple(arguments), str((found / "cwd").readlink()), variables)
 
 
+def open_files(pid: int) -> Iterator[Path]:
+    """Yield the present paths of a process's open files, if this user may inspect it. They follow a rename."""
+    if not PROC.is_dir():
+        import psutil
+
+        with suppress(psutil.Error, OSError):
+            yield from (Path(file.path) for file in psutil.Process(pid).open_files())
+        return
+    with suppress(OSError):
+        for descriptor in (PROC / str(pid) / "fd").iterdir():
+            with suppress(FileNotFoundError):  # It was closed meanwhile.
+                yield descriptor.readlink()
+
+
 class ProcessLink(NamedTuple):
     """A process's place in the process tree."""
 

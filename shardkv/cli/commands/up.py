@@ -84,7 +84,7 @@ data_option = click.option(
     "--data",
     default=DEFAULT_DATA,
     show_default=True,
-    type=NonEmptyPath(path_type=Path, file_okay=False),
+    type=NonEmptyPath(path_type=Path, file_okay=False, readable=False),
     help="Directory with the data of the whole cluster.",
 )
 
@@ -162,7 +162,7 @@ data_option = click.option(
 )
 @handle_errors
 def up(data: Path, detach: bool, output: str, **plan_options: Any) -> None:
-    """Start a cluster on this machine, until Ctrl-C.
+    """Start a cluster on this machine, until Ctrl-C or `shardkv down`.
 
     If --data has a cluster already, start its processes that are down. A group that has left stays stopped
     until `admin join` adds it again. With a larger --groups, also start the new groups and let them join, as
@@ -190,7 +190,9 @@ def up(data: Path, detach: bool, output: str, **plan_options: Any) -> None:
         # Release the directory's lock, so that another `up` can restart processes that exit.
         directory_lock.close()
         click.echo("Ctrl-C stops the cluster.", err=output == "json")
-        lifecycle.monitor(interrupted)
+        if not lifecycle.monitor(interrupted):
+            return None  # `down` cleans up, and another `up` may own the directory by now.
+        lifecycle = _attach_to(cluster)  # The secret moves with the directory.
         lost = lost_replicas(cluster)
         click.echo(f"stopped {plural(lifecycle.stop(), 'process', 'processes')}", err=output == "json")
         delete_if_ephemeral(cluster)
@@ -213,6 +215,8 @@ def down(data: Path, gid: int | None, output: str) -> None:
     """
     cluster = Cluster.load(data)
     find_restarted(cluster)
+    if (foreign := cluster.find_foreign_server(cluster.members)) is not None:
+        warn(f"shardkv: {cluster.describe_foreign_server(foreign)}")
     lifecycle = _attach_to(cluster)
     stopped = lifecycle.stop() if gid is None else lifecycle.stop_group(gid)
     print_result(output, {"ok": True, "stopped": stopped}, f"stopped {plural(stopped, 'process', 'processes')}")

@@ -1,0 +1,173 @@
+"""The directory of a local cluster is moved or copied, and commands still tell which cluster is its own."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from shardkv.cli import options
+from shardkv.cli.main import main
+from shardkv.process.child import portable_environment
+from shardkv.process.local_cluster import Cluster, Process, free_port_base
+
+SHARDKV = (sys.executable, "-m", "shardkv")
+SMALL = ("--groups", "1", "--replicas", "1", "--controllers", "1")
+
+
+def stored_cluster(directory):
+    cluster = Cluster(directory)
+    cluster.plan(1, 1, 1, 7400)
+    for process in cluster.processes:
+        Path(process.data).mkdir(parents=True)
+        Path(process.data, "identity.json").touch()
+    cluster.make_secret()
+    cluster.save()
+    return cluster
+
+
+def test_old_paths_that_were_saved_with_the_new_directory_are_corrected(tmp_path):
+    stored_cluster(tmp_path / "old")
+    new = (tmp_path / "old").rename(tmp_path / "new")
+    manifest = json.loads((new / "cluster.json").read_text())
+    (new / "cluster.json").write_text(json.dumps(manifest | {"directory": str(new)}))
+    assert not any(process.is_lost for process in Cluster.load(new).processes)
+
+
+@pytest.mark.parametrize("transfer", [shutil.move, shutil.copytree])
+def test_files_beside_the_directory_follow_the_project(tmp_path, transfer):
+    old, new = tmp_path / "old", tmp_path / "deeper/new"
+    cluster = stored_cluster(old / "data")
+    (old / "extra").mkdir()
+    for file in (old / "node.pem", tmp_path / "ca.pem"):
+        file.touch()
+    cluster.tls = {"cert": str(old / "node.pem"), "ca": str(tmp_path / "ca.pem")}
+    by_hand = Process("group", 1, 1, "127.0.0.1:9", 0, str(old / "extra"), started_in=str(old))
+    by_hand.started_as = ["serve", f"--data={old}/extra", "--tls-cert", str(old / "node.pem")]
+    cluster.processes.append(by_hand)
+    cluster.save()
+    new.parent.mkdir()
+    transfer(old, new)
+    loaded = Cluster.load(new / "data")
+    assert loaded.tls == {"cert": str(new / "node.pem"), "ca": str(tmp_path / "ca.pem")}
+    moved = loaded.processes[-1]
+    assert (moved.data, moved.started_in) == (str(new / "extra"), str(new))
+    assert moved.started_as == ["serve", f"--data={new}/extra", "--tls-cert", str(new / "node.pem")]
+
+
+def test_relative_paths_in_the_environment_stay_valid_for_a_replica(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    given = {"PYTHONPATH": "src:/lib", "SHARDKV_TLS_CRL": "crl.pem", "SHARDKV_GROUP_LOG_FORMAT": "json"}
+    for name, value in given.items():
+        monkeypatch.setenv(name, value)
+    found = portable_environment()
+    assert [found[name] for name in given] == [f"{tmp_path}/src:/lib", f"{tmp_path}/crl.pem", "json"]
+
+
+@pytest.mark.parametrize(
+    ("given", "is_local"),
+    [
+        ("127.0.0.1:7400", True),
+        ("localhost:7400", True),
+        ("LOCALHOST:7400", True),
+        ("0.0.0.0:7400", True),
+        ("[::ffff:127.0.0.1]:7400", True),
+        ("127.0.0.1:9,127.0.0.1:7400", True),
+        ("127.0.0.1:7500", False),
+        ("localhost:7500", False),
+        ("127.0.0.2:7400", False),
+    ],
+)
+@pytest.mark.parametrize("is_exported", [False, True])
+def test_the_local_secret_is_only_for_the_local_cluster(tmp_path, monkeypatch, given, is_local, is_exported):
+    """`user add` needs the login before it looks for the controllers. Nothing connects here."""
+    stored_cluster(tmp_path / "data")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("shardkv.process.local_cluster.find_serve_processes", lambda pids: ())
+    logins = []
+
+    def record(token, login):
+        logins.append(login)
+        sys.exit(0)
+
+    monkeypatch.setattr("shardkv.cli.commands.users.verifier_of", record)
+    if is_exported:
+        monkeypatch.setenv("SHARDKV_CONTROLLERS", given)
+    named = [] if is_exported else ["--controllers", given]
+    CliRunner().invoke(main, ["admin", "user", "add", "app", "--role", "admin", *named])
+    assert [login is not None for login in logins] == [is_local]
+    assert (options.find_local_cluster(given) is not None) == is_local
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Runs a command in a directory, and stops all clusters at the end."""
+
+    def run(directory, *words, status=0):
+        done = subprocess.run([*SHARDKV, *words], cwd=directory, capture_output=True, text=True, timeout=120)
+        assert done.returncode == status, done.stderr
+        return done
+
+    yield run
+    for manifest in tmp_path.rglob("cluster.json"):
+        Cluster.load(manifest.parent).stop_all()
+
+
+def files_in(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+@pytest.mark.processes
+def test_a_running_cluster_moves_with_its_project_and_a_copy_takes_the_old_place(tmp_path, run):
+    old, new = tmp_path / "old", tmp_path / "new"
+    old.mkdir()
+    run(old, "up", "--detach", *SMALL, "--port", "0")
+    old.rename(new)
+    shutil.copytree(new, old)
+    copied = files_in(old)
+    assert run(new, "put", "colour", "green").stderr == ""
+    advice = f"`shardkv down --data {new}/data` stops it"
+    assert advice in run(old, "get", "colour").stderr
+    assert advice in run(old, "up", "--detach", status=1).stderr
+    assert "stopped 2 processes" in run(new, "down").stdout
+    assert files_in(old) == copied, "the servers have written nothing to their old path"
+
+    run(new, "up", "--detach")
+    in_copy = run(old, "down")
+    assert "stopped 0 processes" in in_copy.stdout and advice in in_copy.stderr
+    assert run(new, "get", "colour").stdout == "green"
+
+    # A move to another file system is a copy and a deletion, which leaves the servers without their files.
+    far = shutil.copytree(new, tmp_path / "far")
+    shutil.rmtree(new)
+    assert "(deleted)" in run(far, "up", "--detach", status=1).stderr
+    assert "stopped 2 processes" in run(far, "down").stdout
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("end", ["down", "ephemeral", "moved", "killed"])
+def test_up_in_the_foreground_ends_with_its_cluster(tmp_path, run, end):
+    command = [*SHARDKV, "up", *SMALL, "--port", "0", *(["--ephemeral"] if end == "ephemeral" else [])]
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as up:
+        try:
+            assert "Ctrl-C stops the cluster.\n" in up.stdout
+            if end == "moved":
+                (tmp_path / "data").rename(tmp_path / "moved")
+                port = str(free_port_base(2))
+                run(tmp_path, "up", "--detach", *SMALL, "--port", port)
+                assert "stopped 2 processes" in run(tmp_path, "down", "--data", "moved").stdout
+            elif end == "killed":
+                for process in Cluster.load(tmp_path / "data").processes:
+                    os.kill(process.pid, signal.SIGKILL)
+            else:
+                run(tmp_path, "down")
+            assert up.wait(30) == (end == "killed")
+            if end == "moved":
+                assert all(process.running for process in Cluster.load(tmp_path / "data").processes)
+        finally:
+            up.terminate()
