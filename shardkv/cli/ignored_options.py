@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from shardkv.cli.output import warn
+from shardkv.process.child import log_from_parent
 
 ARGUMENTS = "shardkv.arguments"  # The key of the whole command line in `click.Context.meta`.
 # A wrapper script sets these options, and lets its caller override them by a repetition.
@@ -131,6 +132,8 @@ def _inapplicable(context: click.Context) -> Iterator[str]:
 
 def _repeated(context: click.Context) -> Iterator[str]:
     """click keeps only the last value of an option, so this parses the command's arguments again."""
+    if log_from_parent() is not None:
+        return  # `shardkv up` repeats the paths of a replica on purpose.
     depth = context.command_path.count(" ")
     arguments = context.meta.get(ARGUMENTS, [])[depth:]
     _, _, occurrences = context.command.make_parser(context).parse_args(arguments)

@@ -230,7 +230,11 @@ def find_tls() -> Tls | None:
         found = (_read_manifest() or {}).get("tls")
     except Failed:
         return None  # `find_controllers` reports the error if the command depends on the manifest.
-    return Tls(**{name: Path(path) for name, path in found.items()}) if found else None
+    if not found:
+        return None
+    if (cluster := _load_cluster(Path(DEFAULT_DATA))) is not None:
+        found = cluster.tls  # The files may have moved with the project.
+    return Tls(**{name: Path(path) for name, path in found.items()})
 
 
 def read_token(path: Path) -> str:

@@ -400,11 +400,13 @@ class Cluster:
         if process.started_as or process.role in PROXIES:
             child = spawn(self.command(process), data, process.started_in or None)
         else:
-            # After a move, absolute paths would lead nowhere, or into the cluster that has taken our place.
-            home = self.directory.resolve()
-            program, *arguments = self.command(process)
-            relative = [argument.removeprefix(f"{home}{os.sep}") for argument in arguments]
-            child = spawn([program, *relative], data, home, portable_environment())
+            # After a move, absolute paths lead nowhere, or into the cluster that has taken our place. Scripts
+            # find a process by them, so they stay in the command line, and relative ones override them.
+            home, command = self.directory.resolve(), self.command(process)
+            for option, value in list(itertools.pairwise(command)):
+                if option in ("--data", "--secret-file") and Path(value).is_relative_to(home):
+                    command += [option, str(Path(value).relative_to(home))]
+            child = spawn(command, data, home, portable_environment())
         process.pid, process.stopping = child.pid, False
         _children[child.pid] = child
         self.save()
@@ -607,8 +609,8 @@ class ServeProcess:
     variables: Mapping[str, str] = field(default_factory=dict)  # Its environment variables.
 
     def option(self, name: str) -> str:
-        """The value of option --name; empty if the command line does not have it."""
-        for argument, following in zip(self.arguments, (*self.arguments[1:], ""), strict=True):
+        """The last value of option --name; empty if the command line does not have it."""
+        for argument, following in reversed(list(itertools.pairwise((*self.arguments, "")))):
             if argument == f"--{name}":
                 return following
             if argument.startswith(f"--{name}="):

@@ -15,6 +15,7 @@ from shardkv.cli import options
 from shardkv.cli.main import main
 from shardkv.process.child import portable_environment
 from shardkv.process.local_cluster import Cluster, Process, free_port_base
+from shardkv.wire.util.platform import command_line
 
 SHARDKV = (sys.executable, "-m", "shardkv")
 SMALL = ("--groups", "1", "--replicas", "1", "--controllers", "1")
@@ -40,13 +41,14 @@ def test_old_paths_that_were_saved_with_the_new_directory_are_corrected(tmp_path
 
 
 @pytest.mark.parametrize("transfer", [shutil.move, shutil.copytree])
-def test_files_beside_the_directory_follow_the_project(tmp_path, transfer):
+def test_files_beside_the_directory_follow_the_project(tmp_path, monkeypatch, transfer):
     old, new = tmp_path / "old", tmp_path / "deeper/new"
     cluster = stored_cluster(old / "data")
     (old / "extra").mkdir()
     for file in (old / "node.pem", tmp_path / "ca.pem"):
         file.touch()
     cluster.tls = {"cert": str(old / "node.pem"), "ca": str(tmp_path / "ca.pem")}
+    cluster.tls["key"] = cluster.tls["cert"]
     by_hand = Process("group", 1, 1, "127.0.0.1:9", 0, str(old / "extra"), started_in=str(old))
     by_hand.started_as = ["serve", f"--data={old}/extra", "--tls-cert", str(old / "node.pem")]
     cluster.processes.append(by_hand)
@@ -54,7 +56,9 @@ def test_files_beside_the_directory_follow_the_project(tmp_path, transfer):
     new.parent.mkdir()
     transfer(old, new)
     loaded = Cluster.load(new / "data")
-    assert loaded.tls == {"cert": str(new / "node.pem"), "ca": str(tmp_path / "ca.pem")}
+    monkeypatch.chdir(new)
+    tls = options.find_tls()
+    assert (tls.cert, tls.ca) == (new / "node.pem", tmp_path / "ca.pem") and tls.files() == loaded.tls
     moved = loaded.processes[-1]
     assert (moved.data, moved.started_in) == (str(new / "extra"), str(new))
     assert moved.started_as == ["serve", f"--data={new}/extra", "--tls-cert", str(new / "node.pem")]
@@ -127,6 +131,9 @@ def test_a_running_cluster_moves_with_its_project_and_a_copy_takes_the_old_place
     old, new = tmp_path / "old", tmp_path / "new"
     old.mkdir()
     run(old, "up", "--detach", *SMALL, "--port", "0")
+    for process in Cluster.load(old / "data").processes:
+        assert process.data.encode() in command_line(process.pid), "scripts find a process by its directory"
+        assert "is given 2 times" not in Path(process.data, "log").read_text()
     old.rename(new)
     shutil.copytree(new, old)
     copied = files_in(old)
