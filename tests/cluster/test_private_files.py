@@ -73,11 +73,18 @@ def test_only_the_owner_can_read_the_files_of_a_cluster_whatever_the_umask_is(tm
                 for line in (Path(process.data) / "log").read_text().splitlines()
                 if "users of this machine could read" in line
             ]
-            assert len(lines) == 1 and process.data in lines[0], lines
+            assert len(lines) == 1 and f"read {Path(process.data).name}: " in lines[0], lines
 
         cluster.run("put", "k", "w")
         cluster.run("backup", "create", f"file://{place}")
         assert {path.name for path in place.iterdir() if path.stat().st_mode & 0o077} == set()
+
+        # A user's own file in a data directory keeps its mode, as after `serve --data .` in a project.
+        cluster.cluster().stop_all()
+        script = Path(cluster.cluster().processes[0].data, "run.sh")
+        script.touch(0o755)
+        cluster.up()
+        assert script.stat().st_mode & 0o777 == 0o755
 
 
 @pytest.mark.processes

@@ -24,7 +24,14 @@ import uvloop
 from shardkv import shardkv_pb2 as kv_pb
 from shardkv.observe.exporting.log_output import configure
 from shardkv.observe.exporting.metrics import Metrics, replica_metrics
-from shardkv.process.directory.identity import CannotStart, Identity, claim_directory, learn_cluster, open_data
+from shardkv.process.directory.identity import (
+    IDENTITY,
+    CannotStart,
+    Identity,
+    claim_directory,
+    learn_cluster,
+    open_data,
+)
 from shardkv.process.directory.level_guard import LevelGuard, check_recorded_level
 from shardkv.process.exit_report import report_to_node
 from shardkv.process.options import CONTROLLER_GROUP, LOG_FILE, ProcessOptions
@@ -37,7 +44,12 @@ from shardkv.process.serving.resources import Resources
 from shardkv.process.serving.wiring import Interfaces, Settings, open_replica, store_of, with_relative_path
 from shardkv.raft.disk import RealDirectory, free_bytes
 from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
-from shardkv.raft.file_permissions import restrict_permissions, set_private_umask, warn_if_open
+from shardkv.raft.file_permissions import (
+    GROUP_AND_WORLD_BITS,
+    restrict_permissions,
+    set_private_umask,
+    warn_if_open,
+)
 from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
@@ -112,8 +124,10 @@ async def serve(options: ProcessOptions) -> None:
             certificates.holder = Holder.replica(options.member, split_address(options.address)[0])
         identity = await claim_directory(directory, Identity.new(options, rng), str(options.data))
         check_recorded_level(identity)
-        # This must follow the check that the directory belongs to this replica.
-        restrict_permissions(options.data)
+        # This must follow the check that the directory belongs to this replica. If the identity file is
+        # private, then so are the replica's other files, and any that are not belong to the user.
+        has_open_files = bool((options.data / IDENTITY).stat().st_mode & GROUP_AND_WORLD_BITS)
+        restrict_permissions(options.data, deep=has_open_files)
         disks = identity.disks(options.addresses or {options.replica: options.address})
         resources = _open_resources(options, directory, identity, disks, secrets, certificates, rng)
         replica, space_monitor = await open_replica(identity, disks, resources.interfaces, resources.settings)
