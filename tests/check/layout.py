@@ -144,6 +144,7 @@ PURE = {
     "shardctrler/shard_map.py",
     "shardkv/backup/history/entry_times.py",
     "shardkv/load/results.py",
+    "shardkv/load/work.py",
     "shardkv/load/workload.py",
     "shardkv/resp/parser.py",
     "shardkv/resp/commands/unsupported.py",
