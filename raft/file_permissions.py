@@ -55,7 +55,7 @@ def restrict_permissions(top: Path, deep: bool = True) -> int:
     if count:
         log.warning(
             "other users of this machine could read %s: changed %s so that only the owner can",
-            top,
+            top.absolute(),
             plural(count, "path"),
         )
     if first_failure:

@@ -169,6 +169,9 @@ def up(data: Path, detach: bool, output: str, **plan_options: Any) -> None:
     `admin join` does. If the cluster cannot serve everything, the processes keep running so that you can repair
     it. The exit status is 1 if a replica exited or could not start, even if the cluster serves.
 
+    You may move or copy the directory at any time. A copy has the same ports, so only one of them can run, and
+    commands in the other one say so. If its TLS files have moved too, restart the cluster.
+
     \b
     Examples:
       shardkv up --detach
