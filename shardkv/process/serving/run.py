@@ -24,16 +24,10 @@ import uvloop
 from shardkv import shardkv_pb2 as kv_pb
 from shardkv.observe.exporting.log_output import configure
 from shardkv.observe.exporting.metrics import Metrics, replica_metrics
-from shardkv.process.directory.identity import (
-    IDENTITY,
-    CannotStart,
-    Identity,
-    claim_directory,
-    learn_cluster,
-    open_data,
-)
+from shardkv.process.directory.identity import CannotStart, Identity, claim_directory, learn_cluster, open_data
 from shardkv.process.directory.level_guard import LevelGuard, check_recorded_level
 from shardkv.process.exit_report import report_to_node
+from shardkv.process.file_names import IDENTITY
 from shardkv.process.options import CONTROLLER_GROUP, LOG_FILE, ProcessOptions
 from shardkv.process.secret_file import BadSecretFile, read_secrets
 from shardkv.process.serving.address_space import fit_address_space
