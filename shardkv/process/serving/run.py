@@ -116,7 +116,7 @@ async def serve(options: ProcessOptions) -> None:
         check_certificate(options)
         if certificates is not None:
             certificates.holder = Holder.replica(options.member, split_address(options.address)[0])
-        identity = await claim_directory(directory, Identity.new(options, rng), str(options.data))
+        identity = await claim_directory(directory, Identity.new(options, rng), str(options.data.absolute()))
         check_recorded_level(identity)
         # This must follow the check that the directory belongs to this replica. If the identity file is
         # private, then so are the replica's other files, and any that are not belong to the user.
