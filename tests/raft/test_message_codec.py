@@ -52,6 +52,7 @@ MESSAGES: tuple[Message, ...] = (
     AppendReply(True, 1, 2, closed_to_clients=True),
     AppendReply(True, 1, 2, low_on_space=True, is_only_low=True),
     AppendReply(False, 0, 6, 7, 1, 1),
+    AppendReply(False, 0, 6, 1, 1, 1),
     InstallSnapshot(1, 2, 30, 4, b"chunk", 6, 7),
     InstallSnapshotReply(1, 2, 3, True, 5),
     ReadIndex(9),
