@@ -1,4 +1,4 @@
-"""`make test-released` passes only if it has tested the wheel, and has a reason for each failure."""
+"""`make test-compat` passes only if it has tested the wheel, and has a reason for each failure."""
 
 import os
 import subprocess
