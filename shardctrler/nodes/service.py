@@ -205,12 +205,13 @@ class NodeService:
     def leave_note(self, before: pb.Settings) -> str:
         """Tell the operator if the number of groups is no longer as in `before`, and how to undo that."""
         settings = self._machine.nodes.settings
-        if not settings.HasField("groups") or settings.groups == before.groups:
+        was_fixed_there = before.HasField("groups") and before.groups == settings.groups
+        if not settings.HasField("groups") or was_fixed_there:
             return ""
         effect = "restores the number" if before.groups else "lets it follow the slots again"
         return (
-            f"the number of groups is now fixed at {settings.groups}: `shardkv admin node groups "
-            f"{before.groups}` {effect}"
+            f"the planner stops adding groups, because the number of groups is now fixed at {settings.groups}: "
+            f"`shardkv admin node groups {before.groups}` {effect}"
         )
 
     async def replace_lost_groups(self, before: pb.Settings) -> str:

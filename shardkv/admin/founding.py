@@ -7,9 +7,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
+from math import inf
 from random import Random
 
-from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.errors import Failed, convert_errors
+from shardkv.admin.retrying import POLL_SECONDS, retry
 from shardkv.admin.session import Session
 from shardkv.node.founding import CannotFound, NodeUnreachable, found_cluster, recover_cluster
 from shardkv.observe.collecting.overview import AwaitedShards
@@ -21,7 +23,6 @@ from shardkv.wire.rpc.candidates import Candidate, candidates_of
 from shardkv.wire.rpc.lookups import resolver_of
 from shardkv.wire.rpc.resolver import Resolver
 
-POLL_SECONDS = 0.5
 FOUNDING_ADVICE = "Start it, and repeat the command"
 RECOVERY_ADVICE = (
     "Start it, and repeat the command. Or leave it out of --controllers, and then never start it on a disk "
@@ -64,9 +65,9 @@ class FoundingRequest:
 class FoundingRun:
     """One run, whose steps share a deadline. Each raises Failed if a node rejects it, or stays silent."""
 
-    def __init__(self, session: Session, timeout: float) -> None:
+    def __init__(self, session: Session, timeout: float, call_timeout: float = inf) -> None:
         self._session = session
-        self._dialer = _LimitedDialer(session.dialer, timeout)
+        self._dialer = _LimitedDialer(session.dialer, min(timeout, call_timeout))
         self._deadline = asyncio.get_running_loop().time() + timeout
 
     async def found(
@@ -119,13 +120,10 @@ async def retry_while_starting(
     on_progress: Callable[[str], None],
 ) -> tuple[pb.Founding, bool]:
     """Repeat an attempt while a node may still be starting, and report which one is missing. Raises Failed."""
-    while True:
-        try:
-            return await attempt()
-        except CannotFound as error:
-            if not isinstance(error, NodeUnreachable) or isinstance(error.__cause__, HandshakeFailed):
-                raise Failed(str(error)) from None
-            if asyncio.get_running_loop().time() + POLL_SECONDS >= deadline:
-                raise Failed(f"{error}. {advice}", UNREACHABLE) from None
-            on_progress(f"waiting: {error}")
-        await asyncio.sleep(POLL_SECONDS)
+    seconds = deadline - asyncio.get_running_loop().time()
+    with convert_errors(CannotFound, Failed):
+        return await retry(attempt, _may_be_starting, seconds, on_progress, advice)
+
+
+def _may_be_starting(error: Exception) -> bool:
+    return isinstance(error, NodeUnreachable) and not isinstance(error.__cause__, HandshakeFailed)

@@ -34,18 +34,21 @@ async def submit_change(
         before = (await session.controller.query(None, timeout)).num
     if request is None:
         return before, before
-    for line in await warnings_for_leave(session, leaving, timeout):
-        on_warning(line)
+    losses = await warnings_for_leave(session, leaving, timeout)
     try:
         await _check_neighbours(session, request.merge, timeout)
         num, warning = await session.controller.change(request, timeout)
     except AdminRefused as rejection:
+        losses = []
         if not await is_repetition(session, request, rejection, timeout):
             raise
         if not may_repeat:
             raise await _explain_repetition(session, request, rejection, timeout) from None
         num = await _accept_repetition(session, request, timeout, on_warning)
         return num, num
+    finally:  # Without a reply, the groups may have left too.
+        for line in losses:
+            on_warning(line)
     if warning:
         on_warning(warning)
         await _check_logins(session, [group.gid for group in request.join.groups], timeout)

@@ -20,6 +20,7 @@ from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.nodes.options import OPTIONS as NODE_OPTIONS
 from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus, reachable
@@ -117,7 +118,10 @@ async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout
     overview = await session.overview(timeout, with_sizes=False)
     expired_ms = (time.time() - 60 * rule.minutes) * 1000
     if overview.has_nodes:
-        until = "the planner deletes its data (`shardkv admin node pause` prevents that)"
+        until = (
+            f"the planner deletes its data, about {NODE_OPTIONS.departed_seconds:g} s after its shards have "
+            "moved (`shardkv admin node pause` prevents that)"
+        )
     else:
         until = "you delete its data"
     warnings = []
@@ -126,14 +130,17 @@ async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout
         if group is None:
             continue
         log = change_log_of(overview, gid)
-        # An outage does not age a log, so it may have only expired changes.
-        may_have_changes = log is None or (log.size_bytes > 0 and log.newest_ms > expired_ms)
+        if log is None:  # A group that replies without a log retains nothing.
+            may_have_changes = not reachable(overview.replicas(gid))
+        else:  # An outage does not age a log, so it may have only expired changes.
+            may_have_changes = log.size_bytes > 0 and log.newest_ms > expired_ms
         if may_have_changes:
             warnings.append(
                 f"group {gid} takes its retained changes with it when it leaves: `shardkv history` will lack "
                 f"them, and watches that need them may be reset. Until {until}, "
                 f"`shardkv admin join {gid} {','.join(group.addresses)}` brings them back. "
-                "A group loses none if it leaves a full retention time after its last shard"
+                "To lose none, then move its shards away with `shardkv admin move`, and let it leave "
+                f"{format_period(rule)} later"
             )
     return warnings
 

@@ -279,6 +279,15 @@ def if_exists_option(noun: str) -> Callable[[Callable[..., Any]], Callable[..., 
     )
 
 
+def wait_options(text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Return the options `--wait`, with this help, and `--wait-timeout` for a command that retries."""
+    wait = click.option("--wait", is_flag=True, help=text)
+    wait_timeout = click.option(
+        "--wait-timeout", type=Seconds(), default=600.0, show_default=True, help="Timeout of --wait in seconds."
+    )
+    return lambda command: wait(wait_timeout(command))
+
+
 # The option `-o` without a list of keys, for commands that run until they are stopped.
 output_option = output_option_with()
 timeout_option = click.option(

@@ -176,7 +176,7 @@ def _request_status(address: str, timeout: float, tls: SSLContext | None) -> str
         for alert, status in STATUS_BY_TLS_ALERT.items():
             if alert in str(error):
                 return status
-        raise _no_reply(address, timeout, error) from None
+        raise _no_reply(address, timeout, error) from error
 
 
 def _request_readiness(address: str, timeout: float, tls: SSLContext | None) -> str:

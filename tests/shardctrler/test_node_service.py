@@ -94,6 +94,7 @@ def test_the_reply_to_can_stop_names_the_node():
         (1, 1, ""),
         (2, 1, "`shardkv admin node groups 2` restores the number"),
         (None, 1, "`shardkv admin node groups 0` lets it follow the slots again"),
+        (None, 0, "`shardkv admin node groups 0` lets it follow the slots again"),
     ],
 )
 def test_a_leave_that_fixes_the_number_of_groups_says_how_to_undo_that(before, after, advice):
@@ -101,7 +102,8 @@ def test_a_leave_that_fixes_the_number_of_groups_says_how_to_undo_that(before, a
         return leader.service.leave_note(pb.Settings(groups=before))
 
     note = with_leader(one_group(groups=after), scenario)
-    assert note == (advice and f"the number of groups is now fixed at 1: {advice}")
+    effect = f"the planner stops adding groups, because the number of groups is now fixed at {after}"
+    assert note == (advice and f"{effect}: {advice}")
 
 
 @pytest.mark.parametrize("rejections", [0, 1])

@@ -294,7 +294,8 @@ def leave(gids: tuple[int, ...], force: bool, data_is_lost: bool, yes: bool, **o
     snapshots and backups that still read from it, such as a running `dump`, and for the archiver of its log.
 
     A group takes its retained changes (`admin retain`) with it. To lose none, move its shards away first, and
-    wait for the retention time.
+    wait for the retention time. In a cluster of nodes, the planner adds no group after a leave, until you run
+    `admin node groups`. The command warns of each of these if it applies.
 
     \b
     Example:

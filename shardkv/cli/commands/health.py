@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+from collections.abc import Callable
 from functools import partial
-from ssl import SSLContext
+from ssl import SSLCertVerificationError, SSLContext, SSLError
 
 import click
 
 from shardkv.admin.errors import REJECTED, UNREACHABLE, Failed, convert_errors
+from shardkv.admin.retrying import retry
 from shardkv.cli import probe
-from shardkv.cli.common import Seconds, handle_errors, output_option_with
+from shardkv.cli.common import Seconds, handle_errors, output_option_with, wait_options
 from shardkv.cli.options import find_tls, tls_options
 from shardkv.cli.output import defer_json
 from shardkv.wire.util.address import single_address
@@ -20,11 +23,14 @@ from shardkv.wire.util.address import single_address
 @click.argument("address", metavar="HOST:PORT")
 @click.option("--alive", is_flag=True, help="Succeed if the process replies at all, even without a leader.")
 @click.option("--ready", is_flag=True, help="Succeed only if its replicas vote and have caught up.")
+@wait_options("Repeat the check until it succeeds. An error of TLS ends the wait.")
 @click.option("--timeout", type=Seconds(), default=probe.TIMEOUT, show_default=True, help="Timeout in seconds.")
 @partial(tls_options, must_exist=False)
 @output_option_with("ok, status")
 @handle_errors
-def health(address: str, alive: bool, ready: bool, timeout: float, output: str) -> None:
+def health(
+    address: str, alive: bool, ready: bool, wait: bool, wait_timeout: float, timeout: float, output: str
+) -> None:
     """Check whether the replica or node at HOST:PORT is healthy. A healthy replica knows its group's leader.
 
     A node is SERVING if its port serves gRPC, which takes one healthy replica of a group. A member of a cluster
@@ -47,16 +53,42 @@ def health(address: str, alive: bool, ready: bool, timeout: float, output: str) 
         raise click.UsageError("give either --alive or --ready")
     with convert_errors(ValueError, click.UsageError):
         target = single_address(address)
+    if wait:
+        check = partial(_check, target, min(timeout, wait_timeout), alive, ready, output)
+        status = _wait_for(check, wait_timeout, output)
+    else:
+        status = _check(target, timeout, alive, ready, output)
+    if output != "json":
+        click.echo(status)
+
+
+def _check(address: str, timeout: float, alive: bool, ready: bool, output: str) -> str:
+    """Return the status of a successful check. Raises Failed."""
     try:
-        status, failure = probe.judge(target, timeout, _load_tls, alive, ready)
+        status, failure = probe.judge(address, timeout, _load_tls, alive, ready)
     except probe.NoReply as error:
-        raise Failed(str(error), UNREACHABLE) from None
+        raise Failed(str(error), UNREACHABLE) from error.__cause__
     if output == "json":
         defer_json({"ok": not failure, "status": status})
     if failure:
         raise Failed(failure, REJECTED)
-    if output != "json":
-        click.echo(status)
+    return status
+
+
+def _wait_for(check: Callable[[], str], seconds: float, output: str) -> str:
+    from shardkv.cli.progress import ProgressLine  # A single check does not pay for this import.
+
+    async def attempt() -> str:
+        return check()
+
+    with ProgressLine(output) as progress:
+        return asyncio.run(retry(attempt, _may_recover, seconds, progress.show))
+
+
+def _may_recover(error: Exception) -> bool:
+    """Other subclasses of SSLError mean a closed connection, as from a process that stops."""
+    is_tls_mismatch = type(error.__cause__) in (SSLError, SSLCertVerificationError)
+    return isinstance(error, Failed) and not is_tls_mismatch and probe.NO_READINESS not in str(error)
 
 
 def _load_tls() -> SSLContext | None:

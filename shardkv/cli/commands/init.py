@@ -11,7 +11,14 @@ from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.founding import FoundingRequest, FoundingRun
 from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
-from shardkv.cli.common import AmbiguousSeconds, PrintableText, Seconds, handle_errors, output_option_with
+from shardkv.cli.common import (
+    AmbiguousSeconds,
+    PrintableText,
+    Seconds,
+    handle_errors,
+    output_option_with,
+    wait_options,
+)
 from shardkv.cli.ignored_options import is_given
 from shardkv.cli.node_login import node_login
 from shardkv.cli.options import controllers_option, encryption_login, find_controllers, find_tls
@@ -36,6 +43,7 @@ from shardkv.wire.security.auth import NodeLogin, Operator
 @click.option(
     "--recover", is_flag=True, help="All controllers have lost their disks: start empty ones on these nodes."
 )
+@wait_options("Wait for up to --wait-timeout instead of --timeout, and also if the cluster is founded already.")
 @controllers_option
 @click.option("--timeout", type=Seconds(), default=120.0, show_default=True, help="Timeout in seconds.")
 @output_option_with("cluster, is_new, ok, token (shown only here; null unless this command has created it)")
@@ -45,6 +53,8 @@ def init(
     no_access_control: bool,
     replace_after: float,
     recover: bool,
+    wait: bool,
+    wait_timeout: float,
     controllers: str | None,
     timeout: float,
     output: str,
@@ -52,8 +62,9 @@ def init(
     """Found a cluster on running nodes, and wait until it serves.
 
     Give the nodes' addresses as --controllers, and log in with a node's certificate or the secret. All nodes
-    that they name in --join must be running. If other machines can reach the nodes, choose --admin or
-    --no-access-control. The admin logs in with the token that is printed, or with a certificate of that name.
+    that they name in --join must reply: the command waits while they start. If other machines can reach the
+    nodes, choose --admin or --no-access-control. The admin logs in with the token that is printed, or with a
+    certificate of that name.
 
     Repeating the command finishes an interrupted founding, and otherwise changes nothing.
 
@@ -95,9 +106,10 @@ def init(
         on_exposed=on_exposed,
     )
     has_replace_after = is_given("replace_after")  # The thread of `run` has no click context.
+    seconds = wait_timeout if wait else timeout
 
     async def run(session: Session) -> None:
-        work = FoundingRun(session, timeout)
+        work = FoundingRun(session, seconds, call_timeout=timeout)
         with ProgressLine(output) as progress:
             if recover:
                 founding, is_new = await work.recover(progress.show)
@@ -109,17 +121,17 @@ def init(
         if output != "json":
             for line in _describe(founding, is_new, recover, shown):
                 print_line(line)
-        is_ready = True  # A repeated command has changed nothing, so it does not wait.
-        if is_new or recover:
+        is_ready = True  # A repeated command has changed nothing, so it waits only if asked to.
+        if is_new or recover or wait:
             is_ready = await work.wait_until_ready(is_recovery=recover)
         if output == "json":
             defer_json({"ok": is_ready, "cluster": founding.cluster, "is_new": is_new, "token": shown})
         if not is_ready:
             text = (
-                f"the cluster is founded, but is not ready after {timeout:g} s: see `shardkv admin node list`"
+                f"the cluster is founded, but is not ready after {seconds:g} s: see `shardkv admin node list`"
             )
             raise Failed(f"{text}, and the nodes' logs", UNREACHABLE)
-        if output != "json" and is_new and not recover:
+        if output != "json" and (is_new or wait) and not recover:
             print_line("every shard serves")
 
     with_session(controllers, run, lambda: login)

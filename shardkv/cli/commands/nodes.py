@@ -4,13 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import click
 
 from shardkv.admin.errors import INTERRUPTED, UNREACHABLE, Failed
+from shardkv.admin.retrying import retry
 from shardkv.admin.session import Session
-from shardkv.cli.common import PrintableText, Seconds, handle_errors, output_option_with, timeout_option
+from shardkv.cli.common import (
+    PrintableText,
+    Seconds,
+    handle_errors,
+    output_option_with,
+    timeout_option,
+    wait_options,
+)
 from shardkv.cli.node_login import node_login
 from shardkv.cli.node_table import print_nodes
 from shardkv.cli.options import controllers_option, find_tls
@@ -234,7 +243,10 @@ async def _wait_removed(fetch_list: FetchList, id: int, progress: ProgressLine) 
 
 @_command("can-stop", "ok")
 @click.argument("host", type=PrintableText())
-def can_stop(host: str, controllers: str | None, timeout: float, output: str) -> None:
+@wait_options("Wait until it can, also while the controllers are unreachable. Other errors end the wait.")
+def can_stop(
+    host: str, wait: bool, wait_timeout: float, controllers: str | None, timeout: float, output: str
+) -> None:
     """Exit with 0 only if a node can be stopped now.
 
     That is so if every group and the controllers keep a majority of caught-up voters without it. A host stands
@@ -242,15 +254,32 @@ def can_stop(host: str, controllers: str | None, timeout: float, output: str) ->
 
     \b
     Example:
-      shardkv admin node can-stop 10.0.0.1
+      shardkv admin node can-stop 10.0.0.1 --wait
     """
-    listed = _listed(controllers, timeout)
-    ids = _resolve(host, lambda: stopped_with(listed, host))
-    _request(controllers, timeout, can_stop=host)
-    if len(ids) > 1:  # Controllers of 0.7 have judged only one of these nodes.
-        for id in ids:
-            _request(controllers, timeout, can_stop=id)
+
+    async def run(session: Session) -> None:
+        if not wait:
+            return await _check_can_stop(session, host, timeout)
+        attempt = partial(_check_can_stop, session, host, min(timeout, wait_timeout))
+        with ProgressLine(output) as progress:
+            await retry(attempt, _may_stop_later, wait_timeout, progress.show)
+
+    with_session(controllers, run, node_login)
     print_result(output, {"ok": True}, f"node {host} can be stopped")
+
+
+async def _check_can_stop(session: Session, host: str, timeout: float) -> None:
+    """Raises AdminRefused, ControllerUnavailable."""
+    listed = await list_nodes(session.controller, timeout)
+    ids = _resolve(host, lambda: stopped_with(listed, host))
+    # Controllers of 0.7 judge only one of a host's nodes.
+    for name in [host, *ids] if len(ids) > 1 else [host]:
+        await node_admin(session.controller, pb.NodeAdminRequest(can_stop=name), timeout)
+
+
+def _may_stop_later(error: Exception) -> bool:
+    is_unsafe = isinstance(error, AdminRefused) and error.kind == RejectionCode.UNSAFE
+    return is_unsafe or isinstance(error, ControllerUnavailable)
 
 
 @_command("pause", "ok")
