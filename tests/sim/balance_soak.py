@@ -35,6 +35,7 @@ from tests.sim.seeds import (
 )
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, small_bounds
 from tests.sim.workloads.mixed import Workload
+from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 GIDS = range(1, 7)
@@ -83,6 +84,7 @@ async def insert_forever(clerk: AsyncShardClerk, rng: Random, inserted: list[byt
             await asyncio.gather(*map(insert, keys), asyncio.sleep(0.15))
 
 
+@checking_timeouts()
 async def scenario(seed: int, steps: int) -> Counter[str]:
     rng = Random(seed)
     world = World(seed, Settings(replicas=3 if seed % 3 == 2 else 1, shards=12, auto=ON, preflight=True))

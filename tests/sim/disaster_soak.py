@@ -43,6 +43,7 @@ from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.seeds import run_seeds, seed_parser, seed_range
 from tests.sim.workloads.mixed import Workload
 from tests.sim.workloads.survival import KEYS, Survival
+from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 GROUPS = (1, 2, 3)
@@ -76,6 +77,7 @@ class Scenario:
         self.archiver: Archiver | None = None
         self.counts = Counter[str]()
 
+    @checking_timeouts()
     async def run(self) -> Counter[str]:
         world = self.world = World(self.seed, self.settings)
         self.operator = Operator(world, self.lost)

@@ -30,11 +30,13 @@ from tests.sim.seeds import (
     seed_range,
 )
 from tests.sim.workloads.mixed import Workload
+from tests.sim.workloads.timeouts import checking_timeouts
 
 LIMIT_SECONDS = 1000.0
 OPERATIONS_PER_SEED = 3
 
 
+@checking_timeouts()
 async def scenario(seed: int, printing, operations, has_probes=False) -> Counter:
     rng = Random(seed)
     faults = NetworkFaults(loss=rng.choice((0.0, 0.0, 0.005)), repeat=0.01, long_delay=0.02)

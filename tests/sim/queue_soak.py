@@ -24,6 +24,7 @@ from tests.sim.seeds import (
 )
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, join_if_empty, settings_of
 from tests.sim.workloads.queues import JOBS, Queueing
+from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 STEPS = 30
@@ -48,6 +49,7 @@ class Scenario:
         self.work = Queueing(self.world, self.rng)
         self.counts = self.work.counts
 
+    @checking_timeouts()
     async def run(self) -> Counter[str]:
         try:
             return await self._run()

@@ -56,6 +56,7 @@ from tests.sim.workloads.lone_clerks import start_lone_clerks
 from tests.sim.workloads.mixed import Workload
 from tests.sim.workloads.pipelines import Pipelines
 from tests.sim.workloads.starvation import check_no_starvation
+from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.workloads.transactions import Transacting
 from tests.sim.workloads.versions import Versioning
 from tests.sim.workloads.watches import Watching
@@ -132,6 +133,7 @@ def _retains_changes(seed: int) -> bool:
     return _checks_versions(seed) and seed % 7 != 6
 
 
+@checking_timeouts()
 async def scenario(
     seed: int, steps: int = STEPS, printing: Callable[[str], None] | None = None, auto: bool = False
 ) -> Outcome:
