@@ -121,6 +121,7 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.majority.liveness.soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.version_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.disaster_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.lane_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.queue_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.backup_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.balance_soak --first $(FIRST_SEED) --seeds $(SEEDS)

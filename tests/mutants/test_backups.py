@@ -22,6 +22,7 @@ MUTANTS = [
     (backups.a_drained_group_is_archived_for_as_long_as_it_runs, 23),
     (backups.only_groups_in_the_map_are_admitted, 52),
     (backups.a_new_group_has_no_watermark_until_it_is_read, 47),
+    (backups.log_aging_ignores_the_archiver, 25),
 ]
 MAX_SEEDS = 40
 

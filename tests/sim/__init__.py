@@ -29,6 +29,7 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     node_soak.py           a cluster of nodes
     backup_soak.py         backups, the archiver and restores
     balance_soak.py        concurrent splits, merges and moves
+    lane_soak.py           bursts and loads in all lanes of a clerk
     queue_soak.py          a work queue
     version_soak.py        versions and resumed watches, through upgrades and disasters
     raft_soak.py           one Raft group, with its log on a disk

@@ -28,6 +28,7 @@ from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, TargetTime, choose_restore_point
 from shardkv.backup.retention import catalog
 from shardkv.raft.errors import RaftError
+from shardkv.raft.log_aging import AgingOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups
@@ -45,6 +46,7 @@ from tests.sim.processes import CONTROLLER, Process, Settings
 from tests.sim.seeds import (
     run_command,
 )
+from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 PROFILES = (
@@ -59,6 +61,12 @@ STEPS = 5
 DRAIN_STEPS = 3  # Each of these steps combines several faults.
 GIDS = (1, 2, 3)
 CLOCK_ERRORS_SECONDS = (0, 0, -5, 5, -30, 30, -3600, 3600)
+# These logs age faster than the archiver reads them, which must not cause a gap.
+FAST_AGING = AgingOptions(interval_seconds=2.0, replay_entries=5, kept_entries=3)
+
+
+def has_fast_aging(seed: int) -> bool:
+    return seed % 5 == 0
 
 
 class SlowStore(InMemory):
@@ -77,6 +85,8 @@ class Machines(World):
         settings = Settings(
             controllers=1, replicas=len(skews_ms), shards=3, compact_bytes=compact_bytes, preflight=True
         )
+        if has_fast_aging(seed):
+            settings.aging = FAST_AGING
         super().__init__(seed, settings)
 
     def _add(self, gid: int, replica: int, peers: dict[int, str]) -> Process:
@@ -140,6 +150,7 @@ class Scenario:
         self.counts[event] += 1
         self.story.append(f"{seconds(true_ms())}: {event} {detail}")
 
+    @checking_timeouts()
     async def run(self) -> Counter[str]:
         try:
             end_ms = await self.simulate()
@@ -181,6 +192,8 @@ class Scenario:
             self.is_active.clear()
             await self.wait_for_archive(end_ms)
             await cancel_and_wait(*endless)
+        running = [process for process in world.processes.values() if process.server is not None]
+        self.counts["compacted log"] = sum(process.raft.core.log.base_index > 0 for process in running)
         await world.close()
         return end_ms
 

@@ -10,17 +10,21 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
+from unittest import mock
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.gateway import open_calls
+from shardkv.gateway.parking import OpenCall
 from shardkv.shardctrler.client import AdminRefused
 from tests.cluster.grpc_world import RpcFailure, SimChannel
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.seeds import (
     run_command,
 )
+from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World, in_world
 
 APPLIED, NO_EFFECT, UNKNOWN = "were applied", "had no effect", "have an unknown outcome"
@@ -115,6 +119,7 @@ class GrpcCallers:
 
 KEYS = [bytes([first]) for first in (0x10, 0x50, 0x90, 0xD0)]
 FAULTS = ("lose the quorum", "restart", "move", "split", "merge")
+PARKED = "were parked"
 
 
 async def disturb(world: World, rng: Random, fault: str) -> None:
@@ -139,10 +144,15 @@ async def disturb(world: World, rng: Random, fault: str) -> None:
 
 
 def simulate(seed: int, faults: int = 8) -> Counter[str]:
-    """Run the callers under faults, and return the counts of their conclusions. Raises AssertionError."""
+    """Run the callers under faults, and return the counts of their conclusions. Raises AssertionError.
+
+    In odd seeds a connection has only one slot, so that these few callers get their waiting calls parked.
+    """
     conclusions = Counter[str]()
+    limits = replace(open_calls.LIMITS, calls_per_connection=1) if seed % 2 else open_calls.LIMITS
 
     @in_world(seed=seed, controllers=1, network_faults=NetworkFaults(loss=0.01, long_delay=0.05))
+    @checking_timeouts()
     async def scenario(world: World) -> None:
         rng = Random(seed)
         callers = GrpcCallers(seed, KEYS, SimChannel(world, rng).call)
@@ -154,7 +164,12 @@ def simulate(seed: int, faults: int = 8) -> Counter[str]:
         await world.settle()
         conclusions.update(callers.verify(await world.clerk(60).multi_get(KEYS)))
 
-    scenario()
+    with (
+        mock.patch.object(open_calls, "LIMITS", limits),
+        mock.patch.object(OpenCall, "park", autospec=True, side_effect=OpenCall.park) as park,
+    ):
+        scenario()
+    conclusions[PARKED] = park.call_count
     return conclusions
 
 

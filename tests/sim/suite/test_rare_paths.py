@@ -1,0 +1,35 @@
+"""The workloads of `lane_soak.py` and `grpc_callers.py` reach the rare paths for which they exist."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.sim import grpc_callers, lane_soak
+
+pytestmark = pytest.mark.costly
+
+RARE_PATHS = {
+    *lane_soak.COUNTED_LANES,
+    "large batch with TTLs: done",
+    "put that keeps the TTL: done",
+    "transaction that keeps the TTL: done",
+    "overtaking commits",
+    "admitted beyond the limit",
+    "rejected at the limit",
+    "shards that returned during their sweep",
+}
+
+
+def test_a_few_seeds_reach_all_paths_of_the_lanes() -> None:
+    """One seed usually does, but its course changes with the code."""
+    missing = set(RARE_PATHS)
+    for seed in range(1, 10, 2):
+        missing -= set(lane_soak.run_seed(seed))
+        if not missing:
+            break
+    assert not missing
+
+
+def test_parked_calls_end_in_time_and_mislead_no_caller() -> None:
+    counts = grpc_callers.simulate(1, faults=2)
+    assert counts[grpc_callers.PARKED] and counts[grpc_callers.APPLIED]
