@@ -23,6 +23,7 @@ PATTERNS = (
     r"server/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(markers|small|sorted|transac)",
     r"server/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(batches|large|queues)",
     r"majority/liveness/test_liveness.py::test_a_seed\[[4-7]\]",
+    r"majority/liveness/test_liveness.py::test_the_rows_hold_for_longer_than_the_timers\[default",
     r"observe/test_check.py::test_replicas_agree_while_shards_move\w+\[[23]\]",
     r"server/test_slow_syncs.py::test_a_sudden_overload_of_a_slow_group\w+\[0\.5-3-10",
     r"server/test_moves_under_load.py::test_every_acknowledged_write_arrives_although_leaders_change\[[12]\]",
@@ -31,7 +32,7 @@ PATTERNS = (
     r"sim/suite/test_old_machines.py::test_random_histories_with_old_machines_lose_no_write\[[12]\]",
     r"sim/suite/test_simulation.py::test_a_seed_repeats_itself_byte_for_byte_in_another_process\[3\]",
     # Checks of the simulations, the benchmarks and the mutation tool.
-    r"mutants/test_liveness.py::test_the_outage_is_found",
+    r"mutants/test_liveness.py::test_the_\w+_is_found",
     r"mutants/test_mutants.py::test_the_mutant_is_found",
     r"mutants/test_(queues|versions).py::test_the_violation_is_found",
     r"sim/suite/test_versions.py::test_a_few_seeds_have_every_kind_of_event",

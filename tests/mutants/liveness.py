@@ -7,10 +7,12 @@ from unittest import mock
 import pytest
 
 from shardkv.client.transport import replica_selector, router
+from shardkv.client.transport.batcher import LoadBatcher
 from shardkv.client.transport.router import Router
 from shardkv.observe.diagnosing import availability
 from shardkv.raft.protocol.allowance import FullDiskAllowance
 from shardkv.raft.relay.dialer import RelayingDialer
+from shardkv.raft.replica import Replica
 from shardkv.server.participant_client import ParticipantClient
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.previous_owners import PreviousOwners
@@ -70,3 +72,23 @@ def status_ignores_departed_groups(patch: pytest.MonkeyPatch) -> None:
         return {gid: leader for gid, leader in overview.leaders().items() if gid in overview.config.groups}
 
     patch.setattr(availability, "_leaders", leaders_in_map)
+
+
+def a_redirect_counts_as_the_progress_of_a_load(patch: pytest.MonkeyPatch) -> None:
+    def extend_deadline(self, write):
+        progress_at = self._replies.last_served_at if write.has_met_obstacle() else self.flow.last_reply_at
+        write.extend_deadline(progress_at)
+
+    patch.setattr(LoadBatcher, "extend_deadline", extend_deadline)
+
+
+def log_aging_flushes_to_a_full_disk(patch: pytest.MonkeyPatch) -> None:
+    on_tick = Replica.on_tick
+
+    def flush_anyway(self):
+        on_tick(self)
+        if self.node.is_disk_full and self._now() >= self._age_check_at and self._flushing is None:
+            self._schedule_age_check()
+            self._start_flushing(self.machine.flush())
+
+    patch.setattr(Replica, "on_tick", flush_anyway)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.majority.liveness import cells, soak
+from tests.majority.liveness import cells, long_cells, soak
+from tests.majority.liveness.timers import DEFAULT_TIMERS
 from tests.mutants import liveness
+from tests.sim.workloads.timeouts import LateCall
 
 pytestmark = pytest.mark.costly
 
@@ -58,3 +60,15 @@ def test_the_outage_is_found(mutant, cell, outage, monkeypatch: pytest.MonkeyPat
     mutant(monkeypatch)
     with pytest.raises(soak.Unavailability, match=outage):
         soak.run_seed(0, cell, has_nodes=cell in cells.ON_NODES)
+
+
+def test_the_load_that_never_times_out_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    liveness.a_redirect_counts_as_the_progress_of_a_load(monkeypatch)
+    with pytest.raises(LateCall, match="LoadWrite"):
+        soak.run_seed(0, cells.source_that_loses_its_majority_during_the_copy)
+
+
+def test_the_timer_that_writes_to_a_full_disk_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    liveness.log_aging_flushes_to_a_full_disk(monkeypatch)
+    with pytest.raises(soak.Unavailability, match="written to its FULL disk"):
+        soak.run_seed(0, long_cells.full_disks_at_rest, outlast=DEFAULT_TIMERS)

@@ -90,6 +90,14 @@ async def two_moves_from_a_dead_source(run: LivenessRun) -> None:
     await admin(run, "move 2 3")
 
 
+async def source_that_loses_its_majority_during_the_copy(run: LivenessRun) -> None:
+    """The healthy target keeps redirecting the calls, which must still time out."""
+    await admin(run, "move-rate 0.1")
+    await admin(run, "move 1 2")
+    await asyncio.sleep(0.5)
+    await strike(run, "dead", "majority", 1)
+
+
 async def groups_that_part_before_the_release(run: LivenessRun) -> None:
     """`status` must not advise to undo a move whose target already serves the shard."""
     await admin(run, "move-rate 0.1")
@@ -227,6 +235,7 @@ BY_HAND = [
     broken_link_between_two_leaders,
     leave_of_a_full_group,
     two_moves_from_a_dead_source,
+    source_that_loses_its_majority_during_the_copy,
     groups_that_part_before_the_release,
     abandoned_transaction_on_a_stalled_shard,
     new_leader_among_full_disks,

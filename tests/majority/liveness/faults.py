@@ -76,6 +76,13 @@ class LastingFaults:
                 self.block([CLIENT, OPERATOR], addresses)
         return text
 
+    def fail_writes_to_full_disks(self) -> None:
+        """Other programs take the last bytes of the FULL disks. Their replicas have had time to notice."""
+        for process in self._world.processes.values():
+            if process.space is Space.FULL:
+                process.disk.faults.full = True
+                self._repairs.append(partial(setattr, process.disk.faults, "full", False))
+
     def repair(self) -> None:
         self._world.network.heal()
         while self._repairs:

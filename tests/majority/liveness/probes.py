@@ -32,10 +32,10 @@ def stored_key(area: bytes) -> bytes:
     return area + STORED
 
 
-def new_clerk(world: World, address: str = CLIENT) -> AsyncShardClerk:
-    """A clerk with the default timeout, which ends with the simulation."""
+def new_clerk(world: World, address: str = CLIENT, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> AsyncShardClerk:
+    """A clerk that ends with the simulation."""
     dialer = SimDialer(world.network, address)
-    return AsyncShardClerk(world.controllers, dialer=dialer, rng=Random(world.rng.random()))
+    return AsyncShardClerk(world.controllers, timeout, dialer=dialer, rng=Random(world.rng.random()))
 
 
 # ---- Calls of a clerk. Each gets one or two keys that are its own.

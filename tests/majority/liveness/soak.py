@@ -3,8 +3,10 @@
 1. A cluster of hand-started groups or of nodes gets some data, and a clerk begins transactions.
 2. An operator starts one to four operations. One to three faults strike, each in a random phase of those.
 3. The faults become permanent, and the clerk dies. The cluster gets `GRACE_SECONDS` to adapt.
-4. All that the model demands must have ended or must work, and `status` must agree. Its advice must help.
-5. The faults are repaired, and everything must end and work.
+4. From then on, writes to FULL disks fail. In a long run, the cluster now idles for longer than its timers.
+5. All that the model demands must have ended or must work, and other calls must end by their timeouts. `status`
+   must agree, and its advice must help.
+6. The faults are repaired, and everything must end and work.
 """
 
 from __future__ import annotations
@@ -14,19 +16,22 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from itertools import product
 from random import Random
 from unittest import mock
 
+from shardkv.raft.log_aging import AgingOptions
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Config
-from tests.majority.liveness import probes, reports
+from tests.majority.liveness import failing_calls, probes, reports
 from tests.majority.liveness.faults import LastingFaults
 from tests.majority.liveness.model import Caller
 from tests.majority.liveness.operations import AREAS, Operation, choose_operation
 from tests.majority.liveness.situation import CLIENT, Situation, applied_entries, phase_of
+from tests.majority.liveness.timers import DEFAULT_TIMERS, Timers
 from tests.sim import loop
 from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Process, Settings
@@ -36,9 +41,11 @@ from tests.sim.seeds import (
     seed_range,
 )
 from tests.sim.workloads.console import Console
+from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 GRACE_SECONDS = 30.0
+IDLE_READ_SECONDS = 110.0  # The interval of the reads in a long run.
 LEAD_SECONDS = (0.0, 0.5, 3.0)  # The calls on unavailable keys begin this long before the others.
 MAX_OPERATIONS = 4
 MAX_PHASES = 7  # A move has about this many phases.
@@ -65,6 +72,7 @@ class LivenessRun:
         self._steps: list[str] = []  # The operations and faults so far, for the message of a failure.
         self.gateway: Process | None = None  # The replica that gets the calls of the running gRPC callers.
         self._probes: list[probes.Probe] = []
+        self._impatient_clerk = probes.new_clerk(world, timeout=failing_calls.TIMEOUT_SECONDS)
         self._command: asyncio.Task[None] | None = None
         self._transactor = world.clerk()
         self._transactions: dict[tuple[bytes, bytes], asyncio.Task[str]] = {}
@@ -80,6 +88,7 @@ class LivenessRun:
             await self.world.controller.admin(request, 60.0)
         self.gateway = self._any_replica()
         self._probes = await probes.running_probes(self.world, self.gateway)
+        await probes.get(self._impatient_clerk, AREAS[0])
 
     def _any_replica(self) -> Process | None:
         situation = Situation(self.world)
@@ -166,15 +175,19 @@ class LivenessRun:
 
     # ---- Checks
 
-    async def check(self) -> None:
+    async def check(self, idle_seconds: float = 0.0) -> None:
         """Check everything while the faults last, and again after their repair. Raises Unavailability."""
         await asyncio.sleep(GRACE_SECONDS)
+        self.faults.fail_writes_to_full_disks()
+        await self._idle(idle_seconds)
         self._demand(self._unfinished_work())
         callers = self._probes + probes.new_probes(self.world, self._any_replica())
         calls, failures = await probes.run_probes(self.world, callers, self.rng.choice(LEAD_SECONDS))
         self.counts["probes"] += calls
         self._demand(failures)
         self._demand(await self._locked_keys())
+        failed = await failing_calls.call_unavailable_shards(self.world, self._impatient_clerk)
+        self.counts["calls that failed in time"] += failed
         self._demand(await reports.check_status(self.world))
         commands, failures = await reports.follow_advice(self.world)
         self.counts["advised commands"] += commands
@@ -190,6 +203,16 @@ class LivenessRun:
         clerk = probes.new_clerk(self.world)
         errors = await asyncio.gather(*(probes.failure_of(probes.get(clerk, area)) for area in AREAS))
         self._demand([error for error in errors if error] + await self._locked_keys())
+
+    async def _idle(self, seconds: float) -> None:
+        """Let time pass with only a few reads. Writes would keep the timers of idle groups from firing."""
+        readers = [probe for probe in self._probes if probe.call is probes.get]
+        ends_at = loop.world_time() + seconds
+        while loop.world_time() < ends_at:
+            await asyncio.sleep(IDLE_READ_SECONDS)
+            calls, failures = await probes.run_probes(self.world, readers, lead_seconds=0.0)
+            self.counts["reads of an idle cluster"] += calls
+            self._demand(failures)
 
     def _unfinished_work(self) -> list[str]:
         """Describe each move, split and merge that should have ended by now."""
@@ -236,17 +259,26 @@ class LivenessRun:
 
     def _demand(self, failures: list[str]) -> None:
         self.world.check_failures()
+        if self.world.deaths:  # The model would take this for a fault, and demand less.
+            failures = ["a replica has stopped, because it has written to its FULL disk", *failures]
         if failures:
-            lines = [*failures, "after these steps:", *self._steps, *self.world.leftovers()]
+            heading = f"at {loop.world_time():.3f} s, after these steps:"
+            lines = [*failures, heading, *self._steps, *self.world.leftovers()]
             raise Unavailability("\n".join(lines))
 
 
 Disturbance = Callable[[LivenessRun], Awaitable[None]]
 
 
-async def start_world(seed: int, has_nodes: bool) -> World:
+async def start_world(seed: int, has_nodes: bool, timers: Timers = DEFAULT_TIMERS) -> World:
     """A cluster with four shards, whose moves need several chunks."""
-    settings = Settings(preflight=True, migration=MigrationOptions(chunk_bytes=2 * FILLER_BYTES))
+    settings = Settings(
+        preflight=True,
+        migration=MigrationOptions(chunk_bytes=2 * FILLER_BYTES),
+        session_ttl_ms=timers.session_ttl_ms,
+        # With these bounds, even the short logs of a seed are flushed and compacted.
+        aging=AgingOptions(timers.aging_seconds, replay_entries=5, kept_entries=10),
+    )
     if has_nodes:
         world = NodeWorld(seed, settings, founders=5)
         for _ in range(5):
@@ -263,16 +295,24 @@ async def start_world(seed: int, has_nodes: bool) -> World:
 
 
 def run_seed(
-    seed: int, disturb: Disturbance = LivenessRun.disturb, has_nodes: bool | None = None
+    seed: int,
+    disturb: Disturbance = LivenessRun.disturb,
+    has_nodes: bool | None = None,
+    outlast: Timers | None = None,
 ) -> Counter[str]:
-    """Returns the counts of what has happened. Raises Unavailability. Every fourth seed has nodes."""
+    """Returns the counts of what has happened. Raises Unavailability or LateCall. Every fourth seed has nodes.
 
+    With `outlast`, the cluster has these timers, and the faults last longer than they do.
+    """
+
+    @checking_timeouts()
     async def main() -> Counter[str]:
-        world = await start_world(seed, seed % 4 == 3 if has_nodes is None else has_nodes)
+        is_on_nodes = seed % 4 == 3 if has_nodes is None else has_nodes
+        world = await start_world(seed, is_on_nodes, outlast or DEFAULT_TIMERS)
         run = LivenessRun(world, Random(seed))
         await run.prepare()
         await disturb(run)
-        await run.check()
+        await run.check(outlast.run_seconds if outlast else 0.0)
         await run.world.close()
         return run.counts
 
@@ -286,8 +326,11 @@ def run_seed(
 def main() -> None:
     parser = seed_parser(default_seeds=200)
     parser.add_argument("--only", type=int, nargs="+", help="run these seeds instead")
+    parser.add_argument("--long", action="store_true", help="let the faults outlast every timer")
     options = parser.parse_args()
-    sys.exit(run_seeds(run_seed, options.only or seed_range(options), replay="--only {seed}"))
+    replay = "--only {seed} --long" if options.long else "--only {seed}"
+    run = partial(run_seed, outlast=DEFAULT_TIMERS if options.long else None)
+    sys.exit(run_seeds(run, options.only or seed_range(options), replay=replay))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ import pytest
 
 from shardkv.raft.protocol.space import Space
 from tests.check.sources import ROOT
+from tests.majority.liveness import long_cells
 from tests.majority.liveness.model import Caller, Group, Model, Place
 from tests.sim.processes import CONTROLLER
 
@@ -92,6 +93,10 @@ def table():
 
 def test_each_row_has_its_faults():
     assert list(table()) == list(ROWS)
+
+
+def test_each_row_has_a_long_run():
+    assert sorted(table()) == sorted(row for rows in long_cells.ROWS.values() for row in rows)
 
 
 @pytest.mark.parametrize("row", ROWS)
