@@ -124,7 +124,7 @@ spec:
                   - "120"
                   - sh
                   - -c
-                  - shardkv admin node can-stop "$ADDRESS" --wait
+                  - until shardkv admin node can-stop "$ADDRESS"; do sleep 2; done
           # Each slot needs a core and at least 768 MiB. The controller, the supervisor and the probes need
           # 512 MiB besides, and the caches grow with the rest. There is no CPU limit, because throttling delays
           # heartbeats. Without --slots, the node would count the machine's cores.
