@@ -162,12 +162,14 @@ data_option = click.option(
 )
 @handle_errors
 def up(data: Path, detach: bool, output: str, **plan_options: Any) -> None:
-    """Start a cluster on this machine, until Ctrl-C or `shardkv down`.
+    """Start a cluster on this machine, until Ctrl-C.
 
     If --data has a cluster already, start its processes that are down. A group that has left stays stopped
     until `admin join` adds it again. With a larger --groups, also start the new groups and let them join, as
     `admin join` does. If the cluster cannot serve everything, the processes keep running so that you can repair
     it. The exit status is 1 if a replica exited or could not start, even if the cluster serves.
+
+    `shardkv down` also stops the cluster, and ends this command.
 
     You may move or copy the directory at any time. A copy has the same ports, so only one of them can run, and
     commands in the other one say so. If its TLS files have moved too, restart the cluster.
