@@ -38,6 +38,7 @@ from shardkv.wire.status import ScrubProgress
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
 from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import drop_cached_pages, sync_file
 
 log = logger_with_aliases(__name__, "shardkv.storage.sums", "shardkv.storage.scrub")
@@ -356,7 +357,7 @@ class Scrub:
         except CorruptState as error:  # The engine has reported it to its owner, which stops the replica.
             self._corrupt_files.append(Path(error.file).name)
         except OSError as error:
-            log.error("the scrub of the database has stopped after a disk error: %s", error)
+            log.error("the scrub of the database has stopped: %s", describe_os_error(error))
 
     def _round(self) -> None:
         self._engine.refresh_checksums()

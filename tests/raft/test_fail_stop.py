@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import weakref
 from unittest import mock
 
@@ -184,7 +185,11 @@ async def test_a_callers_mistake_does_not_stop_the_replica():
 
 @pytest.mark.parametrize(
     ("error", "reason"),
-    [(CorruptState("state", "a bit flipped"), "is corrupt"), (OSError(), "disk has failed")],
+    [
+        (CorruptState("state", "a bit flipped"), "is corrupt"),
+        (OSError(errno.EIO, "Input/output error"), "disk may have failed"),
+        (OSError(errno.EMFILE, "Too many open files"), "stopped: Too many open files. Raise the limit"),
+    ],
 )
 @in_virtual_time
 async def test_a_failed_read_of_the_state_stops_the_replica(error, reason):

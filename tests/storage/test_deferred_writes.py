@@ -138,7 +138,7 @@ async def test_a_read_that_meets_a_failed_write_stops_the_replica(world: RaftWor
     replica, database = world.replicas[await world.leader()], Database([])
     writer, database.is_full = writer_on(database, FaultReporter()), True
     writer.write(WriteBatch(raw_mode=True))
-    with pytest.raises(Stopped, match="its disk has failed"), replica.guard_read():
+    with pytest.raises(Stopped, match="No space left"), replica.guard_read():
         writer.finish()
     assert isinstance(replica.node.fault, OSError)
 
