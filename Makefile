@@ -30,6 +30,11 @@ run: $(VENV)/.run
 # Installs everything, including the test and development tools.
 venv: $(VENV)/.done
 
+# The environment has absolute paths, so a checkout that was moved or copied installs itself again.
+ifneq ($(CURDIR),$(shell cat $(VENV)/lib/python*/site-packages/checkout.pth 2>/dev/null))
+.PHONY: $(VENV)/.run
+endif
+
 $(VENV)/.run: pyproject.toml requirements/dev.txt
 	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), "shardkv needs Python 3.11 or later"'
 	$(PYTHON) -m venv $(VENV)
@@ -86,7 +91,7 @@ lint: $(VENV)/.quick
 	$(BIN)/ruff format --check $(SRC)
 	$(BIN)/python -m scripts.unasync --check
 	$(BIN)/python docs/generate.py --check
-	$(BIN)/mypy
+	$(BIN)/python -m mypy
 
 unit: $(VENV)/.compiled
 	$(BIN)/python -m pytest -n 2 --dist worksteal --tier quick --hypothesis-profile quick

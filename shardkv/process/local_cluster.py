@@ -211,7 +211,9 @@ class Cluster:
             return candidate if Path(path).is_relative_to(before) or os.path.exists(candidate) else path
 
         for process in self.processes:
-            process.data, process.started_in = moved(process.data), moved(process.started_in)
+            # In another working directory, the relative --data of a replica that has stayed would be empty.
+            if moved(process.data) != process.data:
+                process.data, process.started_in = moved(process.data), moved(process.started_in)
             split_arguments = (re.split("(=)", argument, maxsplit=1) for argument in process.started_as)
             process.started_as = ["".join(map(moved, parts)) for parts in split_arguments]
             # Releases up to 0.12 saved the old paths of running processes together with the new `directory`.
@@ -233,12 +235,14 @@ class Cluster:
 
     def find_foreign_server(self, processes: list[Process]) -> ServeProcess | None:
         """A server at the address of one of `processes` whose data is another cluster's, or deleted."""
-        addresses = {process.address for process in processes}
+        by_address = {process.address: process for process in processes}
         pids = [process.pid for process in processes] if all(process.running for process in processes) else None
         for found in find_serve_processes(pids):
-            if found.address in addresses:
+            if (own := by_address.get(found.address)) is not None:
                 home = Path(found.data).parent
-                if self._is_other_cluster(home) or not os.path.exists(home):
+                is_foreign = self._is_other_cluster(home) or not os.path.exists(home)
+                # A server in a container is listed too, but it has the address in another network.
+                if is_foreign and (found.pid == own.pid if own.running else own.listens):
                     return found
         return None
 

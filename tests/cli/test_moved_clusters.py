@@ -4,6 +4,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -14,8 +15,9 @@ from click.testing import CliRunner
 from shardkv.cli import options
 from shardkv.cli.main import main
 from shardkv.process.child import portable_environment
-from shardkv.process.local_cluster import Cluster, Process, free_port_base
+from shardkv.process.local_cluster import Cluster, Process, ServeProcess, free_port_base
 from shardkv.wire.util.platform import command_line
+from tests.check.sources import ROOT
 
 SHARDKV = (sys.executable, "-m", "shardkv")
 SMALL = ("--groups", "1", "--replicas", "1", "--controllers", "1")
@@ -62,6 +64,48 @@ def test_files_beside_the_directory_follow_the_project(tmp_path, monkeypatch, tr
     moved = loaded.processes[-1]
     assert (moved.data, moved.started_in) == (str(new / "extra"), str(new))
     assert moved.started_as == ["serve", f"--data={new}/extra", "--tls-cert", str(new / "node.pem")]
+
+
+def test_a_replica_that_stays_behind_keeps_its_working_directory(tmp_path):
+    cluster = stored_cluster(tmp_path / "data")
+    extra = tmp_path / "extra"
+    extra.mkdir()
+    by_hand = Process("group", 1, 1, "127.0.0.1:9", 0, str(extra), started_in=str(tmp_path))
+    by_hand.started_as = ["serve", "--data", "extra"]
+    cluster.processes.append(by_hand)
+    cluster.save()
+    (tmp_path / "big disk").mkdir()
+    new = (tmp_path / "data").rename(tmp_path / "big disk/data")
+    assert Cluster.load(new).processes[-1] == by_hand
+
+
+def test_a_server_in_a_container_does_not_hold_our_address(tmp_path, monkeypatch):
+    cluster = stored_cluster(tmp_path / "data")
+    controller = cluster.processes[0]
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        controller.address = f"127.0.0.1:{port.getsockname()[1]}"
+        arguments = ("serve", "--id", "1", "--peers", controller.address, "--data", "controller-0")
+        server = ServeProcess(os.getpid(), arguments, str(tmp_path / "only in the container"))
+        monkeypatch.setattr("shardkv.process.local_cluster.find_serve_processes", lambda pids: [server])
+        assert cluster.find_foreign_server([controller]) is None
+        port.listen()
+        assert cluster.find_foreign_server([controller]) == server
+
+
+@pytest.mark.processes
+def test_make_installs_again_only_in_a_checkout_that_has_moved(tmp_path):
+    def would_install(checkout):
+        command = ["make", "--dry-run", "--file", ROOT / "Makefile", "up"]
+        return "pip install" in subprocess.check_output(command, cwd=checkout, text=True)
+
+    old = tmp_path / "my project"
+    for name in ("pyproject.toml", "requirements/dev.txt", ".venv/lib/python3/site-packages/checkout.pth"):
+        (old / name).parent.mkdir(parents=True, exist_ok=True)
+        (old / name).write_text(f"{old}\n")
+    (old / ".venv/.run").touch()
+    assert not would_install(old)
+    assert would_install(old.rename(tmp_path / "new"))
 
 
 def test_relative_paths_in_the_environment_stay_valid_for_a_replica(tmp_path, monkeypatch):
