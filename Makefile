@@ -9,7 +9,7 @@ SEEDS ?= 200
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv pins test test-slow test-release test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
+.PHONY: up run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -82,6 +82,13 @@ test-slow: venv
 # Runs the further cases of slow tests for which `.ci/run` has no time. tests/release_tier.py lists them.
 test-release: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal --tier release
+
+# Runs the last release's tests of the public interfaces against a wheel of the working tree. RELEASE=0.11 chooses
+# another release, and TESTS some of its test files or folders. A failure must be fixed, or listed with a reason
+# in tests/compat/accepted_failures.toml.
+test-compat: venv
+	$(BIN)/python -m tests.compat.released_tests $(if $(RELEASE),--release $(RELEASE)) \
+	  $(if $(TESTS),--tests $(TESTS)) -- -n 3 --dist worksteal
 
 # Earlier versions had this name for the fast tests.
 test-quick: unit
