@@ -35,7 +35,8 @@ from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_
 log = logger_with_aliases(__name__, "raft.disk")
 
 SLOW_APPEND_SECONDS = 1.0  # An append that takes longer than this is logged.
-NUMBERED_FILE = re.compile(r"[a-z]+-[0-9a-f]{16}(\.log)?")  # The names of log segments and backlog files.
+# The names of the files that can be large: the state, log segments and backlog files.
+LARGE_FILE = re.compile(r"state|[a-z]+-[0-9a-f]{16}(\.log)?")
 # A file is preallocated with up to this many bytes of zeros at a time (see `RealFile`).
 PREALLOCATE_BYTES = 1 << 20
 # Only an append of up to this many bytes preallocates space.
@@ -153,8 +154,9 @@ class RealDirectory:
             ) from None
         for leftover in path.glob(f"*{TEMPORARY_SUFFIX}"):
             # A crash interrupted a `replace` or a `create`, which therefore never took effect. Any other
-            # temporary file may be the user's. If it is ours, the next write of its fixed name reuses it.
-            if leftover.with_suffix("").is_file() or NUMBERED_FILE.fullmatch(leftover.stem):
+            # temporary file may be the user's, such as "notes.txt.tmp". If it is ours, it is small.
+            is_replacement = "." not in leftover.stem and (path / leftover.stem).is_file()
+            if is_replacement or LARGE_FILE.fullmatch(leftover.stem):
                 leftover.unlink()
         sync_directory(path)  # Sync before anything relies on these file names; see `interfaces.Directory`.
 
@@ -177,7 +179,8 @@ class RealDirectory:
         return Volume(int.from_bytes(id), total_bytes, _scarce_inodes(stats))
 
     def names(self) -> list[str]:
-        return sorted(entry.name for entry in self.path.iterdir() if entry.is_file() and entry.name[0] != ".")
+        files = (entry.name for entry in self.path.iterdir() if entry.is_file())
+        return sorted(name for name in files if name[0] != "." and not name.endswith(TEMPORARY_SUFFIX))
 
     def read(self, name: str) -> bytes:
         try:

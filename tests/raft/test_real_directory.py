@@ -114,11 +114,13 @@ def test_opening_durably_discards_an_interrupted_replacement(tmp_path, monkeypat
     assert syncs[-1] == ("names", {"a": b"old"})
 
 
-def test_opening_discards_unfinished_log_files_but_not_the_temporary_files_of_the_user(tmp_path):
-    for name in (f"wal-{1:016x}.log.tmp", f"backlog-{1:016x}.tmp", "thesis.tmp"):
+def test_opening_discards_unfinished_large_files_but_not_the_temporary_files_of_the_user(tmp_path):
+    users_files = {"thesis.tmp", "notes.txt", "notes.txt.tmp"}
+    for name in (f"wal-{1:016x}.log.tmp", f"backlog-{1:016x}.tmp", "state.tmp", *users_files):
         (tmp_path / name).touch()
     with closing(RealDirectory(tmp_path)) as directory:
-        assert directory.names() == ["thesis.tmp"]
+        assert directory.names() == ["notes.txt"]
+    assert {path.name for path in tmp_path.iterdir()} == {".lock", *users_files}
 
 
 @pytest.mark.parametrize("boundary", ["another file system", "no permission"])
