@@ -55,6 +55,7 @@ MONGODB_IDS = ("$oid", "$numberInt", "$numberLong")
 # These are programs for `jq_command`.
 SPLIT_ARRAYS = 'if type == "array" then .[] else . end'
 NAME_CELLS = '.[0] as $names | .[1:][] | arrays |= with_entries(.key |= ($names[.] // "column \\(. + 1)"))'
+COMPOUND_KEYS = 'iterables | select(keys != ["base64"])'
 JOIN_PARTS = '[.. | scalars] | join("/")'
 
 Lines = Iterator[tuple[int, str]]
@@ -295,7 +296,7 @@ def _records(
 
 def _explain_compound_key(row: Object, key: str, rows: str) -> str:
     written = next(name for name, _ in row.members if name.strip().lower() == key)
-    program = f"({rows} | .{quote(written)}? | iterables) |= ({JOIN_PARTS})"
+    program = f"({rows} | .{quote(written)}? | {COMPOUND_KEYS}) |= ({JOIN_PARTS})"
     return (
         "the key is an object or an array: if the table is stored by column, "
         'write one object a line (in pandas, to_json(orient="records", lines=True)). '

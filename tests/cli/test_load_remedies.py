@@ -74,8 +74,9 @@ def test_the_ids_of_mongodb_need_no_remedy():
 @pytest.mark.parametrize("save", [lambda rows: lines(*rows), lines, lambda rows: lines({"it's": {"b": rows}})])
 def test_keys_of_several_parts_are_joined_and_other_keys_stay(save, name):
     ids = [1, {"a": "x", "b": [2, True]}, "three", {"$oid": "5f0c"}, {"$date": {"$numberLong": "9"}}, [4, 5], 6]
+    ids.append({"base64": "YQ=="})
     rows = rows_of(converted(save([{name: id, "at": {name: [number]}} for number, id in enumerate(ids)])))
-    assert list(rows) == ["1", "x/2/true", "three", "5f0c", "9", "4/5", "6"]
+    assert list(rows) == ["1", "x/2/true", "three", "5f0c", "9", "4/5", "6", "a"]
     assert [row["at"] for row in rows.values()] == [{name: [number]} for number in range(len(ids))]
 
 
