@@ -13,12 +13,13 @@ from shardkv.admin.errors import Failed, convert_errors
 from shardkv.backup.stores import aws_config
 from shardkv.backup.stores.encryption import KEY_ID_FILE, read_key_file
 from shardkv.backup.stores.open import normalize_url
-from shardkv.backup.stores.store import TOP_DIRECTORIES
+from shardkv.backup.stores.store import TOP_DIRECTORIES, is_backup_object
 from shardkv.cli.options import find_login, find_tls
 from shardkv.cli.output import warn
 from shardkv.node import systemd
 from shardkv.process.directory.identity import CannotStart
 from shardkv.wire.security.auth import Login, Operator
+from shardkv.wire.util.files import TEMPORARY_SUFFIX
 
 # The service cannot read the operator's profiles, so it gets their contents instead of these variables.
 RESOLVED_VARIABLES = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE", "AWS_CONFIG_", "AWS_SHARED_", "AWS_ENDPOINT")
@@ -44,9 +45,9 @@ def install_archiver(
     if directory is not None:
         _check_reachable(directory, "choose another directory, such as /var/lib/shardkv-backups")
         # The service's user becomes the owner of the directory, which must not affect other files.
-        expected = {*TOP_DIRECTORIES, KEY_ID_FILE, "lost+found"}
-        if any(path.name not in expected for path in directory.glob("*")):
-            raise Failed(f"{directory} has other files: give the backups a directory of their own")
+        if (other := _find_other_file(directory)) is not None:
+            advice = "move them away, or give the backups a directory of their own"
+            raise Failed(f"{directory} has other files, such as {other}: {advice}")
     check()
     settings: dict[str, object] = {"url": url, "controllers": controllers}
     settings |= {name: value for name, value in options.items() if value}
@@ -67,6 +68,21 @@ def install_archiver(
     environment = {} if directory else _s3_environment(service, endpoint, region)
     service.install(directory, settings, environment)
     return service.name
+
+
+def _find_other_file(directory: Path) -> Path | None:
+    """A file that is no part of a store. Below the top, it counts only if the service does not own it yet."""
+    expected = {*TOP_DIRECTORIES, KEY_ID_FILE, "lost+found"}
+    for path in directory.glob("*"):
+        if path.name not in expected:
+            return path
+    service_uids = {each.pw_uid for each in pwd.getpwall() if each.pw_name == systemd.USER}
+    for top in TOP_DIRECTORIES:
+        for path in (directory / top).rglob("*"):
+            is_ours = is_backup_object(str(path.relative_to(directory))) or path.suffix == TEMPORARY_SUFFIX
+            if not is_ours and path.is_file() and path.lstat().st_uid not in service_uids:
+                return path
+    return None
 
 
 def _s3_environment(service: systemd.Service, endpoint: str, region: str) -> dict[str, str]:
