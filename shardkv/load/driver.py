@@ -196,7 +196,8 @@ def _async_operations(
     """Return one function for each kind of operation, in the order of `KINDS`. `work.py` reads the results."""
 
     async def scan(key: bytes) -> object:
-        return [pair async for pair in clerk.scan(key, None, source.scan_length(), consistency=consistency)]
+        pairs = clerk.scan(key, None, source.scan_length(), consistency=consistency)
+        return [(found, len(value)) async for found, value in pairs]
 
     async def modify(key: bytes) -> object:
         value = await clerk.get(key)
@@ -205,7 +206,7 @@ def _async_operations(
 
     async def back(key: bytes) -> object:
         pairs = clerk.scan(None, key + b"\0", source.scan_length(), reverse=True, consistency=consistency)
-        return [pair async for pair in pairs]
+        return [(found, len(value)) async for found, value in pairs]
 
     async def transfer(tx: AsyncTransaction, payer: bytes, payee: bytes) -> object:
         old = await tx.get_many([payer, payee])
@@ -340,7 +341,8 @@ def _blocking_operations(
     """Like `_async_operations`, for the blocking clerk."""
 
     def scan(key: bytes) -> object:
-        return list(clerk.scan(key, None, source.scan_length(), consistency=consistency))
+        pairs = clerk.scan(key, None, source.scan_length(), consistency=consistency)
+        return [(found, len(value)) for found, value in pairs]
 
     def modify(key: bytes) -> object:
         value = clerk.get(key)
@@ -348,7 +350,8 @@ def _blocking_operations(
         return value
 
     def back(key: bytes) -> object:
-        return list(clerk.scan(None, key + b"\0", source.scan_length(), reverse=True, consistency=consistency))
+        pairs = clerk.scan(None, key + b"\0", source.scan_length(), reverse=True, consistency=consistency)
+        return [(found, len(value)) for found, value in pairs]
 
     def transfer(tx: Transaction, payer: bytes, payee: bytes) -> object:
         old = tx.get_many([payer, payee])

@@ -50,9 +50,12 @@ def work_functions(value_bytes: int) -> list[Callable[[bytes, Any], Work]]:
             return miss
         return one_read if len(value) == value_bytes else Work(other_sizes=1, bytes_read=len(value))
 
-    def scan(key: bytes, pairs: list[tuple[bytes, bytes]]) -> Work:
-        first = read(key, pairs[0][1]) if pairs and pairs[0][0] == key else miss
-        return Work(first.misses, first.other_sizes, bytes_read=sum([len(value) for _, value in pairs]))
+    def scan(key: bytes, sizes: list[tuple[bytes, int]]) -> Work:
+        """A scan keeps only the size of each value, because those of all callers may not fit in memory."""
+        bytes_read = sum([size for _, size in sizes])
+        if not sizes or sizes[0][0] != key:
+            return Work(misses=1, bytes_read=bytes_read)
+        return Work(other_sizes=int(sizes[0][1] != value_bytes), bytes_read=bytes_read)
 
     def transfer(key: bytes, balances: tuple[dict[bytes, bytes | None], dict[bytes, bytes]]) -> Work:
         old, new = (sum(len(value or b"") for value in each.values()) for each in balances)

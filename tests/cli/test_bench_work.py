@@ -1,6 +1,9 @@
 """`bench` spares an application's keys, and reports the work that it has really done."""
 
+import asyncio
+import tracemalloc
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -106,6 +109,23 @@ async def test_values_of_another_size_are_counted(world):
     await run(world.clerk(), workload_of("read=1"), 1, load=True)
     work = await run(world.clerk(), workload_of("read=1", value_bytes=11), 3, load=False)
     assert work == Work(other_sizes=3, bytes_read=30)
+    work = await run(world.clerk(), workload_of("scan=1", value_bytes=11), 3, load=False)
+    assert work.other_sizes == 3
+
+
+@pytest.mark.parametrize("kind", ["scan", "reverse-scan"])
+def test_a_scan_does_not_keep_its_values_in_memory(kind):
+    async def scan(*_, **__):
+        for _ in range(100):
+            yield b"key", bytes(1 << 20)
+
+    tracemalloc.start()
+    try:
+        work = asyncio.run(run(SimpleNamespace(scan=scan), workload_of(f"{kind}=1"), 1, load=False))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert work.bytes_read == 100 << 20 and peak_bytes < 20 << 20
 
 
 @small_world
