@@ -216,11 +216,14 @@ class Workload:
     name: str = DEFAULT_RUN_NAME  # This name is part of every key.
     ttl: float | None = None  # The TTL in seconds of the keys that puts and counters write.
     is_kept: bool = False  # The user has chosen the name, so an application may use the same prefixes.
+    has_suffix: bool = True  # Keys without it may be an application's, so a run may only read them.
 
     @property
     def suffix(self) -> bytes:
         """What follows the shape in every key."""
-        return b"" if self.shape == SPREAD else b"/%s/shardkv-bench" % self.name.encode()
+        if self.shape == SPREAD or not self.has_suffix:
+            return b""
+        return b"/%s/shardkv-bench" % self.name.encode()
 
     def key_function(self) -> Callable[[int], bytes]:
         """The function from a number to a key."""

@@ -7,6 +7,7 @@ import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -47,6 +48,7 @@ from shardkv.load.workers import (
     WorkerFailed,
     delete_keys,
     find_lookalike,
+    has_keys,
     run,
     run_at_multiple,
 )
@@ -393,14 +395,15 @@ def bench(
     view = LiveView(keys if job.load else 0, output)
     before = _query_map(controllers, timeout)
     _check_name_is_free(job)
+    job = _with_earlier_keys(job)
     with nullcontext() if keep else _cleaning_up(job, view, controllers, before, output):
         results, capacity = _measure(job, multiple, view)
         results.groups = set(before.groups)
         _print_results(results, name, clients, output, capacity)
-        for line in explain_work(results.total().work, load_shape, job.load):
+        for line in explain_work(results.total().work, job.workload, job.load):
             warn(f"shardkv: {line}")
         if output != "json":
-            for line in explain_idle_groups(results, load_shape, before):
+            for line in explain_idle_groups(results, job.workload, before):
                 print_line(line, err=True)
         if plot_file is not None:
             callers = plural(clients, "client")
@@ -424,6 +427,21 @@ def _check_name_is_free(job: Job) -> None:
             f"--keep {workload.name} could overwrite keys that no benchmark wrote, because {quote_key(key)} "
             "has the form of this run's keys: choose another name"
         )
+
+
+def _with_earlier_keys(job: Job) -> Job:
+    """Let a run that only reads continue a series of release 0.12 or earlier, whose keys have no suffix."""
+    workload = job.workload
+    if job.writes or not workload.is_kept or not workload.suffix:
+        return job
+    earlier = replace(job, workload=replace(workload, has_suffix=False))
+    if run_async(lambda: has_keys(job)) or not run_async(lambda: has_keys(earlier)):
+        return job
+    warn(
+        f"shardkv: --keep {workload.name} has no keys, so this run reads the {workload.shape} keys without a "
+        "name, which an earlier release or an application wrote"
+    )
+    return earlier
 
 
 def _measure(job: Job, multiple: float | None, view: LiveView) -> tuple[RunResults, float | None]:
