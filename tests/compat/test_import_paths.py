@@ -48,11 +48,14 @@ FORMER_PATHS = {
     "wire.frames": "Limits",
     "wire.tls": "BadCertificate Tls",
 }
-# These internal functions and classes of 0.10 have not moved, but were removed with their mechanisms.
+# These internal functions and classes have not moved, but were removed with their mechanisms.
 REMOVED = {
     "shardkv.celery.attempts": {"Isolation"},
     "shardkv.celery.pools": {"execute", "keep_tracking", "slots_of"},
+    "shardkv.load.workload": {"small_range_around"},
     "shardkv.observe.replica_problems": {"format_local_time"},
+    "shardkv.raft.idle_sessions": {"expire_idle_sessions"},
+    "shardkv.raft.log_aging": {"last_index_an_interval_ago"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
     "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 
@@ -62,6 +63,9 @@ async def test_a_full_group_learns_a_change_of_the_map_only_once_it_has_room(wor
     await set_space(world, world.of(1), Space.FULL)
     leader = (await world.leader(1)).group
     await retain(world, b"a")
+    with mock.patch.object(leader.replica, "propose", wraps=leader.replica.propose) as propose:
+        await asyncio.sleep(5)
+    assert 0 < propose.call_count <= 20  # Each attempt also calls the controllers.
     assert leader.replica.is_leader and not leader.machine.change_log.rule.prefixes
     await set_space(world, world.of(1), Space.ENOUGH)
     await eventually(lambda: leader.machine.change_log.rule.prefixes)

@@ -386,7 +386,8 @@ class LeaderTasks:
                     log.debug("%s of shard %d@%d: %s", kind, shard, epoch, error)
                     if shard:
                         self._tracker.record(shard, epoch, StallReason.ERROR, str(error))
-                    await self._back_off(self._options.backoff_seconds[0] * 4)
+                    shortest, longest = self._options.backoff_seconds
+                    await self._back_off(longest if self._replica.node.is_disk_full else 4 * shortest)
         finally:
             if self._tasks.get(key) is asyncio.current_task():  # Otherwise a later task has replaced this one.
                 del self._tasks[key]
