@@ -81,11 +81,15 @@ def _make_bulk(kind: int, key: bytes, value: bytes, deadline: float, waiter: Wai
 
 def update_lane(operation: Operation) -> None:
     """Choose the lane of an operation that is routed again, after a failed attempt or after it was parked."""
-    if operation.failures > 1 and (
-        operation.cause in (WaitCause.LOCKED_KEY, WaitCause.MOVE)
-        or (type(operation) is LoadWrite and operation.cause is not WaitCause.OVERLOAD)
-    ):
-        operation.lane_bits |= BLOCKED_LANE
+    if operation.failures > 1 and operation.cause is not WaitCause.OVERLOAD:
+        if operation.cause in (WaitCause.LOCKED_KEY, WaitCause.MOVE):
+            operation.lane_bits |= BLOCKED_LANE
+        # The healthy loads must extend neither this write's deadline nor those of the writes parked behind it.
+        delayed: Operation | None = operation
+        while delayed is not None:
+            if type(delayed) is LoadWrite:
+                delayed.lane_bits |= BLOCKED_LANE
+            delayed = delayed.successor
     predecessor = operation.predecessor
     if predecessor is not None and predecessor.waiter is not None:
         # It must wait for that write anyway, and in the same lane both can share a frame. But it must not share

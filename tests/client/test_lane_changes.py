@@ -49,13 +49,15 @@ def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads():
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(("loads", "has_healthy_loads"), [(1, False), (8, False), (8, True)])
-def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(loads, has_healthy_loads):
+@pytest.mark.parametrize(
+    ("prefixes", "has_healthy_loads"), [("c", False), ("bcdefghi", False), ("bcdefghi", True), ("cccc", True)]
+)
+def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(prefixes, has_healthy_loads):
     async def seconds_to_fail(clerk, number):
         await asyncio.sleep(2 * number)
         began = now()
         with pytest.raises(BatchError, match="0 were done"):
-            await asyncio.wait_for(load(clerk, f"c{number}", 65, ttl=3600), 3 * clerk.timeout)
+            await asyncio.wait_for(load(clerk, prefixes[number], 65, ttl=3600), 3 * clerk.timeout)
         return now() - began
 
     async def scenario(world, clerk):
@@ -65,7 +67,7 @@ def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(loads, ha
         await asyncio.sleep(1)
         world.kill(world.of(1)[0])
         clerk = world.clerk(5)
-        failing = asyncio.gather(*[seconds_to_fail(clerk, number) for number in range(loads)])
+        failing = asyncio.gather(*[seconds_to_fail(clerk, number) for number in range(len(prefixes))])
         while has_healthy_loads and not failing.done():
             await load(clerk, "n", 65, ttl=3600)
             await asyncio.sleep(0.5)
