@@ -8,7 +8,8 @@ default. Version 0.12 has stored values under such aliases, so `TypeSchema.add_n
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import product
 from typing import Any
 
 Schema = Mapping[str, Any]
@@ -67,18 +68,19 @@ class TypeSchema:
             seen.add((id(part), id(schema)))
             owner = schema if "config" in schema else owner
             if schema["type"] not in WITH_FIELDS:
-                inner = [schema["schema"]] if "definitions" in schema else _nested(schema)
-                pending += [(item, nested, owner) for nested in inner for item in _items(part, schema)]
+                pending += [(item, nested, owner) for item, nested in _items(part, schema)]
             elif isinstance(part, dict):
-                is_changed |= _add_names(part, _output_keys(schema, owner))
-                pending += [(part.get(name), field, owner) for name, field in _fields(schema).items()]
+                fields, keys = _fields(schema), _output_keys(schema, owner)
+                is_changed |= _add_names(part, fields, keys)
+                pending += [(part.get(name, part.get(key)), fields[name], owner) for name, key in keys.items()]
         return json.dumps(document).encode() if is_changed else data
 
 
-def _add_names(stored: dict[str, Any], keys: dict[str, str]) -> bool:
+def _add_names(stored: dict[str, Any], fields: dict[str, Schema], keys: dict[str, str]) -> bool:
     """Copy the fields of one object from their `keys` to their names. Return whether there were any."""
     # An alias that is also the name of a field does not show how the object is spelled.
-    if not any(key in stored and key not in keys for key in keys.values()):
+    has_aliases = any(key in stored and key not in keys for key in keys.values())
+    if not has_aliases or _reads_keys(fields, keys):  # A needless name would count as an extra field.
         return False
     stored.update({name: stored[key] for name, key in keys.items() if key in stored and name not in stored})
     return True
@@ -111,13 +113,16 @@ def _fields(schema: Schema) -> dict[str, Schema]:
     return fields if isinstance(fields, dict) else {field["name"]: field for field in fields}
 
 
-def _items(part: Any, schema: Schema) -> list[Any]:
-    """What the nested schemas apply to: the items of a container, or else the part itself."""
+def _items(part: Any, schema: Schema) -> Iterable[tuple[Any, Schema]]:
+    """Pair each nested schema with what it applies to: the items of a container, or else the part itself."""
+    nested = [schema["schema"]] if "definitions" in schema else _nested(schema)
     if "values_schema" in schema:
-        return list(part.values()) if isinstance(part, dict) else []
+        return product(part.values() if isinstance(part, dict) else [], nested)
+    if schema["type"] == "tuple" and "variadic_item_index" not in schema:
+        return zip(part, schema["items_schema"], strict=False)
     if "items_schema" in schema or schema["type"] in ("arguments", "named-tuple"):
-        return part if isinstance(part, list) else []
-    return [part]
+        return product(part if isinstance(part, list) else [], nested)
+    return product([part], nested)
 
 
 def _nested(schema: Schema) -> Iterator[Schema]:

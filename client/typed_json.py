@@ -83,9 +83,22 @@ class TypedJson(Generic[V]):
 
     def decode(self, data: bytes, /) -> V:
         """Validate stored JSON, and return its value."""
-        if not self._schema.reads_aliases:
-            data = self._schema.add_names(data)
+        with_names = data if self._schema.reads_aliases else self._schema.add_names(data)
+        if with_names is not data:
+            # In a union, a key that looks like an alias may belong to another member. So if the unchanged JSON
+            # gives a value that has this very JSON, that is the value which was written.
+            with suppress(ValueError):
+                value = self._validate(data)
+                if any(self._dump(value, by_alias) == data for by_alias in self._spellings):
+                    return value
+        return self._validate(with_names)
+
+    def _validate(self, data: bytes) -> V:
         return self._adapter.validate_json(data, by_alias=True, by_name=True)
+
+    def _dump(self, value: V, by_alias: bool | None) -> bytes:
+        # pydantic also warns of harmless values, such as the default 0 of a Decimal, so a comparison decides.
+        return self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
 
     @cached_property
     def _schema(self) -> TypeSchema:
@@ -109,8 +122,7 @@ class TypedJson(Generic[V]):
             raise
 
     def _encode_and_check(self, value: V, by_alias: bool | None) -> bytes:
-        # pydantic also warns of harmless values, such as the default 0 of a Decimal, so the comparison decides.
-        data = self._adapter.dump_json(value, by_alias=by_alias, round_trip=True, warnings=False)
+        data = self._dump(value, by_alias)
         path = self._find_loss(value, self.decode(data))
         if path is not None:
             raise ValueError(

@@ -110,6 +110,34 @@ def test_a_type_with_an_output_only_alias_is_written_by_names_and_read_in_both_s
     assert codec.decode(by_names) == codec.decode(by_aliases) == value
 
 
+class Lookalike(BaseModel, extra="forbid"):
+    madeOn: int
+
+
+class Open(Wallet, extra="allow"):
+    task: Task = Task()
+
+
+class Closed(Wallet, extra="forbid"):
+    task: Task = Task()
+
+
+@pytest.mark.parametrize(
+    ("value_type", "value"),
+    [
+        (Lookalike | Task, Lookalike(madeOn=1)),
+        (dict[str, int] | Task, {"madeOn": 1}),
+        (tuple[Task, Any], (OLD, {"madeOn": 1})),
+        (Open, Open(credit_cents=1, task=OLD)),
+        (Closed, Closed(credit_cents=1, task=OLD)),
+    ],
+)
+def test_an_output_only_alias_changes_no_other_part_of_a_value(value_type, value):
+    codec = TypedJson(value_type)
+    by_aliases = TypeAdapter(value_type).dump_json(value)
+    assert codec.decode(codec.encode(value)) == codec.decode(by_aliases) == value
+
+
 def test_a_codec_may_be_created_before_its_type_is_complete():
     assert TREES.decode(b'[{"later": {"madeOn": 1}}]') == [Tree(later=Later(made_on=1))]
 
