@@ -93,9 +93,8 @@ class Channel(virtual.Channel):
         self._revocations = Revocations(store, options.revocation_ttl)
         self._tasks = TaskQueues(store, options, self._revocations, inbox)
         self._background = BackgroundPublisher(store)
-        self._stops: dict[
-            str, list[Callable[[], object]]
-        ] = {}  # The functions that end a consumer, by its tag.
+        # The functions that end a consumer, by its tag.
+        self._stops: dict[str, list[Callable[[], object]]] = {}
 
     @property
     def task_queues(self) -> TaskQueues:

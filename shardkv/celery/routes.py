@@ -32,29 +32,33 @@ class Routes:
     def bind(self, exchange: str, route: Route, ttl: float | None = None) -> None:
         self._clerk.put(self._key(exchange, route), json.dumps(route), ttl=ttl)
         if ttl is not None:
-            self._record_ttl(route, ttl)
+            self._record_ttl(route[2], self._key(exchange, route), ttl)
 
     def renew(self, exchange: str, route: Route, ttl: float) -> bool:
         """Give a binding a new TTL, and return whether it exists."""
-        self._record_ttl(route, ttl)
+        self._record_ttl(route[2], self._key(exchange, route), ttl)
         return self._clerk.expire(self._key(exchange, route), ttl)
 
-    def _record_ttl(self, route: Route, ttl: float) -> None:
-        _, _, queue = route
-        self._clerk.put(self._store.key("temporary", queue), str(ttl), ttl=ttl)
+    def _record_ttl(self, queue: str, binding: str, ttl: float) -> None:
+        self._clerk.put(self._store.folder("temporary", queue) + binding, str(ttl), ttl=ttl)
 
-    def ttl_of(self, queue: str) -> float | None:
-        """The full TTL of the queue's bindings. It is None if they have none, or if 0.12 has made them."""
-        recorded = self._clerk.get(self._store.key("temporary", queue))
-        return None if recorded is None else float(recorded)
+    def renew_queue(self, queue: str, unrecorded_ttl: float | None) -> list[float]:
+        """Renew the queue's temporary bindings, and return their full TTLs.
 
-    def renew_queue(self, queue: str, ttl: float) -> None:
-        """Make the queue's temporary bindings last for at least `ttl`."""
-        for key, route in self._bindings_of(queue):
-            remaining = self._clerk.ttl(key)
+        Version 0.12 does not record those. With `unrecorded_ttl`, the whole table is searched for its bindings.
+        """
+        ttls = dict.fromkeys(self._bindings_of(queue), unrecorded_ttl) if unrecorded_ttl else {}
+        folder = self._store.folder("temporary", queue)
+        for record, recorded in self._clerk.scan(prefix=folder):
+            ttls[record.decode().removeprefix(folder)] = float(recorded)
+        renewed = []
+        for binding, ttl in ttls.items():
+            remaining = self._clerk.ttl(binding)
             if remaining is not None and remaining < inf:
-                self._record_ttl(route, max(ttl, remaining))
-                self._clerk.expire(key, max(ttl, remaining))
+                self._record_ttl(queue, binding, max(ttl, remaining))
+                self._clerk.expire(binding, max(ttl, remaining))
+                renewed.append(ttl)
+        return renewed
 
     def _key(self, exchange: str, route: Route) -> str:
         routing_key, _, queue = route
@@ -64,15 +68,15 @@ class Routes:
         self._clerk.delete(self._store.key("bindings", exchange, queue, routing_key or ""))
 
     def unbind_queue(self, queue: str) -> None:
-        for key, _ in self._bindings_of(queue):
+        for key in self._bindings_of(queue):
             self._clerk.delete(key)
 
-    def _bindings_of(self, queue: str) -> Iterator[tuple[bytes, Route]]:
-        """Yield the queue's bindings to all exchanges with their keys, whichever process has made them."""
+    def _bindings_of(self, queue: str) -> Iterator[str]:
+        """Yield the keys of the queue's bindings to all exchanges, whichever process has made them."""
         for key, value in self._clerk.scan(prefix=self._store.folder("bindings")):
-            routing_key, pattern, bound_queue = json.loads(value)
+            _, _, bound_queue = json.loads(value)
             if bound_queue == queue:
-                yield key, (routing_key, pattern, queue)
+                yield key.decode()
 
     def table(self, exchange: str) -> list[Route]:
         rows = self._clerk.scan(prefix=self._store.folder("bindings", exchange))

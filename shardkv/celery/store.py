@@ -5,7 +5,7 @@ The URL is that of `ShardClerk.from_url`, with the further option `prefix`. With
 
     queues/QUEUE/…                  a `clerk.queue` of messages
     bindings/EXCHANGE/QUEUE/KEY     a route, until it is unbound; that of a temporary queue has a TTL
-    temporary/QUEUE                 that TTL in seconds, for the consumers that have not declared the queue
+    temporary/QUEUE/BINDING         that TTL in seconds, for the consumers that have not declared the queue
     exchanges/EXCHANGE              the type of a topic or fanout exchange, until the exchange is deleted
     broadcasts/EXCHANGE/KEY/ID      a command, a reply or an event, with a TTL
     revoked/TASK                    a revocation, with a TTL

@@ -103,10 +103,9 @@ class TemporaryQueues:
         now, due_at = boot_time(), self._stored_due_at.get(queue)
         if due_at is not None and now < due_at:
             return
-        ttl = self._routes.ttl_of(queue)
-        if ttl is not None or due_at is None:  # The first call also looks for bindings without a recorded TTL.
-            self._routes.renew_queue(queue, ttl or _binding_ttl(None))
-        self._stored_due_at[queue] = now + RENEWAL_SHARE * (ttl or MIN_TTL_SECONDS)
+        is_unknown = due_at is None and queue not in self._bound
+        ttls = self._routes.renew_queue(queue, unrecorded_ttl=_binding_ttl(None) if is_unknown else None)
+        self._stored_due_at[queue] = now + RENEWAL_SHARE * min(ttls, default=MIN_TTL_SECONDS)
         if len(self._stored_due_at) > MAX_UNBOUND_QUEUES:
             self._stored_due_at.pop(next(iter(self._stored_due_at.copy())), None)
 

@@ -148,6 +148,20 @@ def test_a_queue_that_was_declared_elsewhere_keeps_its_binding_while_it_is_used(
         assert clerk.ttl(BINDING) <= 151
 
 
+@pytest.mark.parametrize(("no_declare", "scans"), [(False, 0), (True, 1)])
+def test_renewals_do_not_read_the_bindings_of_other_queues(
+    app, connection, clerk, clock, monkeypatch, no_declare, scans
+):
+    bindings_of, scanned = Routes._bindings_of, []
+    monkeypatch.setattr(Routes, "_bindings_of", lambda *call: scanned.append(call) or bindings_of(*call))
+    declare_elsewhere(app, queue(expires=100))
+    Receiver(connection, queue(expires=100, no_declare=no_declare))
+    for _ in range(3):
+        clerk.expire(BINDING, 100)
+        until(lambda: setattr(clock, "now", clock.now + 51) or clerk.ttl(BINDING) > 120)
+    assert len(scanned) == scans
+
+
 def test_an_undeclared_consumer_renews_until_it_is_cancelled(app, connection, clerk, clock):
     for name in "mine", "witness":
         declare_elsewhere(app, queue(name, expires=100))
