@@ -9,11 +9,13 @@ import pytest
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.archiving.watermarks import NAMES_PER_ROUND
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.backup.retention import catalog
 from shardkv.backup.retention.removal_notices import AnnouncedRemovals
 from shardkv.backup.stores import object_store
 from shardkv.backup.stores.encryption import BackupKey, EncryptedStore, check_store_key
 from shardkv.backup.stores.object_store import PAGE_OBJECTS, RETRIES
+from tests.backup.archived_logs import Cluster, made, puts, single_group_log
 from tests.backup.large_cluster import LargeCluster
 from tests.backup.object_servers import NAMES, Bucket, serving
 from tests.backup.s3_stores import (
@@ -152,6 +154,21 @@ def test_a_large_archive_costs_two_pages_in_about_a_hundred_rounds(archive):
         with pytest.raises(BackupError, match="ends early"):
             for _ in range(10):
                 await archive.run_round()
+
+    asyncio.run(scenario())
+
+
+def test_the_latest_restore_point_is_refused_if_the_listing_hides_the_archive(archive):
+    async def scenario():
+        cluster = Cluster(single_group_log())
+        backup = await made(archive.store, cluster.log)
+        puts(cluster.log, "later", 3)
+        await cluster.archive(archive.store)
+        assert (await choose_restore_point(archive.store, "", LATEST)).time_ms > backup.time_ms
+        archive.prepend(1100)
+        with pytest.raises(BackupError, match="ends early"):
+            await choose_restore_point(archive.store, "", LATEST)
+        assert (await choose_restore_point(archive.store, "", None)).time_ms == backup.time_ms
 
     asyncio.run(scenario())
 

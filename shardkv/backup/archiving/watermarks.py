@@ -11,7 +11,13 @@ from collections import Counter, defaultdict
 from dataclasses import replace
 
 from shardkv.backup.archiving.roster import Member, Stage
-from shardkv.backup.history.archive import ArchivedGroup, Watermark, read_watermark, watermark_name
+from shardkv.backup.history.archive import (
+    ArchivedGroup,
+    Watermark,
+    check_listing,
+    read_watermark,
+    watermark_name,
+)
 from shardkv.backup.stores.store import Store
 
 EMPTY = Watermark(last_index=0, term=0, time_ms=0, clock_ms=0)
@@ -78,15 +84,11 @@ class Watermarks:
             await self._write(series, watermark)
 
     async def check_listed(self, series: ArchivedGroup) -> None:
-        """Check that the store lists a whole series. Call this in each round: it limits its own cost.
-
-        The watermark's name sorts after those of all segments, so a listing that ends early lacks it.
-        """
+        """Check that the store lists a whole series. Call this in each round: it limits its own cost."""
         if self._rounds_until_check[series]:
             self._rounds_until_check[series] -= 1
             return
-        name = watermark_name(self.cluster, series)
-        listed = await self._store.plain.check_listing(name.removesuffix("watermark"), name)
+        listed = await check_listing(self._store, self.cluster, series)
         self._rounds_until_check[series] = listed // NAMES_PER_ROUND
 
     async def close(self, member: Member, absent_from_ms: int) -> None:

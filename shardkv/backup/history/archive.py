@@ -279,6 +279,11 @@ def watermark_name(cluster: str, group: ArchivedGroup) -> str:
     return f"archive/{cluster}/{group}/watermark"
 
 
+async def check_listing(store: Store, cluster: str, series: ArchivedGroup) -> int:
+    """Apply `Store.check_listing` to a series. The watermark's name sorts after those of all segments."""
+    return await store.plain.check_listing(_directory_of(cluster, series), watermark_name(cluster, series))
+
+
 async def read_watermark(store: Store, cluster: str, group: ArchivedGroup) -> Watermark | None:
     """Read a group's watermark. Returns None if there is none. Raises BackupError."""
     name = watermark_name(cluster, group)

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from shardkv.backup.history.archive import check_listing
 from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.retention import catalog
@@ -148,6 +149,9 @@ async def _latest_point(
     has_lagging_group = max(ends, default=0) > latest.time_ms + MAX_ROUND_MS
     if has_gap or has_lagging_group:
         gids = await windows.limiting_gids(manifest, time_ms)
+        for group, all_series in (await windows.series_by_group(manifest.cluster)).items():
+            if group.gid in gids:  # The store may have the missing segments, and merely not list them.
+                await check_listing(store, manifest.cluster, all_series[-1].group)
         if len(gids) > 1:
             cause = f"the logs of groups {format_ranges(gids)} have gaps, or end earlier"
         else:
