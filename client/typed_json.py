@@ -35,12 +35,13 @@ class TypedJson(Generic[V]):
 
     Fields are read by their aliases or names, and are written under their names. With the model's setting
     `serialize_by_alias`, they are written under their aliases, unless the type has an alias that it cannot read
-    back. `expect` and `cas` match a value in either spelling.
+    back. `expect` and `cas` match a stored value in both of these spellings, but only for such a model.
 
     A write raises TypeError for a value of another type, and ValueError for one that is invalid or would not
-    read back equal in every field, whatever its `==` says. It then sends nothing. Only a field that has
-    `exclude=True`, and that `==` ignores too, is omitted. These values need a setting in the model:
+    read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting
+    in the model:
 
+    - A field with `exclude=True` is not stored, so `==` must ignore it. In a dataclass, use `compare=False`.
     - A default of another type than its field's, such as `[]` for a tuple, needs `validate_default=True`.
     - Bytes that are not UTF-8 need `ser_json_bytes="base64"` and `val_json_bytes="base64"`.
     - NaN and infinity need `ser_json_inf_nan="strings"`.
@@ -127,7 +128,7 @@ class TypedJson(Generic[V]):
         if path is not None:
             raise ValueError(
                 f"{path} would not read back equal: check that it has exactly the declared type, and that no "
-                "serializer or validator changes it"
+                "serializer or validator changes it. If the field is excluded, `==` must ignore it too"
             )
         return data
 

@@ -795,7 +795,10 @@ class NamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
         return self._atomic
 
     def expect(self, key: Key, value: ValueT) -> Self:
-        """Commit only if `key` holds the encoding of `value`, byte for byte, in any spelling of `TypedJson`."""
+        """Commit only if `key` holds the encoding of `value`, byte for byte.
+
+        If `TypedJson` writes a model's aliases, the same JSON with the names of the fields matches too.
+        """
         try:
             data = self._translator.encode(value)
         except Exception as error:

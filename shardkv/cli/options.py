@@ -115,7 +115,7 @@ def find_controllers(given: str | None) -> tuple[str, ...]:
             _warn_once(f"{CONTROLLERS_VARIABLE} is empty, so this is the cluster in ./{DEFAULT_DATA}")
         cluster = _load_cluster(Path(DEFAULT_DATA))
         if cluster is not None and (foreign := _find_foreign_controller(cluster)) is not None:
-            _warn_once(f"this command uses another cluster, as {cluster.describe_foreign_server(foreign)}")
+            _warn_once(f"this command reaches another cluster: {cluster.describe_foreign_server(foreign)}")
         return tuple(manifest["controllers"])
     raise click.UsageError(
         f"{f'{CONTROLLERS_VARIABLE} is empty' if is_empty else 'no cluster given'}: use --controllers "

@@ -178,10 +178,12 @@ def _explain_long_object(document: Any, arrays: list[RowArray], key: str) -> str
             f"both the object and the rows in {arrays[0].name} have the field {key!r}: "
             f"extract the rows with {extraction_advice(arrays)}, or make the object one row with `jq -c .`"
         )
-    reason = "this is not one JSON object on one line: join the lines of a record with `jq -c .`"
+    reason = "this is not one JSON object on one line"
+    join = "join the lines of a record with `jq -c .`"
     if is_row(document, key):
-        return f"{reason}. {MAP_HINT}"
-    return f"{reason}. {MAP_HINT}. {MAP_OF_ROWS_HINT}. No array in it has objects with the field {key!r}"
+        return f"{reason}: {join}. {MAP_HINT}"
+    no_rows = f"No array in it has objects with the field {key!r}"
+    return f"{reason}. {MAP_HINT}. Otherwise {join}. {MAP_OF_ROWS_HINT}. {no_rows}"
 
 
 def _first_object(first: tuple[int, str], lines: Lines) -> tuple[Any, bool]:
@@ -300,7 +302,8 @@ def _explain_compound_key(row: Object, key: str, rows: str) -> str:
     return (
         "the key is an object or an array: if the table is stored by column, "
         'write one object a line (in pandas, to_json(orient="records", lines=True)). '
-        f"If the key is wrapped or has several parts, join them with {jq_command(program)}"
+        f"If the key is wrapped or has several parts, join them with {jq_command(program)}. "
+        "That needs jq 1.7 or later if numbers have more than 15 digits, because older versions round them"
     )
 
 

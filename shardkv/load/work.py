@@ -87,7 +87,10 @@ def explain_work(work: Work, workload: Workload, has_loaded: bool) -> list[str]:
         if has_loaded:
             reason = "another program has removed keys of this run, or a stale replica did not have them yet"
         elif workload.is_kept:
-            reason = f"check the name in --keep {workload.name}, or run this command once with --load"
+            reason = (
+                f"check the name in --keep {workload.name}, or run this command once with --load. Another "
+                "--key-shape, a larger --keys and transactions need keys that earlier runs may not have loaded"
+            )
         else:
             reason = "without --keep, --no-load finds no keys of earlier runs"
         warnings.append(f"{plural(work.misses, 'operation')} did not find the expected data: {reason}")

@@ -89,7 +89,7 @@ def test_files_load_in_the_dialects_that_people_save(text: str) -> None:
         ('[{"key": "a", "value": "1"},\n{"key": "b"}]', "record 2: it has no value"),
         ('[{"key": "a", "value": "1"},\n', "line 2: this is not JSON"),
         ('{\n"key": "a"}\n', "line 1: this is not one JSON object on one line"),
-        ('{\n"a": "1",\n"b": "2"\n}\n', "line 1: this is not one JSON object on one line: join the lines"),
+        ('{\n"a": "1",\n"b": "2"\n}\n', "line 1: this is not one JSON object on one line. If the names in"),
         ('{"key": "a", "value": null}\n', "line 1: its value is null"),
         ("key,value,,\na,Hello, world,\n", "line 2: cell 3 is under a column without a name: quote"),
         (",key,value\n0,a,1\n", "line 2: cell 1 is under a column without a name: delete"),

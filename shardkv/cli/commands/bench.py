@@ -258,7 +258,7 @@ class Rate(Seconds):
     default="spread",
     show_default=True,
     help="How the keys begin. `time`, and the new keys of `decimal` and `big-endian`, are sequential. "
-    "Except with `spread`, /NAME/shardkv-bench follows the shape.",
+    "With any shape but `spread`, the keys end in /NAME/shardkv-bench, where NAME is the run's name.",
 )
 @click.option(
     "--distribution",

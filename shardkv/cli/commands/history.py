@@ -53,8 +53,8 @@ MAX_SECONDS = 3650 * 24 * 3600
     "seconds",
     type=Duration(60, MAX_SECONDS),
     help="How long to keep changes, such as 72h. A number without a unit means seconds. At a terminal, the "
-    "command asks before such a number shortens the retention. A number below 100 never shortens it. "
-    "Default: as before, or 24h.",
+    "command asks before such a number shortens the retention. A number below 100 may mean hours or days, "
+    "so it shortens the retention only with a unit. Default: as before, or 24h.",
 )
 @click.option(
     "--max-mb",
