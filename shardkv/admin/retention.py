@@ -120,7 +120,7 @@ async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout
     if overview.has_nodes:
         until = (
             f"the planner deletes its data, about {NODE_OPTIONS.departed_seconds:g} s after its shards have "
-            "moved (`shardkv admin node pause` prevents that)"
+            "moved. `shardkv admin node pause` delays that, and all repairs, until `shardkv admin node resume`"
         )
     else:
         until = "you delete its data"
@@ -137,10 +137,10 @@ async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout
         if may_have_changes:
             warnings.append(
                 f"group {gid} takes its retained changes with it when it leaves: `shardkv history` will lack "
-                f"them, and watches that need them may be reset. Until {until}, "
-                f"`shardkv admin join {gid} {','.join(group.addresses)}` brings them back. "
-                "To lose none, then move its shards away with `shardkv admin move`, and let it leave "
-                f"{format_period(rule)} later"
+                f"them, and watches that need them may be reset. "
+                f"`shardkv admin join {gid} {','.join(group.addresses)}` brings them back, until {until}. "
+                "To lose none, let the group join again, move its shards away with `shardkv admin move`, and "
+                f"repeat the leave {format_period(rule)} later"
             )
     return warnings
 

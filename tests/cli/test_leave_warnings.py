@@ -46,11 +46,14 @@ async def test_the_advised_commands_undo_both_effects_after_the_wait(world):
     await clerk.put("a/1", "1")
     result = await leave(world, since, gid, "--wait")
     assert result.exit_code == 0 and LOSS in result.stderr and "planner stops adding groups" in result.stderr
-    _, pause, join, _, grow = NAMED.findall(result.stderr)[:5]
+    _, join, pause, resume, _, grow = NAMED.findall(result.stderr)[:6]
 
     assert (await console.type(*pause.split())).exit_code == 0
     await asyncio.sleep(1.5 * retention.NODE_OPTIONS.departed_seconds)
     assert (await console.type(*join.split(), "--wait")).exit_code == 0
+    assert (await console.type(*resume.split())).exit_code == 0
+    assert not world.table.settings.is_paused
+    await asyncio.sleep(1.5 * retention.NODE_OPTIONS.departed_seconds)
     assert await listed(clerk, "a/", since) == [(b"a/1", None, b"1")]
     assert (await console.type(*grow.split())).exit_code == 0
     assert not world.table.settings.HasField("groups")
