@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -42,6 +43,19 @@ def test_health_gives_the_last_reason_at_the_timeout(judge):
     assert (result.exit_code, document["ok"], document["status"]) == (3, False, "NOT_SERVING")
     assert document["error"]["message"] == "a:1 says NOT_SERVING. The wait has ended after 2 s"
     assert [call.args[1] for call in judge.call_args_list] == [2] * 4  # No check outlasts --wait-timeout.
+
+
+def test_ctrl_c_ends_the_wait_of_health_during_a_check(judge):
+    def interrupted_check(*_):
+        signal.raise_signal(signal.SIGINT)
+        pytest.fail("the check goes on after Ctrl-C")
+
+    judge.side_effect = interrupted_check
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # A background job ignores the signal.
+    try:
+        assert run("health a:1 --wait").exit_code == 130
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 def test_health_does_not_wait_for_a_release_that_reports_no_readiness(judge):

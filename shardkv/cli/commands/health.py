@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
+from contextlib import closing
 from functools import partial
 from ssl import SSLCertVerificationError, SSLContext, SSLError
 
@@ -23,7 +24,7 @@ from shardkv.wire.util.address import single_address
 @click.argument("address", metavar="HOST:PORT")
 @click.option("--alive", is_flag=True, help="Succeed if the process replies at all, even without a leader.")
 @click.option("--ready", is_flag=True, help="Succeed only if its replicas vote and have caught up.")
-@wait_options("Repeat the check until it succeeds. An error of TLS ends the wait.")
+@wait_options("Repeat the check until it succeeds. A server's invalid certificate ends the wait.")
 @click.option("--timeout", type=Seconds(), default=probe.TIMEOUT, show_default=True, help="Timeout in seconds.")
 @partial(tls_options, must_exist=False)
 @output_option_with("ok, status")
@@ -81,8 +82,9 @@ def _wait_for(check: Callable[[], str], seconds: float, output: str) -> str:
     async def attempt() -> str:
         return check()
 
-    with ProgressLine(output) as progress:
-        return asyncio.run(retry(attempt, _may_recover, seconds, progress.show))
+    # A check blocks the event loop, and `asyncio.run` would postpone Ctrl-C until its end.
+    with ProgressLine(output) as progress, closing(asyncio.new_event_loop()) as loop:
+        return loop.run_until_complete(retry(attempt, _may_recover, seconds, progress.show))
 
 
 def _may_recover(error: Exception) -> bool:
