@@ -22,10 +22,9 @@ from pathlib import Path
 
 from bench.command import Command, positive, seconds
 from bench.cpu import cpu_seconds
-from bench.live import LiveCluster
+from bench.live import KEEP_KEYS, LiveCluster
 from bench.slow_disk import SlowDisk
 from shardkv.client import ShardClerk
-from shardkv.load.workload import DEFAULT_RUN_NAME
 
 DATA_PER_CACHE, VALUE_BYTES = 10, 1024
 PUT_SLEEP_SECONDS = 0.025
@@ -37,7 +36,7 @@ Load = Callable[[], tuple[int, float]]
 
 
 def run_workload(live: LiveCluster, *arguments: str) -> tuple[int, float]:
-    figures = live.json("bench", "--keep", DEFAULT_RUN_NAME, "--value-size", str(VALUE_BYTES), *arguments)
+    figures = live.json("bench", *KEEP_KEYS, "--value-size", str(VALUE_BYTES), *arguments)
     return figures["ops"], figures["seconds"]
 
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable
 
 from shardkv.client import ShardClerk, ShardKVError
+from shardkv.load.workload import DEFAULT_RUN_NAME
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV, ThrowawayCluster
 
@@ -20,6 +21,8 @@ __all__ = ["REST_SECONDS", "SHARDKV", "Appenders", "LiveCluster", "attempt", "fr
 
 # The sleep between two calls of a thread. Without it, the load would starve what is being tested.
 REST_SECONDS = 0.01
+# With these options, `shardkv bench` keeps its keys, and sends nothing but the load that is measured.
+KEEP_KEYS = ("--keep", DEFAULT_RUN_NAME, "--no-name-check")
 
 
 class LiveCluster(ThrowawayCluster):

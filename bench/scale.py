@@ -33,9 +33,9 @@ from typing import Any
 
 from bench.command import chosen_scenarios
 from bench.cpu import cpu_seconds
-from bench.live import LiveCluster, free_port_base
+from bench.live import KEEP_KEYS, LiveCluster, free_port_base
 from shardkv.client import AsyncShardClerk, Change, ShardClerk
-from shardkv.load.workload import DEFAULT_RUN_NAME, bench_key
+from shardkv.load.workload import bench_key
 from shardkv.process.local_cluster import Process
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.machine import STAMP
@@ -91,7 +91,7 @@ def millions(keys: int = 5_000_000) -> None:
     """Insert every key once with 1,000 callers, while a probe measures stalls."""
     with LiveCluster(groups=1, controllers=1) as live, live.clerk() as clerk:
         # Warm up the connections, and create the first files.
-        live.json("bench", "--keep", DEFAULT_RUN_NAME, "--ops", "1000")
+        live.json("bench", *KEEP_KEYS, "--ops", "1000")
         probe = Probe(clerk, 1000)
         parts, rates = 20, []
         peaks: dict[int, float] = {}
@@ -99,8 +99,7 @@ def millions(keys: int = 5_000_000) -> None:
             first, count = max(1, keys // parts * part), str(keys // parts)
             figures = live.json(
                 "bench",
-                "--keep",
-                DEFAULT_RUN_NAME,
+                *KEEP_KEYS,
                 "--mix",
                 "insert=1",
                 "--keys",
@@ -132,11 +131,11 @@ def _rounded(values: dict[Any, float]) -> dict[Any, int]:
 
 def restart(keys: int = 1_000_000, rounds: int = 3) -> None:
     with LiveCluster(groups=1, controllers=1) as live, live.clerk(timeout=120) as clerk:
-        live.json("bench", "--keep", DEFAULT_RUN_NAME, "--keys", str(keys), "--load", "--ops", "1")
+        live.json("bench", *KEEP_KEYS, "--keys", str(keys), "--load", "--ops", "1")
         report(f"{keys:,} keys of 256 B are in")
         for _ in range(rounds):
             # Give the replicas a log to replay.
-            live.json("bench", "--keep", DEFAULT_RUN_NAME, "--keys", str(keys), "--no-load", "--ops", "20000")
+            live.json("bench", *KEEP_KEYS, "--keys", str(keys), "--no-load", "--ops", "20000")
             cluster = live.cluster()
             group = [process for process in cluster.processes if process.role == "group"]
             for process in group:
@@ -160,13 +159,12 @@ def ycsb(operations: int = 40_000, keys: int = 50_000) -> None:
     for groups in (2, 4):
         with LiveCluster(groups=groups) as live:
             common = ("--keys", str(keys), "--value-size", "1024", "--clients", "256")
-            live.json("bench", "--keep", DEFAULT_RUN_NAME, *common, "--load", "--ops", "1")
+            live.json("bench", *KEEP_KEYS, *common, "--load", "--ops", "1")
             for workload in "abcdef":
                 count = operations // 8 if workload == "e" else operations
                 found = live.json(
                     "bench",
-                    "--keep",
-                    DEFAULT_RUN_NAME,
+                    *KEEP_KEYS,
                     *common,
                     "--no-load",
                     "--workload",
@@ -189,13 +187,12 @@ def groups(operations: int = 300_000) -> None:
     for _ in range(2):
         for count in used:
             with LiveCluster(groups=count) as live:
-                live.json("bench", "--keep", DEFAULT_RUN_NAME, "--clients", "1000", "--ops", "20000")
+                live.json("bench", *KEEP_KEYS, "--clients", "1000", "--ops", "20000")
                 before = {p.pid: cpu_seconds(p.pid) for p in live.cluster().processes}
                 children = os.times()
                 live.json(
                     "bench",
-                    "--keep",
-                    DEFAULT_RUN_NAME,
+                    *KEEP_KEYS,
                     "--clients",
                     "1000",
                     "--workload",
@@ -219,7 +216,7 @@ def groups(operations: int = 300_000) -> None:
 
 def idle(seconds: float = 30.0) -> None:
     with LiveCluster(groups=2) as live:
-        live.json("bench", "--keep", DEFAULT_RUN_NAME, "--ops", "1000")
+        live.json("bench", *KEEP_KEYS, "--ops", "1000")
         time.sleep(5)
         processes = live.cluster().processes
         before = [cpu_seconds(process.pid) for process in processes]
@@ -410,7 +407,7 @@ def spread(share: float = 0.08) -> None:
     """Compare leader reads and follower reads, with each replica limited to `share` of a core."""
     try:
         with LiveCluster(groups=1, controllers=1, metrics_port=free_port_base() + 20) as live:
-            live.json("bench", "--keep", DEFAULT_RUN_NAME, "--keys", "20000", "--load", "--ops", "1")
+            live.json("bench", *KEEP_KEYS, "--keys", "20000", "--load", "--ops", "1")
             group = [process for process in live.cluster().processes if process.role == "group"]
             with contextlib.ExitStack() as limits:
                 for process in group:
@@ -419,8 +416,7 @@ def spread(share: float = 0.08) -> None:
                     before = [_reads_served(process) for process in group]
                     found = live.json(
                         "bench",
-                        "--keep",
-                        DEFAULT_RUN_NAME,
+                        *KEEP_KEYS,
                         "--keys",
                         "20000",
                         "--no-load",

@@ -19,12 +19,12 @@ from random import Random
 from statistics import median
 
 from bench.command import Command, absolute_path, seconds
-from bench.live import LiveCluster
+from bench.live import KEEP_KEYS, LiveCluster
 from bench.vs_etcd.cluster import GO, GO_CODE
 from bench.vs_etcd.stores import Etcd
 from shardkv.client import AsyncShardClerk
 from shardkv.client.transactions import AsyncTransaction
-from shardkv.load.workload import DEFAULT_RUN_NAME, WORKLOADS, OperationGenerator, Workload, bench_key
+from shardkv.load.workload import WORKLOADS, OperationGenerator, Workload, bench_key
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.util.text import plural
@@ -69,8 +69,7 @@ def measure_shardkv(live: LiveCluster, workload: str, callers: int, seconds: flo
     figures = live.json(
         *(
             "bench",
-            "--keep",
-            DEFAULT_RUN_NAME,
+            *KEEP_KEYS,
             "--keys",
             str(KEYS),
             "--value-size",
@@ -164,8 +163,7 @@ def main() -> None:
         with LiveCluster(groups=groups) as live:
             live.json(
                 "bench",
-                "--keep",
-                DEFAULT_RUN_NAME,
+                *KEEP_KEYS,
                 "--keys",
                 str(KEYS),
                 "--workload",

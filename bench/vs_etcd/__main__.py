@@ -21,11 +21,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.command import Command, absolute_path, positive, seconds
-from bench.live import LiveCluster
+from bench.live import KEEP_KEYS, LiveCluster
 from bench.vs_etcd import light_load, native_clients, python_clients, table
 from bench.vs_etcd.cluster import GO, Cluster
 from bench.vs_etcd.stores import OTHERS, Etcd
-from shardkv.load.workload import DEFAULT_RUN_NAME
 from shardkv.wire.util.text import plural
 
 KEYS, VALUE_BYTES, LOADERS = 20_000, 256, 64
@@ -49,7 +48,7 @@ def run_other_store(store: type[Cluster], client: Path, seconds: float) -> Figur
 
 def run_shardkv(seconds: float, groups: int) -> Figures:
     """Run one round of shardkv. The callers share one clerk in one process."""
-    common = ("bench", "--keep", DEFAULT_RUN_NAME, "--keys", str(KEYS), "--value-size", str(VALUE_BYTES))
+    common = ("bench", *KEEP_KEYS, "--keys", str(KEYS), "--value-size", str(VALUE_BYTES))
     measured = ("--no-load", "--seconds", str(seconds), "--warm-up", str(WARM_UP_SECONDS))
     loads: dict[str, tuple[str, ...]]
     loads = {

@@ -98,6 +98,8 @@ def test_a_run_that_writes_nothing_deletes_nothing(steps, option, deletes):
     ("options", "is_refused"),
     [
         ("--keep orders", True),
+        ("--keep bench", True),
+        ("--keep bench --no-name-check", False),
         ("--keep orders --workload get", True),
         ("--keep orders --workload get --no-load", False),
         ("--keep orders --key-shape user", False),

@@ -53,7 +53,6 @@ from shardkv.load.workers import (
     run_at_multiple,
 )
 from shardkv.load.workload import (
-    DEFAULT_RUN_NAME,
     DISTRIBUTIONS,
     INSERT,
     KINDS,
@@ -285,6 +284,8 @@ class Rate(Seconds):
         "Keep the keys, with NAME in them, for later runs with --no-load. By default the run removes its keys."
     ),
 )
+# The scripts in bench/ own their clusters, and the check would distort their figures for CPU and caches.
+@click.option("--no-name-check", is_flag=True, hidden=True)
 @click.option(
     "--plot",
     "plot_file",
@@ -320,6 +321,7 @@ def bench(
     consistency: Consistency,
     load: bool | None,
     keep: str | None,
+    no_name_check: bool,
     plot_file: Path | None,
     timeout: float,
     controllers: str | None,
@@ -394,7 +396,8 @@ def bench(
     name = workload if mix is None and read_ratio is None else _describe(shares)
     view = LiveView(keys if job.load else 0, output)
     before = _query_map(controllers, timeout)
-    _check_name_is_free(job)
+    if not no_name_check:
+        _check_name_is_free(job)
     job = _with_earlier_keys(job)
     with nullcontext() if keep else _cleaning_up(job, view, controllers, before, output):
         results, capacity = _measure(job, multiple, view)
@@ -418,9 +421,7 @@ def bench(
 def _check_name_is_free(job: Job) -> None:
     """Raise Failed if the job could overwrite an application's keys. Only a name from --keep allows that."""
     workload = job.workload
-    # The scripts in bench/ use the default name, and the check would distort their figures for CPU and caches.
-    is_marked = workload.shape != SPREAD or workload.name == DEFAULT_RUN_NAME
-    if is_marked or not workload.is_kept or not job.writes:
+    if workload.shape != SPREAD or not workload.is_kept or not job.writes:
         return
     if (key := run_async(lambda: find_lookalike(job))) is not None:
         raise Failed(
