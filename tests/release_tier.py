@@ -8,10 +8,8 @@ import re
 
 PATTERNS = (
     # The releases between the oldest one and the latest ones.
-    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|1[01])",
-    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.(7|8|11)",
-    r"compat/test_stored.py::\w+\[c269794b\]",
-    r"compat/test_import_paths.py::test_every_released_module_still_imports\w+\[0\.11\]",
+    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|10)",
+    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.[78]",
     # Further variants of a procedure with real processes.
     r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
     r"majority/test_table.py::test_each_cell_holds\[(tls-no_controllers|nodes-narrow|for_clerks-slow_dns)\]",
