@@ -95,6 +95,7 @@ class Watermarks:
         """Record that a group no longer belongs to the archive, because it had no shard from that time on."""
         async with self._locks[member.name]:
             series, stored = await self._read(member.name)
+            self._rounds_until_check.pop(series, None)
             if stored is None:
                 return
             closed = replace(stored, has_left=True, absent_until_ms=0)
