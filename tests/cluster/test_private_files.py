@@ -73,7 +73,7 @@ def test_only_the_owner_can_read_the_files_of_a_cluster_whatever_the_umask_is(tm
                 for line in (Path(process.data) / "log").read_text().splitlines()
                 if "users of this machine could read" in line
             ]
-            assert len(lines) == 1 and f"read {Path(process.data).name}: " in lines[0], lines
+            assert len(lines) == 1 and process.data in lines[0], lines
 
         cluster.run("put", "k", "w")
         cluster.run("backup", "create", f"file://{place}")
