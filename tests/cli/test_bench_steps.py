@@ -129,3 +129,9 @@ def test_only_a_run_that_writes_nothing_uses_the_keys_of_an_earlier_release(step
     job, *_ = steps.run.call_args.args
     assert job.workload.key_function()(0) == first_key and not steps.delete_keys.called
     assert ("keys without a name" in result.stderr) == (first_key == b"0")
+
+
+@pytest.mark.parametrize(("shape", "has_other_keys"), [("spread", False), ("decimal", True)])
+def test_earlier_keys_are_looked_up_only_if_their_shape_differs(steps, shape, has_other_keys):
+    result = run_bench("--key-shape", shape, "--keep", "a", "--workload", "get", "--no-load")
+    assert result.exit_code == 0 and steps.has_keys.called == has_other_keys

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from shardkv.admin import retention
+from shardkv.wire.status import ChangeLogStatus
 from tests.server.retained_changes import listed, passed_time, retain
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import NAMED, Console
@@ -36,6 +37,17 @@ async def test_only_a_leave_that_discards_changes_warns(world):
     await world.settle()
     world.kill(*world.of(old))  # Its log is unknown now.
     assert LOSS in (await leave(world, since, old, "--force")).stderr
+
+
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
+async def test_a_log_that_was_just_emptied_has_nothing_to_lose(world):
+    await retain(world, b"a/")
+    now = await passed_time(world)
+    for gid, size_bytes in (1, 0), (2, 1):
+        log = ChangeLogStatus(size_bytes=size_bytes, newest_ms=int(1000 * now))
+        with mock.patch.object(retention, "change_log_of", return_value=log):
+            result = await leave(world, now, gid, "--wait")
+        assert result.exit_code == 0 and (LOSS in result.stderr) == bool(size_bytes)
 
 
 @with_nodes(slots=(2, 2, 2))

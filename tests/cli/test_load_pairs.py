@@ -82,6 +82,7 @@ def test_every_pair_is_read(text, options, pairs):
         ("A=1\n", MAP, "line 1: this is not JSON"),
         ("a,1\nb,2,60\n", NO_HEADER, "line 2: it has 3 cells, but --no-header"),
         ("a,1\nb\n", NO_HEADER, "line 2: it has no value"),
+        ("a\nb\n", NO_HEADER, "line 1: it has no value"),
         ("a;1,5\nb;2,5\n", NO_HEADER, "line 1: the separator may be ',' or ';'"),
         ("Key,Value\na,1\n", NO_HEADER, "line 1: this row looks like a header"),
         ('{"key":"a","value":"1"}\n', NO_HEADER, "line 1: this looks like JSON"),

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -77,6 +78,45 @@ def test_a_replica_that_stays_behind_keeps_its_working_directory(tmp_path):
     (tmp_path / "big disk").mkdir()
     new = (tmp_path / "data").rename(tmp_path / "big disk/data")
     assert Cluster.load(new).processes[-1] == by_hand
+
+
+def test_a_missing_file_follows_only_if_it_was_in_the_directory(tmp_path):
+    cluster = stored_cluster(tmp_path / "old/data")
+    cluster.tls = {"cert": str(tmp_path / "old/data/node.pem"), "ca": str(tmp_path / "old/ca.pem")}
+    cluster.save()
+    new = (tmp_path / "old").rename(tmp_path / "new")
+    expected = {"cert": str(new / "data/node.pem"), "ca": str(tmp_path / "old/ca.pem")}
+    assert Cluster.load(new / "data").tls == expected
+
+
+@pytest.mark.parametrize(
+    ("open_files", "found"),
+    [
+        (["moved/replica/.lock"], "moved/replica"),
+        (["moved/replica/log"], "moved/replica"),
+        (["moved/replica/.lock", "logs/replica/log"], "moved/replica"),
+        (["logs/replica/log", "moved/replica/.lock"], "moved/replica"),
+        (["moved/other/.lock", "moved/other/log", "moved/replica/state"], "given/replica"),
+    ],
+)
+def test_a_server_has_its_data_where_its_lock_or_else_its_log_is(tmp_path, open_files, found):
+    server = ServeProcess(os.getpid(), ("serve", "--data", "given/replica"), str(tmp_path))
+    with ExitStack() as stack:
+        for name in open_files:
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            stack.enter_context((tmp_path / name).open("w"))
+        assert server.data == str(tmp_path / found)
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_foreign_server_at_our_address_gets_the_secret_only_if_it_is_a_copy(tmp_path, monkeypatch, is_copy):
+    cluster = stored_cluster(tmp_path / "data")
+    monkeypatch.chdir(tmp_path)
+    server = ServeProcess(0, ("serve", "--cluster", cluster.cluster if is_copy else "other"), str(tmp_path))
+    monkeypatch.setattr(Cluster, "find_foreign_server", lambda self, processes: server)
+    monkeypatch.setattr(options._options, "controllers", cluster.processes[0].address)
+    monkeypatch.setattr(options._options, "secret_file", None)
+    assert (options.find_secret_file() is not None) == is_copy
 
 
 def test_a_server_in_a_container_does_not_hold_our_address(tmp_path, monkeypatch):

@@ -240,6 +240,20 @@ async def test_the_writes_of_a_batch_to_a_key_keep_their_order(group, clerk):
     assert batch.results == [False, True, False, True, True, None]
 
 
+@against_one_group
+async def test_a_batch_matches_the_other_spelling_up_to_the_largest_value(group, clerk):
+    class Note(BaseModel, validate_by_name=True, serialize_by_alias=True):
+        long_name: str = Field(alias="n")
+
+    notes = clerk.namespace("n/", codec=TypedJson(Note))
+    text = "x" * ((await clerk.limits()).value_bytes - len('{"long_name":""}'))
+    await clerk.put("n/a", f'{{"long_name":"{text}"}}')
+    async with notes.batch() as batch:
+        batch.cas("a", Note(n=text + "x"), Note(n="too long"))
+        batch.cas("a", Note(n=text), Note(n="new"))
+    assert batch.results == [False, True]
+
+
 def test_a_batch_with_many_conditions_on_an_unavailable_key_ends_by_its_timeout():
     async def scenario(world, clerk):
         world.kill(world.of(2)[0])

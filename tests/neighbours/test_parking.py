@@ -57,6 +57,7 @@ def ended(tasks):
 def test_a_call_is_parked_only_once_it_is_old_and_its_turn_is_needed():
     async def scenario():
         callers = Callers()
+        await asyncio.sleep(PAUSE)  # A call's age counts from its own start.
         callers.start(3)
         await asyncio.sleep(0.9 * LIMITS.park_seconds)
         assert callers.executing == 2
