@@ -19,7 +19,7 @@ from tests.majority.liveness.operations import AREAS
 from tests.majority.liveness.situation import CLIENT, Situation
 from tests.sim.environment.network import SimDialer
 from tests.sim.processes import Process
-from tests.sim.world import World
+from tests.sim.world import START_MS, World
 
 DEFAULT_TIMEOUT_SECONDS = 10.0
 STORED = b"stored"  # The name and the value of a key that each area has from the beginning.
@@ -35,7 +35,10 @@ def stored_key(area: bytes) -> bytes:
 def new_clerk(world: World, address: str = CLIENT, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> AsyncShardClerk:
     """A clerk that ends with the simulation."""
     dialer = SimDialer(world.network, address)
-    return AsyncShardClerk(world.controllers, timeout, dialer=dialer, rng=Random(world.rng.random()))
+    clerk = AsyncShardClerk(world.controllers, timeout, dialer=dialer, rng=Random(world.rng.random()))
+    # As a real clerk does, it notices by its wall clock that its time is outdated after a long pause.
+    clerk._core.clocks.wall_clock = lambda: START_MS / 1000 + asyncio.get_running_loop().time()
+    return clerk
 
 
 # ---- Calls of a clerk. Each gets one or two keys that are its own.
