@@ -37,7 +37,7 @@ class ArchiveRetention:
     ) -> None:
         self._replica, self._machine, self._dialer, self._controllers = replica, machine, dialer, controllers
         self.is_archived = self._is_stored = FILE in replica.directory.names()
-        # Each run of an archiver has a new id, so a later run cannot be told from a second archiver.
+        # Each run of an archiver has a new id, so a later run looks like a second archiver.
         self._archivers = RetentionLeases(OPTIONS.archiver_seconds)
         if not all_addresses(replica):
             replica.node.spawn(self._ask_after_joining())
