@@ -2,21 +2,13 @@
 
 After a plain `leave`, the other groups would try to pull shards from the lost ones for ever. So the controllers
 also record which joins are lost (`machine.py::Claims`). A group that waits for data from such a join queries
-the controllers, and begins with an empty shard (`shardkv/server/migration/`). A shard that was still migrating
-to a lost group stays at its source.
+the controllers, and begins with an empty shard (`shardkv/server/migration/`).
 
-If the map has moved such a shard on, further groups wait for it behind the lost one. The change then voids
-those migrations (`VoidedChain`), which is safe for these reasons:
-
-- The source has not frozen the shard, so no later group of the chain can have any of its data, and each
-  reports that it still waits. Only a pull of the lost group could change that. The source cannot take the shard
-  back and pass it on meanwhile, because a chain is voided only if the source cannot end it by itself.
-- A later group would begin with an empty shard when it learns of the loss. But it acts on a loss only after it
-  has learned the change of the same log entry (`StallTracker.is_peer_lost`), which makes it give up its copy.
-- Older releases do neither. So all groups of the chain must be at a feature level that rules them out.
-
-The keys of any other broken chain are reassigned (`reassignment.py`). So are those on which the groups disagree
-after a recovery, if the request names no lost group.
+Keys of which another group may still have a copy must not begin empty like that, so they are reassigned
+(`reassignment.py`). These are the keys of each unfinished migration to a lost group, and those of which a
+recovered group has an older copy. If the request names no lost group, they are those on which the groups
+disagree. A group may wait for reassigned keys behind a lost group. It does not begin with an empty shard,
+because it is halted before the loss is proposed.
 
 No two groups may serve a shard afterwards. So all other groups must first report their holdings. A replica of a
 lost group that comes back queries the controllers before it serves, and exits
@@ -26,7 +18,7 @@ lost group that comes back queries the controllers before it serves, and exits
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -34,35 +26,25 @@ from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb
-from shardkv.shardctrler.machine import ANY_INCARNATION, PLACEMENT_LEVEL, REASSIGNMENT_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import ANY_INCARNATION, REASSIGNMENT_LEVEL, ControllerMachine
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.recovery.foreign_groups import (
     CALL_TIMEOUT_SECONDS,
     NOTHING_TO_REBUILD,
     as_json,
     check_lookups,
+    check_replicas,
     fetch_holdings,
     halt_groups,
     plan_digest,
 )
 from shardkv.shardctrler.recovery.former_owners import possible_holders
 from shardkv.shardctrler.recovery.intact_map import check_intact, fetch_named
-from shardkv.shardctrler.recovery.reassignment import Reassignment, can_reassign, disputed_keys, with_copies
-from shardkv.shardctrler.recovery.rebuild import PendingMigration, pending_migrations
+from shardkv.shardctrler.recovery.reassignment import Reassignment, disputed_keys, with_copies
+from shardkv.shardctrler.recovery.rebuild import pending_migrations
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
-from shardkv.shardctrler.shard_map import (
-    NO_GROUP,
-    Change,
-    Config,
-    Gid,
-    Group,
-    KeyRange,
-    Move,
-    ShardId,
-    VoidedChain,
-)
+from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, KeyRange, Move, ShardId
 from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
-from shardkv.wire.kv.features import Feature
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import ForeignGroup, Span
 from shardkv.wire.util.key_text import range_arguments
@@ -77,86 +59,37 @@ NOTHING_IS_LOST = (
 )
 
 
-def plan(
-    config: Config,
-    lost: Iterable[Join],
-    pending: Sequence[PendingMigration],
-    able_to_void: Collection[Gid] = (),
-) -> tuple[pb.Loss, list[str], list[KeyRange]]:
-    """Plan the removal of the `lost` joins. Returns the request, lines for the operator, and the lost ranges.
-
-    `pending` has all unfinished migrations in epoch order. `able_to_void` has the groups that can follow a
-    `VoidedChain`. Raises AdminRejection if data of a lost shard remains where the map cannot assign it again.
-    """
-    loss = _LossPlan(config, set(lost), pending, able_to_void)
-    loss.check_unbroken()
-    return loss.request(), loss.lines(), list(loss.lost_ranges.values())
-
-
 class _LossPlan:
     """Decides what becomes of each shard that a lost group owns, was to get, or was to pass on."""
 
-    def __init__(
-        self,
-        config: Config,
-        lost: set[Join],
-        pending: Sequence[PendingMigration],
-        able_to_void: Collection[Gid],
-    ) -> None:
-        self._config, self._lost, self._pending, self._able_to_void = config, lost, pending, able_to_void
+    def __init__(self, config: Config, lost: set[Join], found: Sequence[pb.Holdings]) -> None:
+        """`found` has the holdings of all other groups. Raises AdminRejection."""
+        self._config, self._lost, self._found = config, lost, found
         # If the number has been reused, the group that has it now stays.
         self._leaving = [gid for gid, group in sorted(config.groups.items()) if self._is_lost(group)]
         leave_moves = planner.leave(config, self._leaving).moves if self._leaving else ()
         self._moves = {move.shard: move for move in leave_moves}
-        self._voided: list[VoidedChain] = []
-        self._cancelled: set[PendingMigration] = set()  # These end without a copy, so they lose nothing.
-        self._outcomes: dict[ShardId, str] = {}
-        self.lost_ranges: dict[ShardId, KeyRange] = {}
-        # The migrations whose source has keys that only a reassignment can keep.
-        self._broken: list[PendingMigration] = []
-        self._reassignment: Reassignment | None = None
-        for migration in pending:
-            if migration not in self._cancelled:
-                self._add_migration(migration)
+        pending = pending_migrations(found)
+        self._broken = [(each.move.start, each.move.end) for each in pending if self._is_lost(each.target)]
+        # The migrations from lost groups, whose targets begin with an empty shard.
+        self.emptied = {each.move.shard: each.move for each in pending if self._is_lost(each.source)}
         for shard in config.shards():
-            if shard.gid in self._leaving and shard.id not in self._outcomes:
-                _, target = _route(self._moves[shard.id])
-                self._outcomes[shard.id] = f"is LOST, and begins empty at group {target.gid}"
-                self.lost_ranges[shard.id] = shard
+            if shard.gid in self._leaving:
+                self.emptied.setdefault(shard.id, self._moves[shard.id])
+        self._reassignment: Reassignment | None = None
 
     @property
     def has_effect(self) -> bool:
-        return bool(self._leaving or self._outcomes or self._reassignment)
+        return bool(self._leaving or self._broken or self.emptied or self._reassignment)
 
-    def check_unbroken(self) -> None:
-        """Raises AdminRejection if the plan needs a reassignment."""
-        for migration in self._broken:
-            if migration.source.gid not in self._config.groups:
-                raise AdminRejection(
-                    RejectionCode.UNSAFE,
-                    f"{_situation(migration)}, but has left since: let it join again first "
-                    "(`shardkv admin join`)",
-                )
-            raise AdminRejection(
-                RejectionCode.UNSAFE,
-                f"{_situation(migration)}, but was split, merged or moved on since: upgrade all groups to "
-                f"version {Feature.REASSIGNMENTS.release} or later, and repeat this command",
-            )
-
-    def reassign(
-        self, found: Sequence[pb.Holdings], disputed: Iterable[Span], next_shard: ShardId
-    ) -> Reassignment:
-        """Replace the plan for the broken chains and the `disputed` keys. Raises AdminRejection."""
-        if not can_reassign(found):
-            self.check_unbroken()
+    def reassign(self, disputed: Iterable[Span], next_shard: ShardId) -> Reassignment:
+        """Reassign the `disputed` keys, and those of which a group may have a copy. Raises AdminRejection."""
         config = self._config
-        broken = [(each.move.start, each.move.end) for each in self._broken]
-        kept = {each.move.shard for each in self._pending if self._is_lost(each.target)}
-        emptied = [(keys.start, keys.end) for id, keys in self.lost_ranges.items() if id not in kept]
+        emptied = [(move.start, move.end) for move in self.emptied.values()]
         default_owner = min(config.groups.keys() - set(self._leaving), default=NO_GROUP)
         reassignment = Reassignment(
-            found,
-            [*disputed, *broken, *with_copies(emptied, found)],  # A recovered group may have an older copy.
+            self._found,
+            [*disputed, *self._broken, *with_copies(emptied, self._found)],
             config.in_order,
             num=config.num + 1,
             next_shard=next_shard,
@@ -167,13 +100,8 @@ class _LossPlan:
         if default_owner == NO_GROUP:
             raise AdminRejection(RejectionCode.UNSAFE, "the map has no group: run `shardkv admin join` first")
         self._reassignment = reassignment
-        replaced = {shard.id for shard in config.in_order if reassignment.includes(shard)}
-        replaced |= {each.move.shard for each in self._pending if reassignment.includes(each.move)}
-        self._voided = [chain for chain in self._voided if chain.shard not in replaced]
-        for id in replaced:
-            self._moves.pop(id, None)
-            self._outcomes.pop(id, None)
-            self.lost_ranges.pop(id, None)
+        self._moves = {id: move for id, move in self._moves.items() if not reassignment.includes(move)}
+        self.emptied = {id: move for id, move in self.emptied.items() if not reassignment.includes(move)}
         for shard in reassignment.shards:
             if shard.gid not in config.groups:  # A group that has left passes its copy on at once.
                 source, target = Group(shard.gid, ()), config.groups[default_owner]
@@ -184,9 +112,8 @@ class _LossPlan:
         loss = pb.Loss(num=self._config.num)
         for gid, joined in sorted(self._lost):
             loss.lost.add(gid=gid, joined=joined)
-        if self._leaving or self._moves or self._reassignment:
-            moves, voided = tuple(self._moves.values()), tuple(self._voided)
-            change = Change(self._config.num + 1, left=tuple(self._leaving), moves=moves, voided=voided)
+        if self._leaving or self._reassignment:
+            change = Change(self._config.num + 1, left=tuple(self._leaving), moves=tuple(self._moves.values()))
             if self._reassignment:
                 shards = self._reassignment.applied_to(self._config.in_order)
                 reassigned = tuple(shard.id for shard in self._reassignment.shards)
@@ -195,83 +122,17 @@ class _LossPlan:
         return loss
 
     def lines(self) -> list[str]:
-        ranges = {id: self.lost_ranges.get(id) or self._config.by_id[id] for id in self._outcomes}
-        return [
-            f"shard {id} ({range_arguments(keys.start, keys.end, ' to ')}) {self._outcomes[id]}"
-            for id, keys in ranges.items()
-        ]
+        lines = []
+        for move in self.emptied.values():
+            assert move.target is not None
+            keys = range_arguments(move.start, move.end, " to ")
+            line = f"shard {move.shard} ({keys}) is LOST, and begins empty at group {move.target.gid}"
+            is_new = move is self._moves.get(move.shard)
+            lines.append(line if is_new else f"{line}, which waits for it")
+        return lines
 
     def _is_lost(self, group: Group) -> bool:
         return (group.gid, group.joined) in self._lost
-
-    def _add_migration(self, migration: PendingMigration) -> None:
-        move = migration.move
-        source, target = _route(move)
-        if self._is_lost(target):
-            self._keep_at_source(migration)
-            if move.shard not in self.lost_ranges:  # Otherwise an earlier migration has lost its keys.
-                warning = ". What was written later is LOST" if migration.closed else ""
-                self._outcomes[move.shard] = f"stays at group {source.gid}, which still has it{warning}"
-            if migration.closed:
-                self.lost_ranges[move.shard] = move
-        elif self._is_lost(source):
-            self._outcomes[move.shard] = f"is LOST, and begins empty at group {target.gid}, which waits for it"
-            self.lost_ranges[move.shard] = move
-
-    def _keep_at_source(self, migration: PendingMigration) -> None:
-        """Cancel a migration to a lost group, or leave it to a reassignment. Raises AdminRejection."""
-        move, shard = migration.move, self._config.by_id.get(migration.move.shard)
-        source, target = _route(move)
-        later = [each for each in self._pending if each.epoch > migration.epoch and each.move.overlaps(move)]
-        if shard is not None and later and later[0].returns(migration):
-            self._cancelled.add(later[0])  # The source takes the shard back by itself.
-            return
-        has_left = source.gid not in self._config.groups
-        is_whole = shard is not None and (shard.start, shard.end) == (move.start, move.end)
-        is_moved_on = shard is None or shard.epoch != migration.epoch
-        if has_left or not is_whole or (is_moved_on and not self._is_only_copy(migration, later)):
-            self._broken.append(migration)
-            return
-        if is_moved_on:
-            self._check_able_to_void([migration, *later], _situation(migration))
-            self._voided.append(VoidedChain(move.shard, migration.epoch))
-            self._cancelled.update(later)
-        self._moves[move.shard] = replace(move, source=target, target=self._config.groups[source.gid])
-
-    def _is_only_copy(self, migration: PendingMigration, later: Sequence[PendingMigration]) -> bool:
-        """Whether the source has the only data of a shard, and all its later owners are lost or wait for it."""
-        if migration.closed or any(each.shape != migration.shape for each in later):
-            return False
-        waiting = {_route(migration.move)[0].gid}
-        for each in later:
-            source, target = _route(each.move)
-            if source.gid not in waiting and not self._is_lost(source):
-                return False
-            waiting.add(target.gid)
-        holder = self._config.by_id[migration.move.shard].holder
-        return holder in waiting or holder in self._leaving
-
-    def _check_able_to_void(self, chain: Sequence[PendingMigration], situation: str) -> None:
-        """Raises AdminRejection unless every remaining group of the chain would drop its part in it."""
-        gids = {group.gid for each in chain for group in _route(each.move) if not self._is_lost(group)}
-        unable = " ".join(str(gid) for gid in sorted(gids) if gid not in self._able_to_void)
-        if unable:
-            raise AdminRejection(
-                RejectionCode.UNSAFE,
-                f"{situation}, but was moved on since. To keep its keys, the groups of those moves need "
-                f"feature level {Feature.VOIDED_CHAINS.level}: start and upgrade them, let any that has left "
-                f"join again, run `shardkv admin raise-level {unable}`, and repeat this command",
-            )
-
-
-def _route(move: Move) -> tuple[Group, Group]:
-    assert move.source is not None and move.target is not None
-    return move.source, move.target
-
-
-def _situation(migration: PendingMigration) -> str:
-    source, target = migration.source.gid, migration.target.gid
-    return f"group {source} still has shard {migration.move.shard}, which was on its way to group {target}"
 
 
 class _Proposal(NamedTuple):
@@ -323,8 +184,6 @@ class GroupLossRecovery:
         try:
             if loss.change.reassigned:
                 await self._require_level(REASSIGNMENT_LEVEL)
-            elif loss.change.voided:
-                await self._require_level(PLACEMENT_LEVEL)
             if reassignment.missing_halts():
                 await halt_groups(self._dialer, reassignment, has_halted)
                 return await self.rebuild(request, has_halted=True)
@@ -350,16 +209,11 @@ class GroupLossRecovery:
             raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST)
         found, silent = await self._survey(lost)
         config = machine.config
-        able_to_void = {
-            holdings.group.gid
-            for holdings in found
-            if holdings.level >= Feature.VOIDED_CHAINS.level and holdings.config_num >= config.num
-        }
-        plan = _LossPlan(config, lost, pending_migrations(found), able_to_void)
+        plan = _LossPlan(config, lost, found)
         # Without a lost group, this is `rebuild-map`. That refuses if a departed group is silent, and advises
         # declaring it lost. Such a loss has no effect of its own, so it makes the reassignment instead.
         disputed = () if plan.has_effect else disputed_keys(config, found)
-        reassignment = plan.reassign(found, disputed, machine.next_shard)
+        reassignment = plan.reassign(disputed, machine.next_shard)
         loss, lines = plan.request(), plan.lines() + reassignment.lines
         if not plan.has_effect and gids:
             is_repeated = all(claim.lost for claim in machine.claims() if claim.gid in gids)
@@ -368,7 +222,7 @@ class GroupLossRecovery:
             found += [await fetch_named(self._dialer, address) for address in addresses]
             check_intact(machine, found, silent, [group.gid for group in self._foreign_groups()])
             return None
-        ranges = [*plan.lost_ranges.values(), *reassignment.lost]
+        ranges = [*plan.emptied.values(), *reassignment.lost]
         holders = await run_in_steps(possible_holders(machine.history, ranges, found, silent))
         if holders:
             named = " ".join(map(str, sorted(gids | holders)))
@@ -378,6 +232,7 @@ class GroupLossRecovery:
                 f"and does not reply. Start it. If its disks are gone, run `shardkv admin leave {named} "
                 "--data-is-lost`",
             )
+        await check_replicas(self._dialer, reassignment)
         return _Proposal(loss, reassignment, lines, ranges)
 
     async def _lost_joins(self, gids: set[Gid]) -> set[Join]:

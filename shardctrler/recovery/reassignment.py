@@ -92,8 +92,7 @@ class Reassignment:
         self.lines += [
             f"group {holdings.group.gid} needs feature level {Feature.REASSIGNMENTS.level} for this, and "
             "rises to it, which rules out a rollback"
-            for holdings in self._involved()
-            if holdings.level < Feature.REASSIGNMENTS.level
+            for holdings in self.below_level()
         ]
 
     def includes(self, keys: KeyRange) -> bool:
@@ -113,12 +112,15 @@ class Reassignment:
                 "down. If that does not help, see what would be lost with --data-is-lost in place of --yes",
             )
 
+    def below_level(self) -> list[pb.Holdings]:
+        """The groups that must raise their feature level for this plan."""
+        return [each for each in self._involved() if each.level < Feature.REASSIGNMENTS.level]
+
     def missing_halts(self) -> list[tuple[pb.Claim, pb.Halt]]:
         """The groups that must halt shards or raise their level before the change may be proposed."""
-        upgrades, halts = [], []
+        upgrades = [(each.group, pb.Halt(num=self._num)) for each in self.below_level()]
+        halts = []
         for holdings in self._involved():
-            if holdings.level < Feature.REASSIGNMENTS.level:
-                upgrades.append((holdings.group, pb.Halt(num=self._num)))
             if shards := [each.shard for each in self._affected(holdings) if each.halted_for != self._num]:
                 halts.append((holdings.group, pb.Halt(num=self._num, shards=shards)))
         # The levels rise first, so that no shard is halted if one of them cannot.
@@ -198,11 +200,16 @@ def can_reassign(found: Iterable[pb.Holdings]) -> bool:
 def _check_versions(found: Sequence[pb.Holdings]) -> None:
     for holdings in found:
         if not can_reassign([holdings]):
-            raise AdminRejection(
-                RejectionCode.UNSAFE,
-                f"some keys must be reassigned, for which group {holdings.group.gid} needs version "
-                f"{Feature.REASSIGNMENTS.release} or later: upgrade it, and repeat the command",
-            )
+            raise too_old(holdings.group.gid)
+
+
+def too_old(gid: Gid) -> AdminRejection:
+    return AdminRejection(
+        RejectionCode.UNSAFE,
+        f"some keys must be reassigned, for which group {gid} needs version {Feature.REASSIGNMENTS.release} or "
+        "later. Upgrade all servers first (docs/upgrading.md), and repeat this command, which raises the "
+        "feature levels itself",
+    )
 
 
 def _components(spans: Iterable[Span]) -> list[tuple[Span, int]]:

@@ -58,6 +58,7 @@ REMOVED = {
     "shardkv.raft.log_aging": {"last_index_an_interval_ago"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
     "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
+    "shardkv.shardctrler.recovery.loss": {"plan"},
 }
 # The search for a release's names must find at least these.
 SAMPLE_IMPORTS = {

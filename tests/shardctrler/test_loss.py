@@ -137,7 +137,7 @@ async def test_a_shard_that_was_closed_for_the_lost_group_is_served_again(world:
     world.wipe_group(2)
     world.network.blocked_links = set()
     lines = await give_up(world, 2)
-    assert any("What was written later is LOST" in line for line in lines), lines
+    assert any("Any later write at another group is LOST" in line for line in lines), lines
     await eventually(lambda: state_at(world, 1, shard) == {State.SERVING})
     clerk = world.clerk()
     assert [await clerk.get(key) for key in keys] == [values[key] for key in keys]

@@ -6,21 +6,19 @@ In each scenario, group `n` begins with shard `n`, and shard 1 is on its way fro
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from random import Random
 from unittest import mock
 
 import pytest
 
 from shardkv.process.cluster_wide.preflight import PreflightChecks
-from shardkv.server.holdings import holdings
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
-from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
-from shardkv.shardctrler.recovery import loss
-from shardkv.shardctrler.recovery.rebuild import pending_migrations
-from shardkv.shardctrler.rejections import AdminRejection
+from shardkv.shardctrler.codec import change_to_pb
+from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL, REASSIGNMENT_LEVEL
+from shardkv.shardctrler.shard_map import Change, Move, VoidedChain
 from shardkv.state.ownership import State
 from shardkv.wire.kv.features import Feature
 from tests.cases import cases
@@ -28,6 +26,8 @@ from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
 from tests.server.migrations import freeze, state_at
 from tests.sim.environment.network import SimDialer
 from tests.sim.faults.lost_data import give_up
+from tests.sim.nodes.machine import older_release
+from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly
@@ -221,19 +221,109 @@ async def test_a_group_that_learns_the_map_late_does_not_begin_empty(world: Worl
     await assert_available(world)
 
 
-@four_groups
-async def test_moves_are_voided_only_if_their_groups_have_the_level(world: World) -> None:
-    await stall(world, 2)
+@pytest.mark.parametrize("owners", [(), (2,), (2, 4)])
+@pytest.mark.parametrize("pause", [0, 0.2])
+def test_a_repeated_loss_changes_nothing(owners: tuple[int, ...], pause: float) -> None:
+    @four_groups
+    async def scenario(world: World) -> None:
+        await stall(world, *owners)
+        world.wipe_group(3)
+        await asyncio.sleep(15)
+        leave = ("admin", "leave", "3", "--data-is-lost", "--yes")
+        assert not (await Console(world).type(*leave)).exit_code
+        num = (await world.config()).num
+        await asyncio.sleep(pause)
+        await Console(world).type(*leave)
+        await asyncio.sleep(30)
+        assert (await world.config()).num == num
+        assert [gid for gid in (1, 2, 4) if State.SERVING in state_at(world, gid, 1)] == [1]
+        await assert_available(world)
+
+    scenario()
+
+
+@pytest.mark.parametrize("owners", [(), (2,), (2, 1), (2, 4), (2, 3, 1)])
+def test_a_loss_that_an_earlier_release_has_logged_keeps_its_effect(owners: tuple[int, ...]) -> None:
+    """Such an entry moves the shard back to its source, and voids the moves that wait behind the lost group."""
+
+    @four_groups
+    async def scenario(world: World) -> None:
+        await stall(world, *owners)
+        world.wipe_group(3)
+        config, server = await world.config(), world.of(0)[0].controller
+        source, lost = config.groups[1], config.groups[3]
+        moves = tuple(Move(id, config.by_id[id].start, config.by_id[id].end, lost, source) for id in (1, 3))
+        epoch = world.of(1)[0].group.machine.ownership.find(1).epoch
+        voided = (VoidedChain(1, epoch),) if owners else ()
+        change = change_to_pb(Change(config.num + 1, left=(3,), moves=moves, voided=voided))
+        loss = pb.Loss(num=config.num, change=change, lost=[pb.Claim(gid=3, joined=lost.joined)])
+        await server.replica.propose(pb.AdminRequest(loss=loss).SerializeToString())
+        await world.settle()
+        for gid in (0, 1, 2, 4):
+            await world.restart(world.of(gid)[0])
+        await assert_available(world)
+        assert [gid for gid in (1, 2, 4) if State.SERVING in state_at(world, gid, 1)] == [1]
+
+    scenario()
+
+
+async def stall_in_upgraded_cluster(world: World) -> None:
+    """As `stall`, but the groups and the controllers have the levels of version 0.11. Group 3 is lost."""
+    with older_release(Feature.VOIDED_CHAINS.level):
+        await world.join(1, 2, 3)
+        await world.settle()
+        await world.wait_for_levels()
+    controller = world.of(0)[0].controller
+    controller.machine.level, controller._is_founder = PLACEMENT_LEVEL, False
+    await world.clerk().put(KEY, b"0")
     world.wipe_group(3)
-    machine = world.of(0)[0].controller.machine
-    machine.level = POLICY_LEVEL
-    world.of(0)[0].controller._is_founder = False
-    with mock.patch.object(world.of(2)[0].group.machine, "level", Feature.VOIDED_CHAINS.level - 1):
-        shown = await world.controller.rebuild((), True, "", 10.0, [3])
-    assert "`shardkv admin raise-level 2`" in shown["refused"]
-    assert "plan" in await world.controller.rebuild((), True, "", 10.0, [3]) and machine.level == POLICY_LEVEL
-    await lose_group_3(world)
-    assert machine.level == PLACEMENT_LEVEL
+    await world.move((await world.config()).lookup(KEY).id, 3)
+    await asyncio.sleep(1)
+
+
+def levels(world: World) -> list[int]:
+    groups = [each.group.machine.level for gid in (1, 2) for each in world.of(gid) if each.server]
+    return [world.of(0)[0].controller.machine.level, *groups]
+
+
+@pytest.mark.parametrize("old_replicas", [slice(0, 3), slice(2, 3)], ids=["all", "one"])
+def test_a_loss_changes_nothing_until_all_replicas_of_the_source_are_upgraded(old_replicas: slice) -> None:
+    @in_world(groups=(), controllers=1, shards=3)
+    async def scenario(world: World) -> None:
+        await stall_in_upgraded_cluster(world)
+        old = {each.address for each in world.of(1)[old_replicas]}
+        before, num, call = levels(world), (await world.config()).num, world.network.call
+
+        async def as_released(source: str, target: str, *arguments: object) -> bytes:
+            with older_release(Feature.VOIDED_CHAINS.level) if target in old else nullcontext():
+                return await call(source, target, *arguments)
+
+        with mock.patch.object(world.network, "call", as_released):
+            done = await Console(world).type("admin", "leave", "3", "--data-is-lost", "--yes")
+        assert done.exit_code == 1 and "group 1 needs version 0.12 or later. Upgrade all" in done.output
+        assert levels(world) == before and (await world.config()).num == num
+        await assert_available(world)
+        await lose_group_3(world)
+        assert levels(world)[:2] == [REASSIGNMENT_LEVEL, Feature.REASSIGNMENTS.level]
+
+    scenario()
+
+
+@in_world(groups=(), controllers=1, shards=3)
+async def test_a_dead_replica_that_holds_a_level_back_can_be_removed_while_a_group_is_lost(
+    world: World,
+) -> None:
+    await stall_in_upgraded_cluster(world)
+    dead = world.of(1)[2]
+    await world.crash(dead)
+    await asyncio.sleep(3)
+    leave = ("admin", "leave", "3", "--data-is-lost", "--yes")
+    assert f"{dead.address} does not reply: start or replace it" in (await Console(world).type(*leave)).output
+    await assert_available(world)
+    for command in (("admin", "member", "remove", "1", "3"), leave):
+        done = await Console(world).type(*command)
+        assert not done.exit_code, done.output
+    await assert_available(world)
 
 
 @four_groups
@@ -245,7 +335,7 @@ async def test_a_shard_that_was_split_behind_a_lost_group_keeps_its_keys(world: 
 
 
 @pytest.mark.parametrize("is_passed_on", [False, True])
-def test_no_move_is_voided_once_a_later_group_has_begun_empty(is_passed_on: bool) -> None:
+def test_a_source_that_returns_yields_to_a_later_group_that_has_begun_empty(is_passed_on: bool) -> None:
     """The source had left and was down at the first loss, which version 0.11 ignored."""
 
     @four_groups
@@ -253,7 +343,6 @@ def test_no_move_is_voided_once_a_later_group_has_begun_empty(is_passed_on: bool
         await stall(world, 2)
         await world.leave(1)
         (source,) = world.of(1)
-        report = holdings(source.group.machine.ownership, source.group.machine.incarnation, [source.address])
         await world.crash(source)
         world.invariants.forget(1)
         world.wipe_group(3)
@@ -262,15 +351,15 @@ def test_no_move_is_voided_once_a_later_group_has_begun_empty(is_passed_on: bool
             await give_up(world, 3)
         await world.settle()
         if is_passed_on:
-            await world.crash(world.of(4)[0])
             await world.move(1, 4)
+        await world.clerk().put(KEY, b"7")
         await world.join(1)
-        await asyncio.sleep(1)
-        emptied = holdings(world.of(2)[0].group.machine.ownership, 0, [])
-        pending = pending_migrations([report, emptied])
-        lost = [(3, pending[0].move.target.joined)]
-        with pytest.raises(AdminRejection, match="was split, merged or moved on"):
-            loss.plan(await world.config(), lost, pending, able_to_void={1, 2, 4})
+        world.invariants._check_shards = lambda *_: None  # The source serves again until the repair.
+        await world.start(source)
+        await asyncio.sleep(3)
+        assert any("Group 1 DELETES its copy" in line for line in await give_up(world, 3))
+        await world.settle()
+        assert await world.clerk().get(KEY) == b"7"
 
     scenario()
 

@@ -405,9 +405,6 @@ async def test_a_departed_group_joins_again_when_the_target_of_its_shards_is_los
     with mock.patch("shardkv.shardctrler.recovery.loss.fetch_holdings", fetch_without_source):
         refusal = (await world.controller.rebuild((), True, "", 10, [target]))["refused"]
     assert f"group {source} has left, but may still have some of the keys" in refusal
-    # Groups of version 0.11 cannot reassign the shard, so they need the join.
-    with mock.patch("shardkv.shardctrler.recovery.loss.can_reassign", return_value=False):
-        assert "let it join again" in (await world.controller.rebuild((), True, "", 10, [target]))["refused"]
     with pytest.raises(AdminRefused, match=f"group {source} runs at"):
         await join(source, ["a:1"])
     await join(source, before.groups[source].addresses)
