@@ -21,6 +21,7 @@ The others span several packages:
     aging/        what grows with the age of a cluster, and not with its data
     majority/     every command and call while a part of the cluster is unavailable
     neighbours/   healthy calls beside those that wait or are slowed, on the same clerk, proxy or channel
+    ownership/    an exhaustive search over the moves and recoveries of a small cluster
     chaos/        faults in a real cluster under load
     mutants/      planted bugs, which the tests must find
     scenarios/    the scripts of the tour, with their recorded output

@@ -1,0 +1,22 @@
+"""An explicit-state model checker for shard ownership, like TLC, except that it runs the production code.
+
+It explores all interleavings of a small cluster breadth first, within the bounds of a *scope*.
+`docs/testing.md` says what it checks and what it only models. `python -m tests.ownership --help` lists the
+scopes.
+
+Begin with `search.py`. These are the modules, from the bottom up:
+
+    memo.py          the caches, which let the real code run only once for each input
+    process.py       what replaces Raft, the network and the clock
+    group.py         a group: the real state machine, tasks and services
+    controllers.py   the controllers: the real state machine and repair commands
+    tasks.py         a real coroutine as a function of the replies that it gets
+    cluster.py       the states of all processes, and one run of a task among them
+    writes.py        which copies have which writes, and the two safety properties
+    advice.py        an operator who runs `status`, and follows its advice
+    scopes.py        the bounds of each search
+    moves.py         all that can happen next: tasks, commands and faults
+    liveness.py      the property that every state leads to a healthy cluster
+    search.py        the search itself
+    traces.py        the text of a violation
+"""

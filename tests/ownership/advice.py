@@ -1,0 +1,91 @@
+"""An operator who runs the real `status`, and types the commands that it or a refusal advises.
+
+The operator knows which disks are gone, and so never declares a running group lost. Nothing else is known: a
+command that no message names is not typed.
+"""
+
+import re
+
+from shardkv.observe.collecting.overview import fetch_overview
+from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from tests.ownership.cluster import cluster_of, leader_tasks, run_task
+from tests.ownership.controllers import Controllers
+from tests.ownership.process import CONTROLLERS, OneAttemptClient, address_of
+from tests.ownership.tasks import Task
+
+LEAVE = re.compile(r"`shardkv admin leave ([\d ]+) --data-is-lost")
+REBUILD = re.compile(r"`shardkv admin rebuild-map( --data-is-lost)?")
+JOIN = re.compile("`shardkv admin join`|add another group")
+
+
+def repair_task(cluster, lost=(), data_is_lost=True):
+    """`leave --data-is-lost --yes` for the `lost` groups, or else `rebuild-map --yes`."""
+    command = f"leave {' '.join(map(str, lost))}" if lost else "rebuild-map"
+    return Task(
+        f"admin {command}{' --data-is-lost' if data_is_lost else ''} --yes",
+        CONTROLLERS,
+        Controllers.repair,
+        (lost, data_is_lost, _polls(cluster)),
+        # Without a map, this option declares that every group which does not reply has lost its disks.
+        needs_all_groups=data_is_lost and not cluster.controllers.is_intact,
+    )
+
+
+def admin_task(name, **operation):
+    command = pb.AdminRequest(**operation).SerializeToString()
+    return Task(f"admin {name}", CONTROLLERS, Controllers.propose, (command,), is_stateless=True)
+
+
+def join_task(*gids):
+    groups = [pb.Group(gid=gid, addresses=[address_of(gid)]) for gid in gids]
+    return admin_task(f"join {' '.join(map(str, gids))}", join=pb.Join(groups=groups))
+
+
+def status_of(cluster):
+    """The problems that `status` reports once the cluster has been stuck in this state for a minute."""
+    states = list(cluster.states)
+    for group in cluster.groups:
+        stalls = tuple(stall for task in leader_tasks(group) for stall in run_task(cluster, task).result)
+        states[group.gid] = group.with_stalls(stalls)
+    task = Task("status", CONTROLLERS, _status, (_polls(cluster),))
+    return run_task(cluster_of(tuple(states), None), task).result
+
+
+def advised_runs(cluster):
+    """The run of each command that `status` advises, or that the refusal of such a command advises."""
+    runs = {}
+    tasks = [task for problem in status_of(cluster) for task in _commands_in(problem, cluster)]
+    while tasks:
+        task = tasks.pop(0)
+        if task in runs:
+            continue
+        run = runs[task] = run_task(cluster, task)
+        if task.function is Controllers.repair and not run.changes:
+            refusal = " ".join(run.result)
+            tasks += _commands_in(refusal, cluster)
+            if "with --data-is-lost" in refusal:
+                tasks.append(repair_task(cluster))
+    return list(runs.values())
+
+
+def _commands_in(text, cluster):
+    for gids in LEAVE.findall(text):
+        lost = tuple(map(int, gids.split()))
+        if set(lost) <= set(cluster.lost_gids):
+            yield repair_task(cluster, lost)
+    for option in REBUILD.findall(text):
+        yield repair_task(cluster, data_is_lost=bool(option))
+    if JOIN.search(text):
+        yield from (join_task(group.gid) for group in cluster.groups)
+
+
+def _polls(cluster):
+    return tuple(group.view.poll for group in cluster.groups)
+
+
+async def _status(controllers, polls):
+    controllers.remember(polls)
+    client = OneAttemptClient(controllers)
+    overview = await fetch_overview(client, controllers, [address_of(CONTROLLERS)], 1.0, with_sizes=False)
+    return tuple(map(str, problems(overview)))

@@ -1,0 +1,45 @@
+"""The bounds of each search. Within them, everything happens in every possible order."""
+
+from dataclasses import dataclass, field, fields
+
+ALL_OPERATIONS = "move,split,merge,join,leave"
+
+
+def _bound(default, help):
+    return field(default=default, metadata={"help": help})
+
+
+@dataclass(frozen=True)
+class Scope:
+    groups: int = _bound(3, "the number of groups")
+    spare: int = _bound(0, "how many of them have not joined at first")
+    shards: int = _bound(1, "the number of shards at first: 1 or 2")
+    operations: str = _bound("move", f"the kinds of changes of the map, from {ALL_OPERATIONS}")
+    changes: int = _bound(2, "the number of changes of the map")
+    disasters: int = _bound(1, "the number of disasters")
+    kinds: str = _bound(
+        "recover",
+        "the kinds of disasters: a group continues from any earlier state (recover) or loses all disks (lose), "
+        "or the controllers do (recover-map, lose-map)",
+    )
+    tails: bool = _bound(False, "a survivor's log may end with an entry that was never committed")
+    silent: int = _bound(0, "how many running groups each round of a reconciler and each repair may miss")
+    repairs: int = _bound(0, "how often the operator repairs or repeats `recover` without waiting for advice")
+    delays: int = _bound(0, "how many replies arrive after any number of other steps")
+    abandons: int = _bound(0, "how often a target abandons a stalled copy")
+    elections: int = _bound(0, "how often a new leader takes over during a recovery or a delay")
+
+    def __str__(self):
+        """The options of the command line for this scope."""
+        options = []
+        for bound in fields(self):
+            value = getattr(self, bound.name)
+            if value != bound.default:
+                options.append(f"--{bound.name}" if value is True else f"--{bound.name} {value}")
+        return " ".join(options)
+
+
+QUICK = {"smallest": Scope(groups=2, changes=1)}
+CI = {}
+RELEASE = {}
+SCOPES = QUICK | CI | RELEASE

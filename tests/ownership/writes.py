@@ -1,0 +1,192 @@
+"""Follows the acknowledged writes of each key through the copies, and checks the two safety properties.
+
+A group *owns* a key while its state machine serves the key and its gate is open. Each owner writes to the key
+in every state.
+
+1. A key has at most one owner.
+2. No *protected* write is lost: some group has it in a complete copy, and so does every owner of its key.
+
+A write is protected from its acknowledgement on. That ends in only two ways:
+
+- A disaster destroys the last complete copy that has the write.
+- A group deletes the last such copy, but that copy is *outdated*: a later owner had received or written the
+  key, and only a disaster has taken that owner's copy. A source cannot know that when it releases a shard.
+
+Two writes that the same copies have will always share their fate. So a write is represented by the set of its
+*holders*, as a bit mask. A holder is a group, a group's survivor, or the chunk in a delayed reply.
+"""
+
+from typing import NamedTuple
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.shardctrler.shard_map import inside
+from shardkv.state import commands
+from shardkv.state.ownership import State
+from tests.ownership.memo import memoized
+
+SPLIT_KEY = b"5"
+KEYS = (b"1", b"A", b"z")  # One key of each range that two shards and a split at SPLIT_KEY can make.
+DELAYED_CHUNK = 0  # This holder takes the place of the controllers, which have no data.
+MAX_GROUPS = 8
+
+TWO_OWNERS = "a key has two owners"
+LOST_WRITE = "a write is lost"
+
+
+class Unsafe(Exception):
+    """A safety property is violated. The arguments are the property and the details."""
+
+
+def survivor_of(gid):
+    return MAX_GROUPS + gid
+
+
+class Copy(NamedTuple):
+    """A group's complete copy of one key."""
+
+    gid: int
+    # A later epoch is newer. Within an epoch, the target's copy (True) is newer than the source's.
+    recency: tuple[int, bool]
+    is_owned: bool
+
+
+@memoized
+def copies_at(state):
+    """For each of the KEYS, the group's copy or None."""
+    view = state.view
+    copies = []
+    for key in KEYS:
+        held = [each for each in view.ownership.descriptors.values() if each.is_complete and each.contains(key)]
+        recency = held and (held[0].epoch, held[0].state is State.SERVING)
+        copies.append(Copy(state.gid, recency, held[0].serves and not view.is_closed) if held else None)
+    return tuple(copies)
+
+
+class KeyWrites(NamedTuple):
+    """The protected writes of one key."""
+
+    writes: frozenset = frozenset()
+    newest: tuple[int, bool] = (0, False)  # A copy is outdated if its recency is lower than this.
+
+
+NO_WRITES = (KeyWrites(),) * len(KEYS)
+NO_COPIES = (None,) * len(KEYS)
+
+
+# ---- What can happen to the writes. Each event has `apply`, which takes the position of a key and its writes.
+
+
+class Copied(NamedTuple):
+    """The holder `target` gets what `source` has of some keys. Without a source, it deletes them."""
+
+    source: int | None
+    target: int
+    keys: tuple = KEYS
+
+    def apply(self, position, before):
+        if KEYS[position] not in self.keys:
+            return before
+        source, target = 0 if self.source is None else 1 << self.source, 1 << self.target
+        writes = frozenset(write | target if write & source else write & ~target for write in before.writes)
+        return before._replace(writes=writes)
+
+
+class Installed(NamedTuple):
+    """A group has committed the final chunk of these keys."""
+
+    epoch: int
+    keys: tuple
+
+    def apply(self, position, before):
+        if KEYS[position] not in self.keys:
+            return before
+        return before._replace(newest=max(before.newest, (self.epoch, True)))
+
+
+class Checked(NamedTuple):
+    """The groups now have these copies. The properties must hold, and then the owners write."""
+
+    copies: tuple  # By key.
+    deleted: tuple  # By key, the complete copy that the last entry has deleted, or None.
+    is_disaster: bool
+
+    def apply(self, position, before):
+        copies, deleted, key = self.copies[position], self.deleted[position], KEYS[position]
+        owners = [copy for copy in copies if copy.is_owned]
+        if len(owners) > 1:
+            raise Unsafe(TWO_OWNERS, f"groups {owners[0].gid} and {owners[1].gid} serve {key}")
+        complete = sum(1 << copy.gid for copy in copies)
+        writes = frozenset(write for write in before.writes if write & complete)
+        is_excused = self.is_disaster or (deleted and deleted.recency < before.newest)
+        if writes != before.writes and not is_excused:
+            raise Unsafe(LOST_WRITE, f"the last copy of a write to {key} is deleted")
+        if not owners:
+            return KeyWrites(writes, before.newest)
+        (owner,) = owners
+        if not all(write & (1 << owner.gid) for write in writes):
+            raise Unsafe(LOST_WRITE, f"group {owner.gid} serves {key} without a write that another group has")
+        return KeyWrites(writes | {1 << owner.gid}, owner.recency)
+
+
+class Effect:
+    """A sequence of events. Equal ones are the same object."""
+
+    def __init__(self, events):
+        self.events = events
+        self._results = {}
+
+    def apply(self, ledger):
+        """The writes of all keys afterwards. Raises Unsafe."""
+        if ledger not in self._results:
+            self._results[ledger] = tuple(
+                self._apply_to(position, each) for position, each in enumerate(ledger)
+            )
+        return self._results[ledger]
+
+    def _apply_to(self, position, writes):
+        for event in self.events:
+            writes = event.apply(position, writes)
+        return writes
+
+
+@memoized
+def effect_of(events):
+    return Effect(events)
+
+
+# ---- From the changes of the groups to events
+
+
+def check(states, deleted=NO_COPIES, is_disaster=False):
+    return Checked(_by_key(tuple(copies_at(state) for state in states[1:] if state)), deleted, is_disaster)
+
+
+@memoized
+def _by_key(by_group):
+    return tuple(tuple(filter(None, copies)) for copies in zip(*by_group, strict=True))
+
+
+@memoized
+def data_events(before, change, holder, has_delayed_chunk):
+    """What a change of a group does to the data of `holder`, which is that group or its survivor."""
+    events = []
+    if change.entry and change.entry[0] == commands.INSTALL:
+        chunk = pb.Install.FromString(change.entry[1:])
+        descriptor = before.view.ownership.descriptors[chunk.shard]
+        keys = tuple(filter(descriptor.contains, KEYS))
+        events.append(Copied(DELAYED_CHUNK if has_delayed_chunk else descriptor.peer.gid, holder, keys))
+        if chunk.final and holder == before.gid:
+            events.append(Installed(chunk.epoch, keys))
+    if keys := _dropped_keys(change):
+        events.append(Copied(None, holder, keys))
+    return tuple(events)
+
+
+@memoized
+def deleted_copies(before, change):
+    keys = _dropped_keys(change)
+    return tuple(copy if key in keys else None for key, copy in zip(KEYS, copies_at(before), strict=True))
+
+
+def _dropped_keys(change):
+    return tuple(key for key in KEYS if any(inside(key, *span) for span in change.dropped))
