@@ -459,11 +459,12 @@ class _Round:
                     return
 
     def _drain(self, group: PlacedGroup) -> None:
-        # A departed group is deleted once its shards have left, so moving a working replica would be wasted.
-        if self._survey.has_departed(group.gid):
-            return
+        has_departed = self._survey.has_departed(group.gid)
         for number, site in list(group.voters.items()):
-            if site in self._leaving and self._is_in_map(group):
+            # A departed group is deleted once its shards have left, so moving a working replica would be
+            # wasted. Until then it has their only copy, so a replica that is down moves like any other.
+            is_worth_moving = not has_departed or (group.gid, number) in self._seen.down_seconds
+            if site in self._leaving and is_worth_moving and self._is_in_map(group):
                 reason = f"node {site.address} is being decommissioned"
                 self._must_move(group, number, reason, names_group=False)
 

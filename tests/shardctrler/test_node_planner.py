@@ -277,3 +277,17 @@ def test_a_recovery_skips_the_numbers_that_only_unreachable_nodes_may_have_seen(
     after = recover_nodes(NodeTable(), model.observe().heartbeats, ())[0].settings
     assert after.first_gid == after.next_gid == before.next_gid + SKIPPED_NUMBERS
     assert after.next_replica == before.next_replica + SKIPPED_NUMBERS
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_decommission_replaces_a_replica_of_a_leaving_group_only_if_that_is_down(is_down):
+    model = settled([1, 1, 1])
+    fix_groups(model, 1)
+    spare = model.add_node(1)
+    model.settle()
+    node = next(each.node for each in running(model) if each.gid == 1 and each.node != spare)
+    del model.config.groups[1]
+    model.down = {node: 10} if is_down else {}
+    model.decommission(node)
+    change = planner.plan(model.table, model.config, {1}, model.observe()).change or pb.NodeChange()
+    assert [each.state for each in change.replicas if each.gid == 1] == [pb.Assignment.JOINING] * is_down
