@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import time
 from typing import Self
 
@@ -54,8 +55,10 @@ class ProgressLine:
             self._bar.update(self._bar.task_ids[0], description=escaped(text), completed=done, total=total)
             return
         now = time.monotonic()
-        if done == total or now - self._shown_at >= (REPEAT_SECONDS if text == self._text else CHANGED_SECONDS):
-            self._text, self._shown_at = text, now
+        without_timers = re.sub(r"\d+ s\b", "", text)  # A countdown alone does not make the line a new one.
+        interval = REPEAT_SECONDS if without_timers == self._text else CHANGED_SECONDS
+        if done == total or now - self._shown_at >= interval:
+            self._text, self._shown_at = without_timers, now
             print_line(text, err=True)
 
 

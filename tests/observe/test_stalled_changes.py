@@ -1,5 +1,7 @@
 """What `status` says about moves, splits and merges that a group has not finished or learned."""
 
+from unittest import mock
+
 import pytest
 
 from shardkv.cli.progress import ProgressLine, show_waiting
@@ -110,3 +112,14 @@ def test_a_shard_that_its_old_group_still_serves_is_not_called_unserved(capsys):
     line = capsys.readouterr().err
     assert "2 of 2 shards serve" in line and "shard 2 is about to move to group 2" in line
     assert "does not serve" not in line
+
+
+@pytest.mark.parametrize(
+    ("text", "lines"), [("1 replica to move; it is replaced in {} s", 2), ("{} replicas to move", 6)]
+)
+def test_a_countdown_alone_does_not_repeat_a_progress_line_early(text, lines, capsys):
+    progress = ProgressLine("json")
+    for now in range(0, 12, 2):
+        with mock.patch("shardkv.cli.progress.time.monotonic", return_value=now):
+            progress.show(text.format(1800 - now))
+    assert len(capsys.readouterr().err.splitlines()) == lines
