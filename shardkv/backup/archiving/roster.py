@@ -24,13 +24,15 @@ from math import inf
 
 from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.observe.collecting.group_statuses import gather_statuses
+from shardkv.observe.collecting.leaving_groups import names_all_partners
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.machine import ANY_INCARNATION
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.shardctrler.shardctrler_pb2 import Claim
+from shardkv.shardctrler.whereabouts import partners_of
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
-from shardkv.wire.status import ReplicaStatus, ShardStatus, reachable
+from shardkv.wire.status import ReplicaStatus, reachable
 
 # The timeout of calls to the controller.
 QUERY_TIMEOUT_SECONDS = 10.0
@@ -205,8 +207,8 @@ class Roster:
     async def _survey(self, unreachable: Member) -> None:
         """Record this and all other silent departed members as drained, if no group can be waiting for them.
 
-        The map gives each shard to one of its groups. Until the shard has arrived there, each group on its way
-        is either copying it from a peer, or has a queued change with one. Its status names these peers.
+        That is so if they are off the trail (`leaving_groups.py`). The trail is followed through the members,
+        because those include a group whose number another one has taken.
         """
         async with self._survey_lock:
             if not self._is_survey_due:
@@ -223,8 +225,9 @@ class Roster:
                 return
             gids = {each.name.gid for each in silent}
             config_num = max(each.left_by for each in silent)
-            for other, statuses in replies:
-                if other not in silent and _may_wait_for(gids, _newest(statuses), other.left_by or config_num):
+            running = [(other, _newest(statuses)) for other, statuses in replies if other not in silent]
+            for other, status in running:
+                if not names_all_partners(status, other.left_by or config_num) or gids & partners_of([status]):
                     return
             for each in silent:
                 self._record_drained(each)
@@ -275,18 +278,3 @@ def _is_claimed(join: Claim) -> bool:
 
 def _newest(statuses: Sequence[ReplicaStatus]) -> ReplicaStatus:
     return max(statuses, key=lambda status: status.applied_index)
-
-
-def _may_wait_for(gids: set[Gid], status: ReplicaStatus, config_num: int) -> bool:
-    """Whether a group may still need a shard from one of `gids`, which had left by that configuration."""
-    if status.config_num < config_num:
-        return True
-    return any(_may_come_from(gids, shard) for shard in status.shards.values())
-
-
-def _may_come_from(gids: set[Gid], shard: ShardStatus) -> bool:
-    if shard.copying and shard.peer in gids:
-        return True
-    if shard.queued_peers is None:  # Releases up to 0.10 only count the pending changes.
-        return shard.waiting > 0
-    return not gids.isdisjoint(shard.queued_peers)

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.shardctrler.whereabouts import partners_of
-from shardkv.wire.status import Statuses, leader_among, reachable
+from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
 
 
 def departed_addresses(config: Config, controllers: Statuses) -> dict[Gid, list[str]]:
@@ -46,9 +46,16 @@ def on_trail(config: Config, groups: Mapping[Gid, Statuses]) -> set[Gid]:
 
 
 def is_trail_broken(config: Config, groups: Mapping[Gid, Statuses]) -> bool:
-    """Whether one of these groups cannot name its migrations, because it lacks a leader or the latest map."""
+    """Whether one of these groups cannot name its migrations, as when it lacks a leader or the latest map."""
     leaders = (leader_among(replicas.values()) for replicas in groups.values())
-    return any(leader is None or leader.config_num < config.num for leader in leaders)
+    return not all(leader and names_all_partners(leader, config.num) for leader in leaders)
+
+
+def names_all_partners(status: ReplicaStatus, config_num: int) -> bool:
+    """Whether a status names the peers of all its group's unfinished migrations up to this configuration."""
+    # Releases up to 0.10 only count the queued changes.
+    has_unnamed_peer = any(shard.waiting and shard.queued_peers is None for shard in status.shards.values())
+    return status.config_num >= config_num and not has_unnamed_peer
 
 
 def has_shards(replicas: Statuses) -> bool:
