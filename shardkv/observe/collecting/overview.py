@@ -85,6 +85,15 @@ class Overview:
         return bool(self.nodes.nodes or self.reports) or any(status.has_nodes for status in statuses)
 
     @property
+    def awaits_rebuild(self) -> bool:
+        """Whether the controllers wait for `rebuild-map`, after `recover` or `init --recover`."""
+        in_doubt = any(status.in_doubt for status in reachable(self.controllers).values())
+        # If the controllers have not sent their list of nodes, the nodes' own reports stand in for it.
+        reports = self.reports.values() if self.failure is not None else ()
+        nodes_know = any(report and report.is_recovering for report in reports)
+        return in_doubt or nodes_know or self.nodes.is_recovering
+
+    @property
     def leaving(self) -> set[Gid]:
         """The groups that have left the map, but still hold data."""
         if self.failure is not None:

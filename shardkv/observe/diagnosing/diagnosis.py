@@ -256,7 +256,7 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
         if not logins or problem.kind is not ProblemKind.NO_LEADER:
             found.append(problem)
     elif is_leaderless and not logins:
-        found.append(no_leader_problem(name, gid, replicas))
+        found.append(no_leader_problem(name, gid, replicas, overview.awaits_rebuild))
     blocker = commit_blocker(name, replicas)
     if blocker:
         found.append(Problem(ProblemKind.NO_WRITES, f"{blocker}. {FREE_SPACE}", facts=[blocker]))
@@ -307,7 +307,7 @@ def _login_problem(overview: Overview, address: str, text: str) -> str:
     rejection = overview.rejections.get(address)
     lacks_controllers = overview.has_nodes and (overview.failure is not None or overview.nodes.is_recovering)
     if lacks_controllers and rejection and not has_invalid_certificate(rejection):
-        if rejection.reason is Reason.USERS_NOT_LOADED or rebuild_problems(overview):
+        if rejection.reason is Reason.USERS_NOT_LOADED or overview.awaits_rebuild:
             return "is running, but cannot check logins yet: the controllers need a majority and the map first"
     advice = overview.login_advice(address)
     return Phrase(f"{text}. {advice}", [Quotation(text), advice])  # The text quotes the replica's rejection.
@@ -316,7 +316,7 @@ def _login_problem(overview: Overview, address: str, text: str) -> str:
 def _exposed_processes(overview: Overview) -> list[Problem]:
     """One problem for each protection that some processes lack: TLS, access control, or a strong secret."""
     lacking: dict[str, list[str]] = {}
-    awaits_rebuild = overview.has_nodes and bool(rebuild_problems(overview))
+    awaits_rebuild = overview.has_nodes and overview.awaits_rebuild
     for gid, _, replicas in _named_groups(overview):
         for address, status in reachable(replicas).items():
             for protection in status.lacks:
@@ -398,7 +398,7 @@ def _wrong_incarnation(overview: Overview, gid: Gid) -> list[Problem]:
             text = (
                 f"group {gid}: its replicas have incarnation {status.incarnation}, but the map has "
                 f"{registered:016x}: their disks were lost, so the group serves nothing. Start it on its old "
-                f"disks. If they are gone, {lost_group_advice(gid)}"
+                f"disks. If they are gone, {lost_group_advice(gid, overview.awaits_rebuild)}"
             )
             return [Problem(ProblemKind.LOST_GROUP, text)]
     return []

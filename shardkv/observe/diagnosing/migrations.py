@@ -340,7 +340,8 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
     source = status.peer if status.state == "PULLING" else gid
     has_left = source != gid and source not in overview.config.groups
     if source != gid and ("other_group" in reasons or (has_left and "unreachable" in reasons)):
-        text = f"Start group {source} on its old disks. If they are gone, {lost_group_advice(source)}"
+        last_resort = lost_group_advice(source, overview.awaits_rebuild)
+        text = f"Start group {source} on its old disks. If they are gone, {last_resort}"
         return Phrase(text, ["lost_source"])
     if "no_space" in reasons:
         fix = Phrase(f"Give group {gid} space", ["space"])

@@ -172,7 +172,7 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
         return Problem(ProblemKind.NO_MAJORITY, text, facts=[remedy], addresses=lost)
     text += f": {cause}. {remedy}"
     if gid != CONTROLLERS:  # For lost controllers, `recovery_advice.py` has a step of its own.
-        text += f". If all of their disks are lost, {lost_group_advice(gid)}"
+        text += f". If all of their disks are lost, {lost_group_advice(gid, overview.awaits_rebuild)}"
     return Problem(ProblemKind.SILENT_GROUP, text, facts=[remedy], addresses=lost)
 
 

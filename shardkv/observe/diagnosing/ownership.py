@@ -5,13 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from shardkv.observe.collecting.overview import Overview
-from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind, lost_group_advice
+from shardkv.observe.diagnosing.lookup_problems import is_hidden
+from shardkv.observe.symptoms.replica_problems import (
+    Problem,
+    ProblemKind,
+    follower_of_unseen_leader,
+    lost_group_advice,
+)
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import RecoveryStatus, ReplicaStatus, ShardStatus, leader_among
 from shardkv.wire.util.key_text import range_arguments
+from shardkv.wire.util.text import format_ranges
 
 REASSIGN_COMMAND = "`shardkv admin rebuild-map --data-is-lost`"
+BRING_BACK = "Start the missing replicas on their old disks, which loses nothing, or else recover a survivor"
 
 
 def ownership_problems(overview: Overview) -> list[Problem]:
@@ -19,7 +27,7 @@ def ownership_problems(overview: Overview) -> list[Problem]:
     found: list[Problem] = []
     for gid, leader in sorted(leaders.items()):
         if leader.recovery:
-            found += _recovery_problems(gid, leader.recovery, leaders)
+            found += _recovery_problems(overview, gid, leader.recovery, leaders)
     found += [_lost_shard_problem(overview, gid, shard, row) for gid, shard, row in orphaned_pulls(overview)]
     return found
 
@@ -60,15 +68,13 @@ def _lost_shard_problem(overview: Overview, gid: Gid, shard: ShardId, row: Shard
 
 
 def _recovery_problems(
-    gid: Gid, recovery: RecoveryStatus, leaders: Mapping[Gid, ReplicaStatus]
+    overview: Overview, gid: Gid, recovery: RecoveryStatus, leaders: Mapping[Gid, ReplicaStatus]
 ) -> Iterator[Problem]:
     shards = "all its shards" if recovery.serves_nothing else _name_shards(recovery.shards)
     if recovery.awaits_map:
-        text = (
-            f"group {gid} was recovered, and serves nothing until it has compared its shards with the map. "
-            "That takes seconds once the controllers have a leader and a complete map"
-        )
-        yield Problem(ProblemKind.RECOVERING, text, facts=["map"])
+        condition = _describe_wait_for_map(overview)
+        text = f"group {gid} was recovered, and serves nothing until {condition}"
+        yield Problem(ProblemKind.RECOVERING, text, facts=["map", condition])
     for peer in recovery.awaited_groups:
         text = f"group {gid} was recovered, and holds back {shards} until group {peer} confirms what it has"
         is_running = peer in leaders and bool(leaders[peer].joined)
@@ -78,7 +84,8 @@ def _recovery_problems(
         elif is_running:
             advice = "If this lasts, see that group's problems, and check the network between the two"
         else:
-            advice = f"Start group {peer}. If its disks are gone, {lost_group_advice(peer)}"
+            last_resort = lost_group_advice(peer, overview.awaits_rebuild)
+            advice = f"Start group {peer}, or recover it. If its disks are gone, {last_resort}"
         yield Problem(
             ProblemKind.RECOVERING,
             f"{text}. {advice}",
@@ -91,6 +98,33 @@ def _recovery_problems(
             "newest copy, after showing what would be lost"
         )
         yield Problem(ProblemKind.LOST_SHARD, text, facts=["disputed"])
+
+
+def _describe_wait_for_map(overview: Overview) -> str:
+    """What must happen before a recovered group has a complete map, worded to follow "until"."""
+    if not overview.awaits_rebuild:
+        return (
+            "it has compared its shards with the map. That takes seconds once the controllers have a leader "
+            "and a complete map"
+        )
+    rebuilt = "`shardkv admin rebuild-map` has completed the map"
+    # With a recovered group, the rebuild needs the leader of every group that holds data.
+    down = [gid for gid in sorted(overview.groups) if _is_down(overview, gid)]
+    if not down:
+        return rebuilt
+    return f"{rebuilt}. That waits for {_name_groups(down)}. {BRING_BACK}"
+
+
+def _is_down(overview: Overview, gid: Gid) -> bool:
+    """Whether a group has no leader on its own disks. It is not enough that this observer cannot see one."""
+    if overview.leader(gid):
+        return overview.has_lost_disks(gid)
+    has_unseen_leader = follower_of_unseen_leader(overview.replicas(gid)) is not None
+    return not (has_unseen_leader or is_hidden(overview, gid) or overview.login_problems(gid))
+
+
+def _name_groups(gids: Sequence[Gid]) -> str:
+    return f"group {gids[0]}" if len(gids) == 1 else f"groups {format_ranges(gids)}"
 
 
 def _name_shards(shards: Sequence[ShardId]) -> str:

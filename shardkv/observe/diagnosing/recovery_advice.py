@@ -61,17 +61,15 @@ def recovery_problems(overview: Overview) -> list[Problem]:
 
 def rebuild_problems(overview: Overview) -> list[Problem]:
     """Report controllers that wait for `rebuild-map`, after `recover` or `init --recover`."""
-    # After `recover`, controllers are `in_doubt`: their map may be outdated. After `init --recover`, they have
-    # none, which `is_recovering` shows.
-    in_doubt = any(status.in_doubt for status in reachable(overview.controllers).values())
-    # If the controllers have not sent their list of nodes, the nodes' own reports stand in for it.
-    nodes_know = overview.failure is not None and any(report.is_recovering for report in _reports(overview))
-    if not (in_doubt or nodes_know or overview.nodes.is_recovering):
+    if not overview.awaits_rebuild:
         return []
+    # After `recover`, controllers are `in_doubt`: their map may be outdated. After `init --recover`, they have
+    # none.
+    in_doubt = any(status.in_doubt for status in reachable(overview.controllers).values())
     step = _run_as_node(overview, "shardkv admin rebuild-map --yes")
     text = (
-        "the controllers were recovered, and may lack the current map. The groups have that map, and keep "
-        f"serving. Once every group has a leader, {step}. Repeat that while it waits for the groups"
+        "the controllers were recovered, and may lack the current map. The groups have that map. Once every "
+        f"group has a leader, {step}. Repeat that while it waits for the groups"
     )
     return [Problem(ProblemKind.MAP_IN_DOUBT if in_doubt else ProblemKind.LOST_MAP, text)]
 

@@ -365,10 +365,11 @@ def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
 # ---- Problems of one group
 
 
-def lost_group_advice(gid: int) -> str:
-    """The last resort for a group whose disks are all lost."""
+def lost_group_advice(gid: int, awaits_rebuild: bool = False) -> str:
+    """The last resort for a group whose disks are all lost. Controllers that await a rebuild reject `leave`."""
+    command = "rebuild-map" if awaits_rebuild else f"leave {gid}"
     return (
-        f"`shardkv admin leave {gid} --data-is-lost` shows which keys are lost, and how the cluster goes on "
+        f"`shardkv admin {command} --data-is-lost` shows which keys are lost, and how the cluster goes on "
         "without them"
     )
 
@@ -399,14 +400,14 @@ def unseen_leader_problem(name: str, follower: ReplicaStatus) -> Problem:
     )
 
 
-def no_leader_problem(name: str, gid: int, replicas: Statuses) -> Problem:
+def no_leader_problem(name: str, gid: int, replicas: Statuses, awaits_rebuild: bool = False) -> Problem:
     """Report a group without a reachable leader, with recovery steps if its quorum may be lost."""
     intact = {address: status for address, status in reachable(replicas).items() if not status.has_wrong_disk}
     if not intact:
         addresses = ", ".join(replicas) or "none is known"
         text = f"{name} has no leader that replies: start its replicas ({addresses}) if they have stopped"
         if gid:
-            text += f". If all of their disks are lost, {lost_group_advice(gid)}"
+            text += f". If all of their disks are lost, {lost_group_advice(gid, awaits_rebuild)}"
         return Problem(ProblemKind.SILENT_GROUP, text, facts=["silent"], addresses=replicas)
     survivor = max(intact, key=lambda address: intact[address].log_position)
     voters = intact[survivor].members.voters
@@ -527,7 +528,7 @@ def map_problems(controllers: Statuses) -> list[Problem]:
     if any(status.in_doubt for status in statuses):
         text = (
             "since `shardkv recover`, the controllers may lack the last changes of the map. The groups have "
-            "them, and serve meanwhile: run `shardkv admin rebuild-map`"
+            "them. Once every group has a leader, run `shardkv admin rebuild-map`"
         )
         return [Problem(ProblemKind.MAP_IN_DOUBT, text)]
     foreign = {group.gid: group.addresses for status in statuses for group in status.strangers}

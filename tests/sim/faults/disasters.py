@@ -8,6 +8,7 @@ import shlex
 from collections import Counter
 from collections.abc import Collection
 
+from shardkv.observe.symptoms.replica_problems import lost_group_advice
 from shardkv.raft.replica import align_log_with_state
 from shardkv.raft.wal import open_wal
 from shardkv.state.machine import ShardMachine
@@ -93,7 +94,10 @@ class Operator(Console):
         status = json.loads(done.stdout or "{}")
         problems = [each for each in status.get("problems", [done.output]) if not _is_harmless(each)]
         self.transcript.append("\n".join(problems))
-        commands = list(dict.fromkeys(NAMED.findall(self.transcript[-1])))
+        advice = self.transcript[-1]
+        if not self._all_survivors_run():  # This last resort would give up the groups that are merely down.
+            advice = advice.replace(lost_group_advice(0, awaits_rebuild=True), "")
+        commands = list(dict.fromkeys(NAMED.findall(advice)))
         for command in commands:  # The loop also visits the commands that earlier ones advise.
             for advised in await self._follow(command):
                 if advised not in commands:

@@ -1,0 +1,69 @@
+"""A recovery takes every group that holds data into account, even if that is silent or has left the map.
+
+Group `n` begins with shard `n`. `KEY` is in shard 1.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from tests.sim import loop
+from tests.sim.faults.disasters import Operator, Survivor
+from tests.sim.processes import CONTROLLER, Settings
+from tests.sim.world import World
+
+KEY = b"1/key"
+
+
+def simulate(scenario):
+    async def main():
+        world = World(1, Settings(controllers=1, replicas=1, shards=3))
+        await world.start_all()
+        await world.join(1, 2, 3)
+        await world.settle()
+        await world.wait_for_levels()
+        await world.clerk().put(KEY, b"old")
+        await scenario(world)
+        await world.close()
+
+    loop.run(main(), 1000)
+
+
+async def admin(world, line, status=0):
+    done = await Operator(world).type("admin", *line.split())
+    assert done.exit_code == status, done.output
+    return done.output
+
+
+async def problems(world):
+    """The texts of `status`, by kind."""
+    done = await Operator(world).type("status", "-o", "json")
+    return {each["kind"]: each["text"] for each in json.loads(done.stdout)["health"]["problems"]}
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_status_names_the_silent_group_that_keeps_a_recovered_one_closed(is_lost):
+    async def scenario(world):
+        survivors = [Survivor(world, gid) for gid in (CONTROLLER, 1)]
+        world.kill(world.of(2)[0])
+        for survivor in survivors:
+            await survivor.recover()
+        await asyncio.sleep(15)
+        found = await problems(world)
+        assert "serv" not in found["map_in_doubt"]
+        assert "waits for group 2. Start" in found["recovering"] and "-lost" not in found["recovering"]
+        assert "`shardkv admin rebuild-map --data-is-lost`" in found["silent_group"]
+        if is_lost:
+            world.wipe_group(2)
+            await admin(world, "rebuild-map --data-is-lost --yes")
+        else:
+            await world.start(world.of(2)[0])
+            await asyncio.sleep(3)
+            assert (await problems(world))["recovering"].endswith("rebuild-map` has completed the map")
+            await admin(world, "rebuild-map --yes")
+        assert await world.clerk().get(KEY) == b"old"
+
+    simulate(scenario)
