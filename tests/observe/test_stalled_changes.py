@@ -85,6 +85,14 @@ def test_undoing_a_stuck_move_is_advised_only_if_the_source_can_take_the_shard_b
     assert (UNDO in problem) == can_undo
 
 
+@pytest.mark.parametrize("state", ["PULLING", "FROZEN"])
+@pytest.mark.parametrize(("peer", "has_left"), [(1, False), (3, True)])
+def test_a_move_that_waits_for_a_silent_departed_group_names_the_last_resort(state, peer, has_left):
+    stuck = row(state, peer=peer, stuck_seconds=30.0, why="no reply", reason="unreachable")
+    (problem,) = stuck_migrations(cluster(leader({}), leader({2: stuck})))
+    assert (f"`shardkv admin leave {peer} --data-is-lost`" in problem) == has_left
+
+
 @pytest.mark.parametrize(("start", "can_undo"), [(b"m", True), (b"f", False)])
 def test_undoing_a_move_to_a_dead_group_is_advised_only_for_unchanged_boundaries(start, can_undo):
     overview = cluster(leader({2: row("LENDING", start, peer=2)}), None)

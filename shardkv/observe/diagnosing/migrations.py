@@ -339,10 +339,11 @@ def _advice(overview: Overview, shard: ShardId, gid: Gid, status: ShardStatus) -
         return "Check the archiver and its store. Stopping it lets the move continue, but may leave a gap"
     source = status.peer if status.state == "PULLING" else gid
     has_left = source != gid and source not in overview.config.groups
-    if source != gid and ("other_group" in reasons or (has_left and "unreachable" in reasons)):
-        last_resort = lost_group_advice(source, overview.awaits_rebuild)
-        text = f"Start group {source} on its old disks. If they are gone, {last_resort}"
-        return Phrase(text, ["lost_source"])
+    is_peer_gone = status.peer not in overview.config.groups and "unreachable" in reasons
+    if is_peer_gone or (source != gid and "other_group" in reasons):
+        last_resort = lost_group_advice(status.peer, overview.awaits_rebuild)
+        text = f"Start group {status.peer} on its old disks. If they are gone, {last_resort}"
+        return Phrase(text, ["lost_peer"])
     if "no_space" in reasons:
         fix = Phrase(f"Give group {gid} space", ["space"])
     elif "needs_upgrade" in reasons:
