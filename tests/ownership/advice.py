@@ -7,6 +7,7 @@ command that no message names is not typed.
 import re
 
 from shardkv.observe.collecting.overview import fetch_overview
+from shardkv.observe.diagnosing.departed import find_departed
 from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from tests.ownership.cluster import cluster_of, leader_tasks, run_task
@@ -88,4 +89,5 @@ async def _status(controllers, polls):
     controllers.remember(polls)
     client = OneAttemptClient(controllers)
     overview = await fetch_overview(client, controllers, [address_of(CONTROLLERS)], 1.0, with_sizes=False)
-    return tuple(map(str, problems(overview)))
+    departed = await find_departed(overview, client, controllers, 1.0)
+    return tuple(map(str, [*departed, *problems(overview)]))

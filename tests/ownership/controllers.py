@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, reduce
 from types import SimpleNamespace
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -42,9 +42,9 @@ class ControllerState:
     def with_new_leader(self):
         return self
 
-    def recovered(self):
-        """The state after `shardkv recover` on a replica with this disk."""
-        return after(self, pb.AdminRequest(recovered=True).SerializeToString())
+    def recovered(self, *tail):
+        """The state after `shardkv recover` on a replica with this state, and further commands in its log."""
+        return reduce(after, (*tail, pb.AdminRequest(recovered=True).SerializeToString()), self)
 
 
 @memoized
@@ -153,6 +153,7 @@ class Controllers(Process):
             in_doubt=machine.in_doubt,
             has_map=machine.has_claims,
             departed={gid: [address_of(gid)] for gid in departed},
+            recently_departed=departed,
             running_departed=[gid for gid in departed if gid in self._running],
             has_lost_groups=bool(machine.lost_groups),
         )

@@ -11,6 +11,7 @@ from random import Random
 from types import SimpleNamespace
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.protocol.membership import Membership
 from shardkv.server.holdings import HoldingsService
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.service import MigrationService
@@ -48,8 +49,9 @@ class Disk:
 
 @dataclass(frozen=True, eq=False)
 class Memory:
-    """What the leader of a recovering group has found out."""
+    """The membership of a recovering group, and what its leader has found out."""
 
+    membership: Membership
     pickled: bytes
 
 
@@ -78,11 +80,11 @@ class GroupState:
         return _state(self.gid, self.disk, self.memory, stalls)
 
     def with_new_leader(self):
-        return self.recovered() if self.memory else self
+        return _with_new_leader(self)
 
-    def recovered(self):
-        """The state after `shardkv recover` on a replica with this disk."""
-        return _recovered(self.gid, self.disk)
+    def recovered(self, *tail):
+        """The state after `shardkv recover` on a replica with this state, and further commands in its log."""
+        return _recovered(self, tail)
 
 
 @memoized
@@ -91,10 +93,18 @@ def _state(gid, disk, memory, stalls):
 
 
 @memoized
-def _recovered(gid, disk):
-    group = Group(_state(gid, disk, None, ()))
+def _with_new_leader(state):
+    group = Group(state)
+    group.tasks.reconciler.reset()
+    return group.capture(has_applied=False)
+
+
+@memoized
+def _recovered(state, tail):
+    group = Group(state.with_new_leader())
     group.membership = replace(group.membership, is_recovering=True)
-    group.apply(commands.skip_tokens())
+    for command in (*tail, commands.skip_tokens()):
+        group.apply(command)
     return group.capture(has_applied=True)
 
 
@@ -150,7 +160,7 @@ class Group(Process):
         self.handlers = migration.handlers() | holdings.handlers() | {"kv.status": self._on_status}
         tasks._tracker.stalls.update(state.stalls)
         if state.memory:
-            self.membership = replace(self.membership, is_recovering=True)
+            self.membership = state.memory.membership
             gate, tasks.reconciler._found = pickle.loads(state.memory.pickled)
             vars(tasks.gate).update(gate)
 
@@ -183,7 +193,8 @@ class Group(Process):
         return tuple((id, stall._replace(since=stall.since - 60)) for id, stall in stalls.items())
 
     def _end_recovery(self, membership, ends_recovery):
-        self.membership = replace(membership, is_recovering=not ends_recovery)
+        assert ends_recovery
+        self.membership = Membership.of(membership.addresses)
 
     async def _on_status(self, payload):
         machine, address = self.machine, address_of(self.gid)
@@ -224,9 +235,9 @@ class Group(Process):
     def _capture_memory(self):
         gate = {name: value for name, value in vars(self.tasks.gate).items() if value is not self}
         parts = gate, self.tasks.reconciler._found
-        key = _hashable(parts)
+        key = self.membership, _hashable(parts)
         if key not in _memories:
-            _memories[key] = Memory(pickle.dumps(parts))
+            _memories[key] = Memory(self.membership, pickle.dumps(parts))
         return _memories[key]
 
     def adopt(self, state):
@@ -259,6 +270,8 @@ def _without_versions(name, value):
 
 
 def _hashable(value):
+    if isinstance(value, int):
+        return value
     if isinstance(value, ReplicaStatus):  # The reconciler keeps a leader's status only for what that serves.
         return frozenset(row.span for row in value.shards.values() if row.is_served)
     if isinstance(value, KeyRanges):

@@ -7,14 +7,19 @@ _clearers = []
 
 def memoized(function):
     cached = cache(function)
-    _clearers.append(cached.cache_clear)
+    on_forget(cached.cache_clear)
     return cached
+
+
+def on_forget(function):
+    _clearers.append(function)
+    return function
 
 
 def table():
     """A dictionary that `forget_all` empties."""
     entries = {}
-    _clearers.append(entries.clear)
+    on_forget(entries.clear)
     return entries
 
 

@@ -243,6 +243,11 @@ def _prefix(cluster, run, length):
             if gid != CONTROLLERS:
                 events += writes.data_events(before, change, gid, _has_delayed_chunk(run, position))
                 events.append(writes.check(states, writes.deleted_copies(before, change)))
+                # A delayed reply may tell of a copy that was lost since.
+                if run.task.name == "recover" and not run.is_resumed:
+                    events += writes.discards(before, change, replaced(states, gid, before))
+            elif "--data-is-lost" in run.task.name:
+                events.append(writes.Consented())
     return cluster_of(states, None if run.is_resumed else cluster.delayed), events
 
 
@@ -281,22 +286,31 @@ def _delays(cluster, run, costs):
 
 
 def _tails(cluster, run, costs):
-    """A leader is cut off when it appends one of the run's entries. The others go on without that entry."""
+    """A replica is cut off with one of the run's entries at the end of its log."""
     for position, change in enumerate(run.events):
         if type(change) is Change and change.entry:
-            gid = change.state.gid
-            after, events = _prefix(cluster, run, position)
-            before, holder = after.states[gid], survivor_of(gid)
-            if gid != CONTROLLERS:
-                events.append(Copied(gid, holder))
-                events += writes.data_events(before, change, holder, _has_delayed_chunk(run, position))
-            yield Move(
-                Step(run, position + 1, "tail"),
-                after.with_new_process(gid, before.with_new_leader()),
-                _effect(run, events),
-                (*costs, "disasters"),
-                survivor=(gid, change.state.recovered()),
-            )
+            yield from _tail_moves(cluster, run, position, (*costs, "disasters"))
+
+
+def _tail_moves(cluster, run, position, costs):
+    change = run.events[position]
+    gid, holder = change.state.gid, survivor_of(change.state.gid)
+    after, events = _prefix(cluster, run, position)
+    before = after.states[gid]
+    survivor = before.recovered(change.entry)
+
+    # It was the leader, and the others go on without the entry.
+    if gid != CONTROLLERS:
+        events.append(Copied(gid, holder))
+        events += writes.data_events(before, change, holder, _has_delayed_chunk(run, position))
+    after = after.with_new_process(gid, before.with_new_leader())
+    yield Move(Step(run, position + 1, "tail"), after, _effect(run, events), costs, survivor=(gid, survivor))
+
+    # The entry is committed, but the survivor cannot know that. Mostly, that makes no difference.
+    if survivor is not change.state.recovered():
+        after, events = _prefix(cluster, run, position + 1)
+        effect = _effect(run, [*events, Copied(gid, holder)])
+        yield Move(Step(run, position + 1, "last"), after, effect, costs, survivor=(gid, survivor))
 
 
 # ---- Faults

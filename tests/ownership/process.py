@@ -87,7 +87,8 @@ class Process:
         self.loop = SteppedLoop()
         self.calls = deque()  # Each call that awaits its reply, with its future.
         self.changes = []
-        self.membership = Membership(frozenset({1}), addresses={1: address_of(self.gid)})
+        self.is_recording = True  # A replay needs no `changes`.
+        self.membership = Membership.of({1: address_of(self.gid)})
         self.node = SimpleNamespace(spare_bytes=None, is_disk_full=False)
         self.core = SimpleNamespace(
             id=1,
@@ -123,6 +124,8 @@ class Process:
         return changes
 
     def record(self, entry=b"", dropped=()):
+        if not self.is_recording:
+            return
         state = self.capture(has_applied=bool(entry))
         if state is not self.state:
             self.state = state
@@ -157,14 +160,12 @@ class Process:
         await self._wait_for(Call(self.gid, "commit"))  # Other tasks may run before this one continues.
         return reply
 
+    def entry_of(self, command):
+        index = self.machine.applied.index + 1
+        return Entry(index=index, term=1, kind=EntryKind.COMMAND, data=STAMP.pack(0, 0) + command)
+
     def apply_entry(self, command):
-        entry = Entry(
-            index=self.machine.applied.index + 1,
-            term=1,
-            kind=EntryKind.COMMAND,
-            data=STAMP.pack(0, 0) + command,
-        )
-        (reply,) = self.machine.apply([entry])
+        (reply,) = self.machine.apply([self.entry_of(command)])
         return reply
 
     async def read_barrier(self):

@@ -39,7 +39,7 @@ class Scope:
         return " ".join(options)
 
 
-QUICK = {"smallest": Scope(groups=2, changes=1)}
+QUICK = {"smallest": Scope(groups=2, changes=1, kinds="lose")}
 CI = {}
 RELEASE = {}
 SCOPES = QUICK | CI | RELEASE

@@ -7,10 +7,10 @@ got there, and the points form a tree. A reply that is new at some point is foun
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.ownership.memo import memoized, table
+from tests.ownership.memo import memoized, on_forget
 from tests.ownership.process import Call
 
-_suspended = table()  # The process that has run last, by its point. It continues without a replay.
+_suspended = {}  # The process that has run last, by its point. It continues without a replay.
 
 
 class Task(NamedTuple):
@@ -30,7 +30,9 @@ class Point:
     """A task that waits for the reply to `call`, or has ended with a `result`."""
 
     task: Task
-    inputs: tuple  # The process's first state, and then each reply with the state in which it arrived.
+    # The process's first state. Then each reply, with the state that other tasks had left meanwhile, if any.
+    inputs: tuple
+    state: object  # That of its own process.
     changes: tuple  # Those of its own process since the previous point.
     call: Call | None
     result: object
@@ -41,48 +43,52 @@ class Point:
         point = self._following.get((reply, state))
         if point is None:
             process = _suspended.pop(self, None) or self._replay()
-            _deliver(process, reply, state)
-            point = self._following[reply, state] = _point(self.task, (*self.inputs, (reply, state)), process)
+            arrival = reply, None if state is self.state else state
+            _deliver(process, *arrival)
+            point = self._following[reply, state] = _point(self.task, (*self.inputs, arrival), process)
         return point
 
     def _replay(self):
-        first_state, *replies = self.inputs
-        process = _start(self.task, first_state)
-        for reply, state in replies:
-            _deliver(process, reply, state)
-            process.take_changes()
+        first_state, *arrivals = self.inputs
+        process = first_state.start()
+        process.is_recording = False
+        process.start(self.task.function(process, *self.task.arguments))
+        for arrival in arrivals:
+            _deliver(process, *arrival)
+        process.is_recording, process.state = True, self.state
         return process
 
 
 @memoized
 def first_point(task, state):
-    return _point(task, (state,), _start(task, state))
-
-
-def _start(task, state):
     process = state.start()
     process.start(task.function(process, *task.arguments))
-    return process
+    return _point(task, (state,), process)
 
 
-def _deliver(process, reply, state):
-    process.take_changes()
-    if state is not process.state:
-        process.adopt(state)
+def _deliver(process, reply, new_state):
+    if new_state:
+        process.adopt(new_state)
     process.reply(reply)
 
 
 def _point(task, inputs, process):
     call, _ = process.calls[0] if process.calls else (None, None)
-    point = Point(task, inputs, process.take_changes(), call, process.result())
+    changes = process.take_changes()
+    point = Point(task, inputs, process.state, changes, call, process.result())
     if call is None:
         process.stop()
-        return point
-    for previous in _suspended.values():
-        previous.stop()
-    _suspended.clear()
-    _suspended[point] = process
+    else:
+        _stop_suspended()
+        _suspended[point] = process
     return point
+
+
+@on_forget
+def _stop_suspended():
+    while _suspended:
+        _, process = _suspended.popitem()
+        process.stop()
 
 
 @memoized

@@ -42,6 +42,8 @@ def _describe(label):
         text += f": {changes}"
     if label.interruption == "tail":
         return f"{text}. But that leader is CUT OFF, and only its log has this last entry"
+    if label.interruption == "last":
+        return f"{text}. A follower is CUT OFF before it learns that this last entry is committed"
     if label.interruption == "delay":
         call = events[-1].point.call
         return f"{text}. The reply to `{call.method}` from {name_of(call.gid)} is DELAYED"

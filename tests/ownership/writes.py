@@ -1,10 +1,11 @@
-"""Follows the acknowledged writes of each key through the copies, and checks the two safety properties.
+"""Follows the acknowledged writes of each key through the copies, and checks the safety properties.
 
 A group *owns* a key while its state machine serves the key and its gate is open. Each owner writes to the key
 in every state.
 
 1. A key has at most one owner.
 2. No *protected* write is lost: some group has it in a complete copy, and so does every owner of its key.
+3. While no group has a complete copy of a key, a recovery deletes a partial one only after `--data-is-lost`.
 
 A write is protected from its acknowledgement on. That ends in only two ways:
 
@@ -21,7 +22,7 @@ from typing import NamedTuple
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import commands
-from shardkv.state.ownership import State
+from shardkv.state.ownership import START, State
 from tests.ownership.memo import memoized
 
 SPLIT_KEY = b"5"
@@ -31,6 +32,7 @@ MAX_GROUPS = 8
 
 TWO_OWNERS = "a key has two owners"
 LOST_WRITE = "a write is lost"
+LAST_COPY = "the only partial copy is deleted without consent"
 
 
 class Unsafe(Exception):
@@ -67,6 +69,7 @@ class KeyWrites(NamedTuple):
 
     writes: frozenset = frozenset()
     newest: tuple[int, bool] = (0, False)  # A copy is outdated if its recency is lower than this.
+    has_consent: bool = False  # A command with `--data-is-lost` has changed the map.
 
 
 NO_WRITES = (KeyWrites(),) * len(KEYS)
@@ -103,6 +106,25 @@ class Installed(NamedTuple):
         return before._replace(newest=max(before.newest, (self.epoch, True)))
 
 
+class Consented(NamedTuple):
+    """The operator has confirmed a plan with `--data-is-lost`."""
+
+    def apply(self, position, before):
+        return before._replace(has_consent=True)
+
+
+class Discarded(NamedTuple):
+    """A group has deleted its partial copy of these keys, of which no group has a complete one."""
+
+    gid: int
+    keys: tuple
+
+    def apply(self, position, before):
+        if KEYS[position] in self.keys and not before.has_consent:
+            raise Unsafe(LAST_COPY, f"group {self.gid} had it, for {KEYS[position]}")
+        return before
+
+
 class Checked(NamedTuple):
     """The groups now have these copies. The properties must hold, and then the owners write."""
 
@@ -121,11 +143,11 @@ class Checked(NamedTuple):
         if writes != before.writes and not is_excused:
             raise Unsafe(LOST_WRITE, f"the last copy of a write to {key} is deleted")
         if not owners:
-            return KeyWrites(writes, before.newest)
+            return before._replace(writes=writes)
         (owner,) = owners
         if not all(write & (1 << owner.gid) for write in writes):
             raise Unsafe(LOST_WRITE, f"group {owner.gid} serves {key} without a write that another group has")
-        return KeyWrites(writes | {1 << owner.gid}, owner.recency)
+        return before._replace(writes=writes | {1 << owner.gid}, newest=owner.recency)
 
 
 class Effect:
@@ -150,8 +172,12 @@ class Effect:
 
 
 @memoized
-def effect_of(events):
+def _effect(events, kinds):
     return Effect(events)
+
+
+def effect_of(events):
+    return _effect(events, tuple(map(type, events)))  # Named tuples of different classes can be equal.
 
 
 # ---- From the changes of the groups to events
@@ -186,6 +212,18 @@ def data_events(before, change, holder, has_delayed_chunk):
 def deleted_copies(before, change):
     keys = _dropped_keys(change)
     return tuple(copy if key in keys else None for key, copy in zip(KEYS, copies_at(before), strict=True))
+
+
+def discards(before, change, states):
+    """The event for a change that deletes the last partial copy of some keys, if it does."""
+    if not change.dropped:
+        return ()
+    partial = [each for each in before.view.ownership.in_state(State.PULLING) if each.cursor != START]
+    uncopied = [key for key, copies in zip(KEYS, check(states).copies, strict=True) if not copies]
+    keys = [
+        key for key in _dropped_keys(change) if key in uncopied and any(each.contains(key) for each in partial)
+    ]
+    return (Discarded(before.gid, tuple(keys)),) if keys else ()
 
 
 def _dropped_keys(change):
