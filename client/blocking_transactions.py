@@ -19,9 +19,10 @@ from __future__ import annotations
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial, wraps
+from inspect import currentframe
 from itertools import count
 from math import inf
 from typing import Any, Concatenate, Literal, ParamSpec, Self, TypeVar, overload
@@ -43,6 +44,7 @@ from shardkv.client.errors import (
     PermissionDenied,
     ShardKVError,
     TransactionConflict,
+    TransactionMisused,
     TransactionTooLarge,
     Unavailable,
     ValueTooLarge,
@@ -64,9 +66,10 @@ from shardkv.client.requests import (
 )
 from shardkv.client.snapshots.calls import NO_SNAPSHOT, SnapshotsUnsupported
 from shardkv.client.txn.atomic import AtomicBuilder, Outcome, check_body
-from shardkv.client.txn.blocks import ends_block
+from shardkv.client.txn.blocks import current_owner, ends_block
 from shardkv.client.txn.buffer import (
     DEFAULT_ATTEMPTS,
+    OVERLAP,
     ContentionLocks,
     Pair,
     ReadValidation,
@@ -486,8 +489,8 @@ class Transaction(TransactionBase):
 
     `tx[key]` reads, `tx[key] = value` writes, and `del tx[key]` deletes.
 
-    Writes are buffered until the block ends, and reads see them. Only the thread or task that opened the
-    transaction may use it.
+    Writes are buffered until the block ends, and reads see them. Any thread or task may use or end the
+    transaction. A read or the commit raises TransactionMisused while another read is running.
     """
 
     def __init__(self, clerk: Transactions, timeout: float | None) -> None:
@@ -501,13 +504,14 @@ class Transaction(TransactionBase):
         # The attempts of one function share these two.
         self._reservation: Reservation | None = None
         self._wait_guard = WaitGuard()
+        self._read_requests = 0  # The calls that have tried to read, including the rejected ones.
         self._read_calls = 0  # The calls that have read from the servers.
         self._has_read_in_turn = False  # Whether it had its turn at the first of those calls.
         self._has_yielded = False  # Whether it gave up its commit, because others had their turns first.
         self._read_ahead: dict[bytes, bytes | None] = {}  # Values that were fetched, but not yet used.
 
     def __enter__(self) -> Self:
-        self._begin()
+        self._begin(currentframe())
         return self
 
     @ends_block
@@ -537,20 +541,20 @@ class Transaction(TransactionBase):
 
     def get_many(self, keys: Iterable[K]) -> dict[K, bytes | None]:
         """Return the values of several keys, read in one round trip. Absent keys map to None."""
-        self._check_open()
-        encoded_keys = self._checked_keys(check_keys(keys))
-        distinct_keys = dict.fromkeys(encoded_keys.values())
-        wanted = [key for key in distinct_keys if self._buffer.needs_value(key)]
-        if wanted:
-            with self._wait_guard:
-                timeout = self._wait_to_read(wanted)
-                if self._has_read_in_turn:
-                    values = self._read_in_turn(wanted, timeout)
-                else:
-                    values = self._clerk.multi_get(wanted, timeout=timeout)
-            for key, value in values.items():
-                self._buffer.record_value(key, value)
-        return {key: self._buffer.value(data) for key, data in encoded_keys.items()}
+        with self._reading():
+            encoded_keys = self._checked_keys(check_keys(keys))
+            distinct_keys = dict.fromkeys(encoded_keys.values())
+            wanted = [key for key in distinct_keys if self._buffer.needs_value(key)]
+            if wanted:
+                with self._wait_guard:
+                    timeout = self._wait_to_read(wanted)
+                    if self._has_read_in_turn:
+                        values = self._read_in_turn(wanted, timeout)
+                    else:
+                        values = self._clerk.multi_get(wanted, timeout=timeout)
+                for key, value in values.items():
+                    self._buffer.record_value(key, value)
+            return {key: self._buffer.value(data) for key, data in encoded_keys.items()}
 
     def multi_get(self, keys: Iterable[K]) -> dict[K, bytes | None]:
         """The same as `get_many`, under the name that the clerk uses."""
@@ -563,8 +567,10 @@ class Transaction(TransactionBase):
         CounterOverflow, and then changes nothing.
         """
         kind, argument = with_ttl(INCR, pack_increment(by), ttl)
-        _, _, number = self._buffer.effect(kind, argument, self.get(key))
-        self._write(kind, argument, key)
+        self.get(key)
+        with self._mutex:  # Another thread may have written the key since.
+            _, _, number = self._buffer.effect(kind, argument, self._buffer.value(to_bytes(key)))
+            self._write(kind, argument, key)
         return number
 
     def get_entry(self, key: Key) -> Entry | None:
@@ -582,17 +588,17 @@ class Transaction(TransactionBase):
 
     def get_entries(self, keys: Iterable[K]) -> dict[K, Entry | None]:
         """Like `get_entry` for many keys, in one round trip."""
-        self._check_open()
-        encoded_keys = self._checked_keys(check_keys(keys))
-        distinct_keys = dict.fromkeys(encoded_keys.values())
-        wanted = [key for key in distinct_keys if self._buffer.needs_entry(key)]
-        if wanted:
-            with self._wait_guard:
-                timeout = self._wait_to_read(wanted)
-                found = self._read_stamped_entries(wanted, timeout)
-            for key, entry in found.items():
-                self._buffer.record_entry(key, entry)
-        return {key: to_entry(self._buffer.entry(data)) for key, data in encoded_keys.items()}
+        with self._reading():
+            encoded_keys = self._checked_keys(check_keys(keys))
+            distinct_keys = dict.fromkeys(encoded_keys.values())
+            wanted = [key for key in distinct_keys if self._buffer.needs_entry(key)]
+            if wanted:
+                with self._wait_guard:
+                    timeout = self._wait_to_read(wanted)
+                    found = self._read_stamped_entries(wanted, timeout)
+                for key, entry in found.items():
+                    self._buffer.record_entry(key, entry)
+            return {key: to_entry(self._buffer.entry(data)) for key, data in encoded_keys.items()}
 
     def _read_stamped_entries(self, keys: list[bytes], timeout: float) -> dict[bytes, WireEntry | None]:
         """Read entries with the stamps that the commit validates, and with versions from newer servers."""
@@ -646,16 +652,16 @@ class Transaction(TransactionBase):
         `reverse`. The commit fails if a key in the range that was read has changed, appeared or disappeared by
         then. `keys_only` returns keys instead of pairs, but the values are still read and validated.
         """
-        self._check_open()
-        bounds = scan_range(start, end, prefix, after, reverse)
-        range_read = self._buffer.read_range(*bounds, limit, reverse)
-        with self._wait_guard:
-            timeout = self._wait_to_read(list(bounds))
-            deadline = self._clerk._deadline(max(0.0, timeout))
-            while (request := range_read.next_request()) is not None:
-                _, page = self._clerk._submit(*request, READ_TRAFFIC, self._clerk._remaining(deadline))
-                range_read.on_page(page)
-        return [key for key, _ in range_read.pairs] if keys_only else range_read.pairs
+        with self._reading():
+            bounds = scan_range(start, end, prefix, after, reverse)
+            range_read = self._buffer.read_range(*bounds, limit, reverse)
+            with self._wait_guard:
+                timeout = self._wait_to_read(list(bounds))
+                deadline = self._clerk._deadline(max(0.0, timeout))
+                while (request := range_read.next_request()) is not None:
+                    _, page = self._clerk._submit(*request, READ_TRAFFIC, self._clerk._remaining(deadline))
+                    range_read.on_page(page)
+            return [key for key, _ in range_read.pairs] if keys_only else range_read.pairs
 
     def list_keys(
         self, prefix: Key = b"", *, delimiter: Key = "/", after: Key | None = None, limit: int | None = None
@@ -700,6 +706,25 @@ class Transaction(TransactionBase):
     def _is_safe_to_rerun(self) -> bool:
         """Whether another run would neither repeat the writes nor hide an exception that came from outside."""
         return not self._may_have_committed and not self._wait_guard.was_interrupted
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Exclude other reads and the commit during a read. Raises as `_check_idle` does."""
+        with self._mutex:
+            self._read_requests += 1
+            number = self._read_requests
+            self._check_idle()
+            self._is_reading = True
+        try:
+            if self._loop is not None and current_owner() is not self._owner:
+                # Tasks that start together, as in `gather`, are all rejected, even if their keys are cached.
+                # So none of them is still reading when their caller handles the error.
+                time.sleep(0)
+                if self._read_requests != number:
+                    raise TransactionMisused(OVERLAP)
+            yield
+        finally:
+            self._is_reading = False
 
     def _checked_keys(self, keys: list[K]) -> dict[K, bytes]:
         """Return each key of a read with its bytes. Raises TypeError or KeyTooLarge."""

@@ -21,7 +21,7 @@ ShardKVError
 ├── ClaimLost            a queue's job no longer belongs to this worker
 ├── TransactionConflict  something that the transaction read has changed since
 ├── TransactionClosed    the transaction has ended and accepts no more calls
-├── TransactionMisused   two threads or tasks in one transaction, or one transaction in another
+├── TransactionMisused   overlapping calls in one transaction, or one transaction in another
 ├── TransactionTooLarge  the transaction has too many keys, parts or bytes
 ├── SnapshotExpired      the snapshot is closed, or the servers no longer have it
 ├── BadRequest           a server rejected the operation, and would reject a retry too
@@ -258,7 +258,7 @@ class TransactionConflict(ShardKVError):
 
 
 class TransactionMisused(ShardKVError):
-    """Two threads or tasks used one transaction, or transactions were nested. The call had no effect."""
+    """Calls of one transaction overlapped, or transactions were nested. The call had no effect."""
 
 
 class TransactionClosed(ShardKVError):

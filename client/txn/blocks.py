@@ -6,6 +6,9 @@ is a weak reference to the transaction enough, because a variable or a traceback
 
 A `with` statement looks up `__exit__` before it calls `__enter__`, and drops the result when it ends in any
 way. So each lookup returns a new object, and a block counts as open only while that object exists.
+
+A pool's thread may open a block for one request, and then serve another. So the call stack decides whether such
+a thread is still inside the block, as it does for locks (`client/coordination/reentry.py`).
 """
 
 from __future__ import annotations
@@ -18,41 +21,56 @@ from typing import Any, TypeVar, cast
 from weakref import ref
 
 from shardkv.client import forks
+from shardkv.client.coordination.reentry import CallSite
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-_open_blocks: dict[object, ref[object]] = {}  # The block of each thread or task. It may have ended.
-# These owners do not exist in a forked child, and the child's new threads may get the same ids.
+_open_blocks: dict[object, ref[Block]] = {}  # The last block of each thread or task. It may have ended.
+# These owners do not exist in a forked child, except for the forking thread, whose block is the parent's.
 forks.in_child(_open_blocks.clear)
 
 
 def current_owner() -> object:
-    """Return the running task, or the thread's id if there is no task."""
+    """Return the running task, or the thread if there is no task."""
     try:
         task = asyncio.current_task()
     except RuntimeError:
         task = None
-    return task or threading.get_ident()
+    return task or threading.current_thread()
 
 
 class Block:
     """A context manager that a thread or task must not nest. Its exit method needs `ends_block`."""
 
     _bound_exit: ref[object] | None = None  # The result of the last lookup of the exit method.
+    _statement: ref[object] | None = None  # The result that the block's `with` statement holds, if it has one.
+    _opener: CallSite
 
-    def _try_open_block(self, owner: object) -> bool:
-        """Record the block as open, and return True, unless `owner` is inside another one."""
-        other = _open_blocks.get(owner)
-        if other is not None and other() is not None:
-            if isinstance(other(), Block):  # It may have been interrupted, so it rejects only one other block.
-                self._close_block(owner)
-            return False
+    def _try_open_block(self, caller: CallSite) -> bool:
+        """Record the block as open, and return True, unless `caller` is inside another one."""
+        other = _last_block(caller.runner)
+        is_one_caller = isinstance(caller.runner, asyncio.Task) or caller.runner is threading.main_thread()
+        if other is not None and (is_one_caller or caller.would_deadlock(other._opener)):
+            if other._statement is None:  # It may have been interrupted, so it rejects only one other block.
+                other._close_block()
+                return False
+            if other._statement() is not None:
+                return False
         # Without a `with` statement, as in an `ExitStack`, the block lasts at most as long as this object.
-        _open_blocks[owner] = self._bound_exit if self._bound_exit and self._bound_exit() else ref(self)
+        self._statement = self._bound_exit if self._bound_exit and self._bound_exit() else None
+        self._opener = caller
+        _open_blocks[caller.runner] = ref(self)
         return True
 
-    def _close_block(self, owner: object) -> None:
-        _open_blocks.pop(owner, None)
+    def _close_block(self) -> None:
+        self._opener.forget_frames()
+        if _last_block(self._opener.runner) is self:
+            _open_blocks.pop(self._opener.runner, None)
+
+
+def _last_block(owner: object) -> Block | None:
+    reference = _open_blocks.get(owner)
+    return None if reference is None else reference()
 
 
 class _ExitMethod:

@@ -4,22 +4,26 @@ Nothing is written before the `with clerk.transaction()` block ends. Each read i
 The commit applies all writes if everything that was read is unchanged. Otherwise it applies nothing and raises
 TransactionConflict. A block that raises an exception sends no writes.
 
-A transaction belongs to the thread or task that opened it, and ends with its block. The blocking and the async
-clerk share this module. The calls that contact servers are in `client/transactions.py`.
+Any thread or task may use a transaction until its block ends. The blocking and the async clerk share this
+module. The calls that contact servers are in `client/transactions.py`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import threading
 from abc import abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from random import Random
+from types import FrameType
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from shardkv.client import forks
+from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.errors import (
     Claim,
     ForkedClerk,
@@ -85,6 +89,11 @@ from shardkv.wire.kv.transactions import (
 from shardkv.wire.kv.ttl import MIN_TTL_MS, pack_ttl, pack_with_ttl
 from shardkv.wire.util import backoff
 
+OVERLAP = (
+    "calls of several threads or tasks overlap in one transaction, so this one did nothing: wait for each "
+    "read before the next read or the commit, and use `get_many` for parallel reads"
+)
+
 
 class AsyncTransactionBase(Block):
     """The methods of a transaction that do not contact a server."""
@@ -92,7 +101,11 @@ class AsyncTransactionBase(Block):
     def __init__(self, limits: Limits) -> None:
         self._limits = for_builders(limits)
         self._buffer = TransactionBuffer(self._limits)
-        self._owner: object = None
+        self._owner: object = None  # The thread or task that has opened the transaction.
+        self._loop: asyncio.AbstractEventLoop | None = None  # The event loop of an async transaction.
+        # It orders the writes and the end, so that each write is either committed or raises an error.
+        self._mutex = threading.RLock()
+        self._is_reading = False
         self._forks = 0  # The fork generation in which the transaction was opened.
         self._has_ended = False
         # Whether the transaction committed. None means that this is not known, or not yet.
@@ -133,10 +146,11 @@ class AsyncTransactionBase(Block):
 
         Raises LockLost at once if the lock is already known to be lost.
         """
-        self._check_open()
-        key, value = required_pair(lock)
-        self._buffer.record_value(key, value)
-        self._buffer.required.add(key)
+        with self._mutex:
+            self._check_open()
+            key, value = required_pair(lock)
+            self._buffer.record_value(key, value)
+            self._buffer.required.add(key)
 
     def __setitem__(self, key: Key, value: Key) -> None:
         self.put(key, value)
@@ -145,49 +159,54 @@ class AsyncTransactionBase(Block):
         self.delete(key)
 
     def _write(self, kind: int, value: bytes, key: Key) -> None:
-        self._check_open()
-        self._buffer.write(kind, check_key(key, self._limits), value)
+        with self._mutex:
+            self._check_open()
+            self._buffer.write(kind, check_key(key, self._limits), value)
 
-    def _begin(self) -> None:
-        """Open the transaction for this thread or task. Raises TransactionClosed or TransactionMisused."""
+    def _running_loop(self) -> asyncio.AbstractEventLoop | None:
+        return asyncio.get_running_loop()
+
+    def _begin(self, frame: FrameType | None) -> None:
+        """Open the transaction for the caller of `frame`. Raises TransactionClosed or TransactionMisused."""
         forks.detect()
         caller = current_owner()
         if self._owner is not None:
             raise TransactionClosed("a transaction can be opened only once: ask the clerk for a new one")
-        if not self._try_open_block(caller):
+        if not self._try_open_block(CallSite(frame, caller)):
             raise TransactionMisused(
                 "this thread or task already has an open transaction: end it before you begin another one"
             )
-        self._owner, self._forks = caller, forks.generation
+        self._owner, self._loop, self._forks = caller, self._running_loop(), forks.generation
 
     def _check_open(self) -> None:
-        """Check that the current thread or task has this transaction open.
-
-        Raises TransactionClosed, TransactionMisused or ForkedClerk.
-        """
+        """Raise TransactionClosed or ForkedClerk unless the transaction is open in this process."""
         if self._owner is None:
             raise TransactionClosed("the transaction is not open: use `with clerk.transaction() as tx`")
         if self._has_ended:
             raise TransactionClosed("the transaction has ended: read and write inside its `with` block")
         if self._forks != forks.generation:
             raise ForkedClerk("the parent process opened this transaction: begin a new one in the child")
-        if self._owner != current_owner():
-            raise TransactionMisused(
-                "another thread or task has opened the transaction: use `get_many` for parallel reads"
-            )
+
+    def _check_idle(self) -> None:
+        """Check that a read or the commit may begin. Raises TransactionMisused, or as `_check_open` does."""
+        self._check_open()
+        if self._running_loop() is not self._loop:  # Its reservation belongs to the loop.
+            raise TransactionMisused("another event loop has opened the transaction: await its calls there")
+        if self._is_reading:
+            raise TransactionMisused(OVERLAP)
 
     def _end(self, has_failed: bool) -> None:
         """Leave the block. If the block raised an exception, no error of the transaction replaces it."""
-        is_inherited = self._forks != forks.generation
-        if not is_inherited:
-            self._close_block(self._owner)
-        try:
-            if has_failed:
-                self._committed = False  # Nothing is sent.
-            else:
-                self._check_open()
-        finally:
-            self._has_ended = True
+        if self._owner is not None:
+            self._close_block()
+        with self._mutex:
+            try:
+                if has_failed or self._is_reading:
+                    self._committed = False  # Nothing is sent.
+                if not has_failed:
+                    self._check_idle()
+            finally:
+                self._has_ended = True
 
     def _record_outcome(self, outcome: tuple[int, bytes]) -> None:
         """Record the outcome of the commit. Raises LockLost or TransactionConflict if it failed."""
@@ -228,6 +247,9 @@ class TransactionBase(AsyncTransactionBase):
 
     @abstractmethod
     def get(self, key: Key) -> bytes | None: ...
+
+    def _running_loop(self) -> None:
+        return None
 
     def __getitem__(self, key: Key) -> bytes:
         """Return the value of `key`. Raises KeyError if it is absent."""
@@ -353,13 +375,13 @@ class TransactionBuffer:
         return effect
 
     def write(self, kind: int, key: bytes, value: bytes) -> None:
-        writes = self._writes.setdefault(key, [])
-        if _replaces(kind, value):
-            writes.clear()
+        # A read in another thread may be going through the key's list, so nothing is removed from it in place.
+        writes = [] if _replaces(kind, value) else self._writes.get(key, [])
         # A put that keeps the TTL supersedes only those writes that leave the TTL as it is.
         while kind == PUT_KEEP_TTL and writes and writes[-1][0] in (PUT_KEEP_TTL, APPEND, INCR):
-            writes.pop()
+            writes = writes[:-1]
         writes.append((kind, value))
+        self._writes[key] = writes
 
     def read_range(self, start: bytes, end: bytes, limit: int | None, reverse: bool = False) -> RangeRead:
         """Start to read a range, page by page."""
@@ -377,7 +399,7 @@ class TransactionBuffer:
         self._scanned.update(pairs)
 
     def written_keys(self, start: bytes, end: bytes) -> set[bytes]:
-        return {key for key in self._writes if inside(key, start, end)}
+        return {key for key in list(self._writes) if inside(key, start, end)}  # Another thread may add keys.
 
     def visible(self, pairs: list[Pair], written: set[bytes]) -> list[Pair]:
         """Return a page's pairs as the transaction sees them, given the page's keys that it has `written`."""

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-import threading
 from collections.abc import Iterator
 from contextlib import nullcontext
 from functools import partial
@@ -349,18 +348,6 @@ def test_wrong_use_is_reported_and_changes_nothing(clerk: ShardClerk) -> None:
         tx[B] = "1"
         with pytest.raises(TransactionMisused, match="end it before"), clerk.transaction():
             raise AssertionError("it does not begin")
-        errors: list[Exception] = []
-
-        def use() -> None:
-            try:
-                tx[A] = "1"
-            except TransactionMisused as error:
-                errors.append(error)
-
-        thread = threading.Thread(target=use)
-        thread.start()
-        thread.join()
-        assert errors
     for use_late in (lambda: tx.get(A), lambda: tx.put(A, ""), tx.__enter__):
         with pytest.raises(TransactionClosed):
             use_late()
