@@ -40,7 +40,7 @@ class ProgressGraph:
         self._successors[cluster] = successors
 
     def stuck_clusters(self):
-        """The clusters that can never become healthy. Those that only lead to other such ones are left out.
+        """The dead ends and livelocks in which the clusters end up that can never become healthy.
 
         A cluster that was not explored, because it violates a safety property, counts as healthy.
         """
@@ -48,14 +48,18 @@ class ProgressGraph:
         for cluster, successors in self._successors.items():
             for successor in successors:
                 predecessors[successor].append(cluster)
-        live = {cluster for cluster in self._successors if not ailment(cluster)}
-        live |= predecessors.keys() - self._successors.keys()
-        pending = list(live)
-        while pending:
-            for cluster in predecessors.get(pending.pop(), ()):
-                if cluster not in live:
-                    live.add(cluster)
-                    pending.append(cluster)
-        stuck = self._successors.keys() - live
-        # A trace to a dead end explains more. If there is none, the clusters are in a livelock.
-        return {cluster for cluster in stuck if not self._successors[cluster]} or stuck
+        healthy = {cluster for cluster in self._successors if not ailment(cluster)}
+        unexplored = predecessors.keys() - self._successors.keys()
+        stuck = self._successors.keys() - _reachable(healthy | unexplored, predecessors)
+        reach = {cluster: _reachable({cluster}, self._successors) for cluster in stuck}
+        return {cluster for cluster in stuck if all(cluster in reach[later] for later in reach[cluster])}
+
+
+def _reachable(clusters, edges):
+    found, pending = set(clusters), list(clusters)
+    while pending:
+        for cluster in edges.get(pending.pop(), ()):
+            if cluster not in found:
+                found.add(cluster)
+                pending.append(cluster)
+    return found

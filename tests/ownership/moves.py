@@ -265,7 +265,7 @@ def _effect(run, events):
 
 def _completed(cluster, run, costs=()):
     after, events = _prefix(cluster, run, len(run.events))
-    is_progress = costs in ((), ("advice",)) and not run.silent
+    is_progress = costs in ((), ("advice",)) and not run.silent and after is not cluster
     return Move(Step(run, len(run.events)), after, _effect(run, events), costs, is_progress)
 
 
