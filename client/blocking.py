@@ -74,3 +74,7 @@ class ShardClerk(Queues):
         `TypedJson`, or your own `Codec`. Creating it contacts no server.
         """
         return Namespace(self, Translator(prefix, codec), self._deadline, self._remaining)
+
+
+# Python names a function by this attribute if its arguments are wrong, and users do not know the base class.
+ShardClerk.__init__.__qualname__ = "ShardClerk.__init__"

@@ -72,3 +72,7 @@ class AsyncShardClerk(AsyncQueues):
         `TypedJson`, or your own `Codec`. Creating it contacts no server.
         """
         return AsyncNamespace(self, Translator(prefix, codec), self._deadline, self._remaining)
+
+
+# Python names a function by this attribute if its arguments are wrong, and users do not know the base class.
+AsyncShardClerk.__init__.__qualname__ = "AsyncShardClerk.__init__"

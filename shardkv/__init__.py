@@ -28,8 +28,8 @@ In a checkout, `client/`, `wire/`, `raft/` and `shardctrler/` are links to folde
 from __future__ import annotations
 
 # Type checkers treat this name as true. Importing it from `typing` would lengthen the part of a command's start
-# in which Ctrl-C prints a traceback.
-TYPE_CHECKING = False
+# in which Ctrl-C prints a traceback. Without the annotation, jedi would skip the imports as unreachable.
+TYPE_CHECKING: bool = False
 
 if TYPE_CHECKING:
     from shardkv.client import (

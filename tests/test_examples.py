@@ -1,4 +1,4 @@
-"""The programs in examples/ work on a real cluster, and the client's types hold under strict pyright."""
+"""The programs in examples/ work on a real cluster, and pyright and jedi understand the client's types."""
 
 from __future__ import annotations
 
@@ -26,6 +26,18 @@ from tests.waiting import until
 
 EXAMPLES = ROOT / "examples"
 SERVICE = EXAMPLES / "fastapi_service.py"
+JEDI_PROGRAM = """
+import sys
+import jedi
+
+jedi.settings.cache_directory = sys.argv[1]
+for name in ("ShardClerk", "AsyncShardClerk"):
+    source = f"from shardkv import {name}; {name}([]).put("
+    script = jedi.Script(source, project=jedi.Project("."), environment=jedi.InterpreterEnvironment())
+    (definition,) = script.infer(1, source.index(";") - 1)
+    (constructor,), (put,) = script.get_signatures(1, source.index("[")), script.get_signatures()
+    print(definition.name, constructor.params[0].name, put.params[0].name)
+"""
 # Each line with the comment `# wrong` must be an error, and no other line may be.
 TYPED_PROGRAM = """
 from datetime import timedelta
@@ -244,6 +256,16 @@ def test_strict_pyright_accepts_the_service_and_finds_mistakes(tmp_path: Path) -
         ("program.py", number) for number, line in enumerate(TYPED_PROGRAM.split("\n")) if "# wrong" in line
     }
     assert report["summary"]["filesAnalyzed"] >= 2 and found == wrong, done.stdout
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(find_spec("jedi") is None, reason="the extra [dev] is not installed")
+def test_jedi_finds_definitions_and_signatures(tmp_path: Path) -> None:
+    """As in an editor, jedi runs in a process that has not imported shardkv."""
+    command = [sys.executable, "-c", JEDI_PROGRAM, str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100)
+    expected = ["ShardClerk controllers key", "AsyncShardClerk controllers key"]
+    assert done.stdout.splitlines() == expected, done.stderr
 
 
 @pytest.mark.processes

@@ -135,6 +135,19 @@ def test_an_argument_of_the_wrong_type_is_rejected_at_once(
         make()
 
 
+@pytest.mark.parametrize("kind", [ShardClerk, AsyncShardClerk])
+def test_a_clerk_without_arguments_names_its_class_and_what_is_missing(kind) -> None:
+    with pytest.raises(TypeError, match=rf"^{kind.__name__}\.__init__\(\) missing .* 'controllers'"):
+        kind()
+
+
+def test_an_empty_key_is_not_called_too_long_even_before_the_limits_are_known() -> None:
+    clerk = AsyncShardClerk(["127.0.0.1:1"])
+    for builder in (clerk.atomic(), clerk.batch()):
+        with pytest.raises(errors.KeyTooLarge, match=r"^key '' has 0 bytes: a key must have 1 to 4096$"):
+            builder.put("", "v")
+
+
 def test_a_call_with_wrong_arguments_is_rejected_before_anything_is_sent() -> None:
     with ShardClerk(["127.0.0.1:1"]) as clerk:
         with pytest.raises(TypeError, match="several keys"):
