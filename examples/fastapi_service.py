@@ -2,16 +2,17 @@
 
 Start a cluster as examples/README.md describes, and run this in the checkout:
 
-    pip install fastapi uvicorn
+    pip install "fastapi>=0.121" uvicorn
     uvicorn --app-dir examples fastapi_service:app
 """
 
+from collections.abc import AsyncIterator
 from typing import Annotated
 
-from fastapi import FastAPI, HTTPException, Path, Query
+from fastapi import Depends, FastAPI, HTTPException, Path, Query
 from pydantic import BaseModel, Field
 
-from shardkv import TEXT, AsyncShardClerk, AsyncTransaction, TypedJson
+from shardkv import TEXT, AsyncShardClerk, AsyncTransaction, TransactionConflict, TypedJson
 
 # Keys have 1 to 4,096 bytes, including the prefix.
 UserId = Annotated[str, Path(max_length=100)]
@@ -36,6 +37,19 @@ ids_by_email = clerk.namespace("emails/", codec=TEXT)
 app = FastAPI()
 
 
+async def transaction() -> AsyncIterator[AsyncTransaction]:
+    """Give a request its own transaction. Unlike `transactional`, this makes only one attempt."""
+    try:
+        async with clerk.transaction() as tx:
+            yield tx
+    except TransactionConflict:
+        raise HTTPException(409, "another request has changed the same data: try again") from None
+
+
+# With this scope, FastAPI commits before it replies. Without it, a failed commit would follow a success status.
+RequestTransaction = Annotated[AsyncTransaction, Depends(transaction, scope="function")]
+
+
 @clerk.transactional
 async def save(tx: AsyncTransaction, user_id: str, user: User) -> None:
     """Write the record and its index entry atomically."""
@@ -46,15 +60,6 @@ async def save(tx: AsyncTransaction, user_id: str, user: User) -> None:
         index.delete(previous.email)
     records.put(user_id, user)
     index.put(user.email, user_id)
-
-
-@clerk.transactional
-async def remove(tx: AsyncTransaction, user_id: str) -> None:
-    user = await users.within(tx).get(user_id)
-    if user is None:
-        raise HTTPException(404, "no such user")
-    users.within(tx).delete(user_id)
-    ids_by_email.within(tx).delete(user.email)
 
 
 @clerk.transactional
@@ -72,8 +77,12 @@ async def put_user(user_id: UserId, user: User) -> None:
 
 
 @app.delete("/users/{user_id}", status_code=204)
-async def delete_user(user_id: UserId) -> None:
-    await remove(user_id)
+async def delete_user(user_id: UserId, tx: RequestTransaction) -> None:
+    user = await users.within(tx).get(user_id)
+    if user is None:
+        raise HTTPException(404, "no such user")
+    users.within(tx).delete(user_id)
+    ids_by_email.within(tx).delete(user.email)
 
 
 @app.get("/users/{user_id}")
