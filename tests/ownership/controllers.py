@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass
 from functools import cached_property, reduce
+from itertools import takewhile
 from types import SimpleNamespace
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -132,13 +133,19 @@ class Controllers(Process):
             return rejection
         if reason := await self.foreign_groups.rejection_reason(request.member, request.since):
             return reject(Code.RETRY, reason)
-        changes = self.machine.changes_since(request.since, request.limit or self.machine.config.num)
+        changes = self._next_changes(request.since)
         if request.wait_ms and not changes:
             return reject(Code.RETRY, "a long poll that nothing ends")
         departed = filter(None, map(self.machine.departed_group, request.locate))
         return ok_reply(
             pb.ChangesReply(changes=changes, located=map(group_to_pb, departed)).SerializeToString()
         )
+
+    def _next_changes(self, since):
+        """A group gets one change at a time, but those that a rebuild has skipped are no steps of their own."""
+        changes = self.machine.changes_since(since, self.machine.config.num)
+        skipped = list(takewhile(lambda change: change == pb.Change(num=change.num), changes))
+        return changes[: len(skipped) + 1]
 
     async def _on_status(self, payload):
         machine, address = self.machine, address_of(CONTROLLERS)

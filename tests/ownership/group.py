@@ -31,8 +31,8 @@ from shardkv.wire.status import Members, ReplicaStatus
 from tests.ownership.memo import memoized, table
 from tests.ownership.process import OneAttemptClient, Process, address_of
 
-# A group may stop after any configuration, and every timer of a stalled migration may have expired.
-OPTIONS = MigrationOptions(max_configs_per_poll=1, stuck_seconds=0, lost_poll_seconds=0, abandon_seconds=0)
+# Every timer of a stalled migration may have expired.
+OPTIONS = MigrationOptions(stuck_seconds=0, lost_poll_seconds=0, abandon_seconds=0)
 ADDRESS_TASKS = ("register", "relocate")  # No address ever changes here.
 NO_UPGRADE = SimpleNamespace(will_upgrade_soon=lambda: False)  # Each group begins at the newest level.
 NO_SIZES = SimpleNamespace(outgoing=dict)

@@ -42,7 +42,7 @@ class ProgressGraph:
     def stuck_clusters(self):
         """The dead ends and livelocks in which the clusters end up that can never become healthy.
 
-        A cluster that was not explored, because it violates a safety property, counts as healthy.
+        A cluster that was not explored counts as healthy. The search has then failed for another reason.
         """
         predecessors = defaultdict(list)
         for cluster, successors in self._successors.items():

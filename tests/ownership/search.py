@@ -19,6 +19,7 @@ from tests.ownership.writes import Unsafe
 from tests.sim.loop import logging_disabled
 
 CRASH = "the code raises an exception"
+SKIPPED_CONFIGS = 10  # A rebuild need only skip more configurations than a scope can have.
 MAX_STATES = 20_000_000  # So many fill about 10 GB.
 
 
@@ -62,8 +63,7 @@ def _surroundings():
     thresholds = gc.get_threshold()
     gc.set_threshold(20_000, 10, 10**9)  # A full collection would visit millions of objects that all stay.
     try:
-        # Each configuration that a rebuild skips is a step of each group. Two are as good as a hundred.
-        with logging_disabled(), mock.patch.object(rebuild, "SKIPPED_CONFIGS", 2):
+        with logging_disabled(), mock.patch.object(rebuild, "SKIPPED_CONFIGS", SKIPPED_CONFIGS):
             yield
     finally:
         forget_all()
@@ -87,11 +87,10 @@ class Search:
             self._expand(self._queue.popleft())
             result.states += 1
         result.is_exhausted = not self._queue
-        if result.is_exhausted:
-            stuck = self._progress.stuck_clusters()
-            for state in self._origins if stuck else ():
-                if state.cluster in stuck and self._wants_more:
-                    self._report(STUCK, ailment(state.cluster), state)
+        stuck = self._progress.stuck_clusters()
+        for state in self._origins:
+            if state.cluster in stuck and self._wants_more:
+                self._report(STUCK, ailment(state.cluster), state)
         result.cpu_seconds = time.process_time() - began
         return result
 
