@@ -35,6 +35,7 @@ from shardkv.client._sync.keys import *  # noqa: F403  This only keeps old impor
 from shardkv.client._sync.namespaces import Namespace
 from shardkv.client._sync.queues import Queues
 from shardkv.client.codecs import BYTES, Codec
+from shardkv.client.endpoint import name_constructor
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import Translator
 
@@ -76,5 +77,4 @@ class ShardClerk(Queues):
         return Namespace(self, Translator(prefix, codec), self._deadline, self._remaining)
 
 
-# Python names a function by this attribute if its arguments are wrong, and users do not know the base class.
-ShardClerk.__init__.__qualname__ = "ShardClerk.__init__"
+name_constructor(ShardClerk)

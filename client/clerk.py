@@ -30,6 +30,7 @@ from __future__ import annotations
 from typing import Any, overload
 
 from shardkv.client.codecs import BYTES, Codec
+from shardkv.client.endpoint import name_constructor
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.keys import *  # noqa: F403  This only keeps old imports, such as `AsyncBatch`, working.
 from shardkv.client.namespace_api import AsyncNamespace
@@ -74,5 +75,4 @@ class AsyncShardClerk(AsyncQueues):
         return AsyncNamespace(self, Translator(prefix, codec), self._deadline, self._remaining)
 
 
-# Python names a function by this attribute if its arguments are wrong, and users do not know the base class.
-AsyncShardClerk.__init__.__qualname__ = "AsyncShardClerk.__init__"
+name_constructor(AsyncShardClerk)
