@@ -373,6 +373,30 @@ async def test_a_silent_group_is_kept_while_only_a_queued_change_names_it(site):
     assert not await site.round() and not await site.round()
 
 
+@at_site
+async def test_a_silent_group_is_not_kept_for_a_source_that_only_waits_to_delete_its_copy(site):
+    world, call = site.world, site.world.network.call
+
+    async def call_unless_release(source, target, method, *arguments):
+        if method == "shard.serves" and source.startswith("g1-"):
+            await asyncio.Event().wait()
+        return await call(source, target, method, *arguments)
+
+    await site.join_with_a_shard(3)
+    shard = (await world.config()).lookup(b"\x01")
+    await world.move(shard.id, 1)
+    await world.settle()
+    with mock.patch.object(world.network, "call", call_unless_release):
+        for gid in (2, 3):
+            await world.move(shard.id, gid)
+            await asyncio.sleep(2)
+        await world.leave(2, force=True)
+        await asyncio.sleep(2)
+        assert (await world.leader(1)).group.machine.ownership.find(shard.id).state.name == "FROZEN"
+        site.dialer.failing_gids.append(2)
+        assert await site.round()
+
+
 def without_queued_peers():
     """Groups report their shards as releases up to 0.10 do."""
     report = shard_status._shard_status

@@ -227,7 +227,9 @@ class Roster:
             config_num = max(each.left_by for each in silent)
             running = [(other, _newest(statuses)) for other, statuses in replies if other not in silent]
             for other, status in running:
-                if not names_all_partners(status, other.left_by or config_num) or gids & partners_of([status]):
+                # A target that still has a shard is named as a source by that shard's next owner.
+                sources = partners_of([status], with_targets=False)
+                if gids & sources or not names_all_partners(status, other.left_by or config_num):
                     return
             for each in silent:
                 self._record_drained(each)
