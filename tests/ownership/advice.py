@@ -12,11 +12,13 @@ from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from tests.ownership.cluster import cluster_of, leader_tasks, run_task
 from tests.ownership.controllers import Controllers
+from tests.ownership.memo import memoized
 from tests.ownership.process import CONTROLLERS, OneAttemptClient, address_of
 from tests.ownership.tasks import Task
 
 LEAVE = re.compile(r"`shardkv admin leave ([\d ]+) --data-is-lost")
 REBUILD = re.compile(r"`shardkv admin rebuild-map( --data-is-lost)?")
+STOP = re.compile(r"group (\d+) at \S+ follows another map.* stop it")
 JOIN = re.compile("`shardkv admin join`|add another group")
 
 
@@ -43,6 +45,7 @@ def join_task(*gids):
     return admin_task(f"join {' '.join(map(str, gids))}", join=pb.Join(groups=groups))
 
 
+@memoized
 def status_of(cluster):
     """The problems that `status` reports once the cluster has been stuck in this state for a minute."""
     states = list(cluster.states)
@@ -68,6 +71,11 @@ def advised_runs(cluster):
             if "with --data-is-lost" in refusal:
                 tasks.append(repair_task(cluster))
     return list(runs.values())
+
+
+def advised_stops(cluster):
+    """The groups that follow another map, and that `status` therefore advises to stop and to empty."""
+    return [int(gid) for problem in status_of(cluster) for gid in STOP.findall(problem)]
 
 
 def _commands_in(text, cluster):

@@ -36,8 +36,11 @@ class Cluster:
     def lost_gids(self):
         return tuple(gid for gid, state in enumerate(self.states) if not state)
 
-    def with_state(self, gid, state):
-        return cluster_of(replaced(self.states, gid, state), self.delayed)
+    def after_disaster(self, gid, state):
+        """No reply of the controllers outlives them, because its call times out long before any rebuild."""
+        cluster = self.with_new_process(gid, state)
+        is_expired = gid == CONTROLLERS and cluster.delayed and cluster.delayed.point.call.gid == CONTROLLERS
+        return cluster_of(cluster.states, None) if is_expired else cluster
 
     def with_new_process(self, gid, state):
         """The group's leader has stopped, and so has the task to which a reply was on its way."""

@@ -4,7 +4,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 from tests.ownership import writes
-from tests.ownership.advice import admin_task, advised_runs, join_task, repair_task
+from tests.ownership.advice import admin_task, advised_runs, advised_stops, join_task, repair_task
 from tests.ownership.cluster import (
     Cluster,
     DelayedReply,
@@ -117,6 +117,7 @@ class Moves:
                 yield from (move for move in tails if self._may_cut_off(state, move.survivor[0]))
         if not any(move.is_progress for move in self._moves(cluster, *sources[0], _completions)):
             yield from self._moves(cluster, advised_runs, ("advice",), _completions)
+            yield from (_stop(cluster, gid) for gid in advised_stops(cluster))
         yield from self._disasters(state)
         yield from self._restarts(state)
 
@@ -313,6 +314,12 @@ def _tail_moves(cluster, run, position, costs):
         yield Move(Step(run, position + 1, "last"), after, effect, costs, survivor=(gid, survivor))
 
 
+def _stop(cluster, gid):
+    after = cluster.with_new_process(gid, None)
+    effect = effect_of((Copied(None, gid), writes.check(after.states, writes.copies_at(cluster.states[gid]))))
+    return Move(f"the operator stops group {gid}, and empties it", after, effect, ("advice",), is_progress=True)
+
+
 # ---- Faults
 
 
@@ -323,7 +330,7 @@ def _cut_off(cluster, gid):
 
 
 def _recovery(cluster, gid, survivor):
-    after = cluster.with_new_process(gid, survivor)
+    after = cluster.after_disaster(gid, survivor)
     data = (Copied(survivor_of(gid), gid), Copied(None, survivor_of(gid))) if gid else ()
     effect = effect_of((*data, writes.check(after.states, is_disaster=True)))
     label = f"{name_of(gid)} LOSES ITS MAJORITY, and is recovered from the replica that was cut off"
@@ -331,7 +338,7 @@ def _recovery(cluster, gid, survivor):
 
 
 def _loss(cluster, gid, replacement):
-    after = cluster.with_new_process(gid, replacement)
+    after = cluster.after_disaster(gid, replacement)
     data = (Copied(None, gid),) if gid else ()
     effect = effect_of((*data, writes.check(after.states, is_disaster=True)))
     return Move(f"{name_of(gid)} LOSES ALL DISKS", after, effect, ("disasters",), damages=gid)

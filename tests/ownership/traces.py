@@ -13,7 +13,6 @@ from tests.ownership.process import CONTROLLERS, Change
 # The entries that consist of a `pb.Step`.
 STEPS = ("FREEZE", "THAW", "ABANDON", "GIVE_UP", "ENDED", "TAKE_BACK", "TAKE_BACK_UNFROZEN", "EMPTY", "RELEASE")
 KINDS = {getattr(commands, name): name for name in (*STEPS, "CLAIMED", "COPY_SESSIONS", "HALT")}
-NOT_ADVICE = "only one voter"  # `status` says this about every group here.
 
 
 def outline(moves):
@@ -109,6 +108,6 @@ def _describe_descriptor(descriptor):
 
 
 def describe_advice(cluster):
-    lines = [f"  status: {problem}" for problem in status_of(cluster) if NOT_ADVICE not in problem]
+    lines = [f"  status: {problem}" for problem in status_of(cluster)]
     refused = [run for run in advised_runs(cluster) if isinstance(run.result, tuple) and not run.changes]
     return lines + [f"  {run.task.name}: {' '.join(run.result)}" for run in refused]
