@@ -9,7 +9,7 @@ SEEDS ?= 200
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
+.PHONY: up run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -137,6 +137,11 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.queue_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.backup_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.balance_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+
+# Explores every order of the moves, recoveries and repairs of small clusters, in the scopes for which CI has no
+# time. A violation prints its shortest trace. It takes about ten minutes.
+ownership-search: $(VENV)/.quick
+	$(BIN)/python -m tests.ownership release
 
 # Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
 # within its bound of seeds. It takes about five minutes.
