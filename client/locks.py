@@ -3,7 +3,8 @@
     with clerk.lock("nightly", wait=60) as lock:
         report(fence=lock.fence)
 
-The clerk's `LeaseKeepAlive` (`coordination/leases.py`) does the work on the core's event loop.
+The clerk's `LeaseKeepAlive` (`coordination/leases.py`) does the work on the core's event loop. Callers that
+share an object wait in the servers' queue like any others, and each gets an `Acquisition` of its own.
 
 A process cannot detect in time that it was paused. So a resource that a lock protects should check the fencing
 token (see `tx.require`).
@@ -15,16 +16,26 @@ import asyncio
 import threading
 import warnings
 from collections.abc import Callable
-from dataclasses import replace
+from copy import copy
+from dataclasses import dataclass, replace
 from functools import partial
 from inspect import currentframe
+from math import inf
 from sys import is_finalizing
 from types import FrameType
-from typing import Self
+from typing import Any, Self
 
+from shardkv.client.coordination.feeds import running_loop
 from shardkv.client.coordination.leases import DEFAULT_TTL as DEFAULT_TTL
+from shardkv.client.coordination.leases import (
+    OPTIONS,
+    Lease,
+    LeaseKeepAlive,
+    LockRequest,
+    OnLost,
+    reentry_error,
+)
 from shardkv.client.coordination.leases import Holder as Holder
-from shardkv.client.coordination.leases import Lease, LeaseKeepAlive, LockRequest, reentry_error
 from shardkv.client.coordination.leases import make_lock_request as make_lock_request
 from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
@@ -32,10 +43,21 @@ from shardkv.client.requests import check_seconds, check_value, quoted
 from shardkv.client.waiting import Event, LoopCall
 
 
+@dataclass(eq=False)
+class Acquisition:
+    """One caller's use of a lock object."""
+
+    caller: CallSite
+    keep_alive: LeaseKeepAlive
+    lost: Any  # An event of `threading` or of `asyncio`.
+    lease: Lease | None = None  # It is set from the end of `acquire` until the release.
+    task: asyncio.Task[object] | None = None  # The task that is inside the `async with` block.
+    cancelling: int = 0  # That task's pending cancellations at the start of the block.
+    has_cancelled: bool = False
+
+
 class LockBase:
     """The common base of the blocking and the async lock."""
-
-    _keep_alive: LeaseKeepAlive  # The keep-alive of the current acquisition.
 
     def __init__(
         self, find_keep_alive: Callable[[], LeaseKeepAlive], check: Callable[[], None], request: LockRequest
@@ -44,10 +66,15 @@ class LockBase:
         acquisition, because it belongs to one process and one event loop.
         """
         self._find_keep_alive, self._check, self._request = find_keep_alive, check, request
-        self._lease: Lease | None = None
-        # Whether a caller is acquiring, holding or releasing the lock through this object.
-        self._is_used = False
+        # The callers that hold the lock, the oldest first. Only a semaphore has more than one.
+        self._holders: list[Acquisition] = []
+        self._blocks: list[Acquisition] = []  # The open `with` blocks, even if they have released the lock.
+        self._slot: Acquisition | None = None  # See `_begin_block`.
         self._was_used = False
+
+    def _runner(self) -> object:
+        """Return the caller's thread or task."""
+        return threading.current_thread()
 
     def _warn_if_unused(self) -> None:
         """Warn from `__del__` if the lock was never acquired, because the program has run unprotected."""
@@ -70,40 +97,116 @@ class LockBase:
             )
         return replace(self._request, wait=timeout)
 
-    def _begin(self, request: LockRequest, caller: CallSite) -> None:
-        """Reserve this object for `caller`."""
+    def _begin(self, request: LockRequest, frame: FrameType | None, lost: Any) -> Acquisition:
+        """Return a new acquisition. Raises an error if the caller would wait for itself."""
         self._was_used = True
         self._check()
-        if self._is_used:
-            lease = self._lease
-            if self._keep_alive.is_forked:
+        caller = CallSite(frame, self._runner())
+        for holder in self._holders[:]:
+            is_inherited = holder.keep_alive.is_forked
+            if is_inherited and caller.affinity(holder.caller):
                 raise self._forked_error()
-            is_lock = not (request.slots or request.is_registration)
-            if lease is not None and lease.caller.runner is caller.runner and is_lock:
-                raise reentry_error(request, caller)
-            raise RuntimeError(
-                f"somebody holds {request.name} with this object, or waits for it: ask the clerk for "
-                "another one"
-            )
-        self._keep_alive = self._find_keep_alive()
-        self._is_used = True
+            if is_inherited or holder.keep_alive.loop.is_closed():  # Its caller no longer exists here.
+                self._leave(holder)
+        waits_for = caller.is_inside if request.slots else caller.repeats
+        if sum(waits_for(holder.caller) for holder in self._holders[:] if holder.lease) >= request.capacity:
+            raise reentry_error(request, caller)
+        return Acquisition(caller, self._find_keep_alive(), lost)
 
-    def _current_lease(self) -> Lease:
-        """Return the current lease. Raises ForkedClerk or RuntimeError."""
-        if self._lease is None:
-            raise RuntimeError(f"{self._request.name} is not held: use `with` or `acquire()`")
-        if self._keep_alive.is_forked:
-            raise self._forked_error()
-        return self._lease
+    async def _acquire_lease(self, acquisition: Acquisition, request: LockRequest, on_lost: OnLost) -> Lease:
+        """Acquire a lease, and join the holders. This runs on the core's event loop.
 
-    def _prepare_update(self, text: str | bytes) -> Lease:
+        The servers make callers wait, except for a registration, and for a holder that has lost its lock but
+        not yet released it. If the next caller overtook that holder, both would see the new fencing token.
+        """
+        keep_alive = acquisition.keep_alive
+        deadline = keep_alive.loop.time() + (inf if request.wait is None else request.wait)
+        if request.is_registration:
+            await self._wait_for_room(keep_alive, deadline)
+            self._holders.append(acquisition)
+            return await keep_alive.acquire(request, on_lost, acquisition.caller)
+        while True:
+            lease = await keep_alive.acquire(request, on_lost, acquisition.caller)
+            if len(self._holders) < request.capacity:
+                self._holders.append(acquisition)
+                return lease
+            keep_alive.release_in_background(lease)  # Other processes may have the lock meanwhile.
+            await self._wait_for_room(keep_alive, deadline)
+            if request.wait is not None:
+                request = replace(request, wait=max(0, deadline - keep_alive.loop.time()))
+
+    async def _wait_for_room(self, keep_alive: LeaseKeepAlive, deadline: float) -> None:
+        """Wait until this object can have another holder, or the clerk is closed. Raises LockTimeout."""
+        while len(self._holders) >= self._request.capacity and not keep_alive.is_closed:
+            remaining = deadline - keep_alive.loop.time()
+            if remaining <= 0:
+                raise LockTimeout(f"{self._request.name}: another caller of this object has not released it")
+            await asyncio.sleep(min(remaining, OPTIONS.free_slot_seconds))
+
+    def _leave(self, acquisition: Acquisition) -> bool:
+        """Remove a holder in one atomic step. Return False if another thread was faster."""
+        try:
+            self._holders.remove(acquisition)
+        except ValueError:
+            return False
+        return True
+
+    def _callers_own(self, acquisitions: list[Acquisition]) -> Acquisition | None:
+        """Return the caller's newest acquisition, or else the oldest one, preferably outside a block."""
+        if len(acquisitions) < 2:
+            return next(iter(acquisitions), None)
+        caller = CallSite(currentframe(), self._runner())
+        newest = max(reversed(acquisitions), key=lambda each: caller.affinity(each.caller))
+        return newest if caller.affinity(newest.caller) else min(acquisitions, key=self._blocks.__contains__)
+
+    def _holder(self) -> Acquisition | None:
+        """Return the acquisition to which a call refers."""
+        holders = [holder for holder in self._holders[:] if holder.lease]
+        return self._slot if self._slot in holders else self._callers_own(holders)
+
+    def _current(self) -> tuple[Acquisition, Lease]:
+        """Return the current acquisition and its lease. Raises ForkedClerk or RuntimeError."""
+        while (holder := self._holder()) is not None:
+            if holder.keep_alive.is_forked:
+                raise self._forked_error()
+            if lease := holder.lease:  # Otherwise another thread has just released it.
+                return holder, lease
+        raise RuntimeError(f"{self._request.name} is not held: use `with` or `acquire()`")
+
+    def _begin_block(self, acquisition: Acquisition) -> Self:
+        """Return the target of `with … as`, which refers to the block's own slot on any thread or task.
+
+        Calls from elsewhere refer to the oldest holder, so each later one gets a view of this object.
+        """
+        self._blocks.append(acquisition)
+        if self._holders[:1] == [acquisition]:
+            return self
+        view = copy(self)
+        view._slot = acquisition
+        return view
+
+    def _end_block(self, block: Acquisition | None) -> None:
+        if block is not None:
+            self._blocks.remove(block)
+            block.caller.forget_frames()
+
+    def _holder_of_block(self, block: Acquisition | None) -> Acquisition | None:
+        """Return what the end of a block releases. The block may have released and acquired the lock again."""
+        holder = block if block is not None and block.lease else self._holder()
+        if holder is None or holder.keep_alive.is_forked:
+            return None
+        if block is None or holder is block:
+            return holder
+        return holder if holder not in self._blocks and holder.caller.may_act_for(block.caller) else None
+
+    def _prepare_update(self, text: str | bytes) -> tuple[LeaseKeepAlive, Lease]:
         """Validate an update, make it part of this object's request, and return the lease to update."""
         if not self._request.is_registration:
             raise TypeError(f"{self._request.name} is a lock: only a registration can change its value")
-        lease = self._current_lease()
+        holder, lease = self._current()
         self._check()
         self._request = replace(self._request, text=check_value(text, self._request.limits))
-        return lease
+        return holder.keep_alive, lease
 
     @property
     def fence(self) -> int:
@@ -111,19 +214,24 @@ class LockBase:
 
         Pass it to the resource that the lock protects, so that the resource can reject an earlier holder.
         """
-        return self._current_lease().fence
+        _, lease = self._current()
+        return lease.fence
 
     @property
     def held(self) -> bool:
         """Whether the lock is acquired and its lease is still valid, as far as this process can determine. The
         lease may end at any moment.
         """
-        return self._lease is not None and self._current_lease().is_valid
+        holder = self._holder()
+        if holder is not None and holder.keep_alive.is_forked:
+            raise self._forked_error()
+        lease = None if holder is None else holder.lease
+        return lease is not None and lease.is_valid
 
     @property
     def pair(self) -> tuple[bytes, bytes]:
         """The lock's key, and the value that the key has while this lock is held. Raises LockLost."""
-        lease = self._current_lease()
+        _, lease = self._current()
         if lease.is_registration:
             raise TypeError(f"{self._request.name} is a registration, which protects nothing: require a lock")
         if not lease.is_valid:
@@ -139,7 +247,8 @@ class LockBase:
 
 def lease_end(lock: LockBase) -> float:
     """Return the `boot_time` until which no other caller can get this lock, unless a client breaks it."""
-    return lock._current_lease().valid_until
+    _, lease = lock._current()
+    return lease.valid_until
 
 
 def required_pair(lock: LockBase) -> tuple[bytes, bytes]:
@@ -157,21 +266,25 @@ def required_lock_lost(key: bytes) -> LockLost:
 class AsyncLock(LockBase):
     """A distributed lock for `async with`, or for `acquire` and `release`. Get one from `AsyncShardClerk.lock`,
     `semaphore` or `register`.
-
-    The event `lost` is set if the lock is lost before it is released.
     """
 
     def __init__(
         self, find_keep_alive: Callable[[], LeaseKeepAlive], check: Callable[[], None], request: LockRequest
     ) -> None:
         super().__init__(find_keep_alive, check, request)
-        self.lost = asyncio.Event()
-        self._task: asyncio.Task[object] | None = None  # The task that is inside the `async with` block.
-        self._cancelling = 0
-        self._has_cancelled = False
+        self._last_lost = asyncio.Event()
+
+    @property
+    def lost(self) -> asyncio.Event:
+        """The event that is set if the lock is lost before it is released. Each acquisition has a new one."""
+        holder = self._slot or self._holder()
+        return self._last_lost if holder is None else holder.lost
 
     def __del__(self) -> None:
         self._warn_if_unused()
+
+    def _runner(self) -> object:
+        return running_loop() and asyncio.current_task()
 
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Wait for the lock, and hold it until `release` is called or the clerk is closed.
@@ -188,74 +301,82 @@ class AsyncLock(LockBase):
             return False
         return True
 
-    async def _acquire(self, request: LockRequest, frame: FrameType | None) -> None:
-        caller = CallSite(frame, asyncio.current_task())
-        self._begin(request, caller)
-        self.lost, self._has_cancelled = asyncio.Event(), False
+    async def _acquire(self, request: LockRequest, frame: FrameType | None) -> Acquisition:
+        acquisition = self._begin(request, frame, asyncio.Event())
+        on_lost = partial(self._on_lost, acquisition)
         try:
-            self._lease = await self._keep_alive.acquire(request, self._on_lost, caller)
+            acquisition.lease = await self._acquire_lease(acquisition, request, on_lost)
         except BaseException:
-            self._is_used = False
+            self._leave(acquisition)
             raise
+        self._last_lost = acquisition.lost
+        return acquisition
 
     async def release(self) -> None:
-        """Release the lock, from any task.
-
-        Raises LockLost if it was lost, or RuntimeError if it is not held.
-        """
-        if await self._release(self._current_lease()):
+        """Release the lock. Raises LockLost if it was lost, or RuntimeError if it is not held."""
+        if await self._release(*self._current()):
             raise self._lost_error()
 
     async def update(self, text: str | bytes) -> None:
         """Change the value of a registration. The key exists throughout, and is replaced as by `register`."""
-        lease = self._prepare_update(text)
-        await self._keep_alive.update(lease, self._request)
+        keep_alive, lease = self._prepare_update(text)
+        self._check_loop(keep_alive)
+        await keep_alive.update(lease, self._request)
 
-    async def _release(self, lease: Lease) -> bool:
+    def _check_loop(self, keep_alive: LeaseKeepAlive) -> None:
+        if asyncio.get_running_loop() is not keep_alive.loop:
+            raise RuntimeError(f"{self._request.name} was acquired on another event loop: use it there")
+
+    async def _release(self, holder: Acquisition, lease: Lease) -> bool:
         """Return whether the lock had been lost."""
-        if asyncio.get_running_loop() is not self._keep_alive.loop:
-            raise RuntimeError(f"{self._request.name} was acquired on another event loop: release it there")
-        self._lease, self._task, self._is_used = None, None, False
-        lease.caller.forget_frames()
-        return await self._keep_alive.release(lease)
+        self._check_loop(holder.keep_alive)
+        self._leave(holder)
+        holder.lease, holder.task = None, None
+        if holder not in self._blocks:
+            holder.caller.forget_frames()
+        return await holder.keep_alive.release(lease)
 
     async def __aenter__(self) -> Self:
-        await self.acquire()
-        self._task = asyncio.current_task()
-        self._cancelling = self._task.cancelling() if self._task is not None else 0
-        return self
+        block = await self._acquire(self._request, currentframe())
+        block.task = asyncio.current_task()
+        block.cancelling = block.task.cancelling() if block.task is not None else 0
+        return self._begin_block(block)
 
-    def _on_lost(self, is_closing: bool) -> None:
-        self.lost.set()
-        if self._task is not None and not is_closing and not self._request.is_registration:
-            self._has_cancelled = True
-            self._task.cancel()
+    def _on_lost(self, holder: Acquisition, is_closing: bool) -> None:
+        holder.lost.set()
+        if holder.task is not None and not is_closing and not self._request.is_registration:
+            holder.has_cancelled = True
+            holder.task.cancel()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        lease, task = self._lease, self._task
-        if lease is None or self._keep_alive.is_forked:  # The block may have released the lock early.
+        block = self._callers_own(self._blocks[:])
+        holder = self._holder_of_block(block)
+        self._end_block(block)
+        if holder is None or holder.lease is None:
             return
-        if task is not None and self._has_cancelled:
-            if task.uncancel() <= self._cancelling and kind is asyncio.CancelledError:
+        if holder.task is not None and holder.has_cancelled:
+            if holder.task.uncancel() <= holder.cancelling and kind is asyncio.CancelledError:
                 kind = None  # Swallow the cancellation that this lock caused, as `asyncio.timeout` does.
-        if await self._release(lease) and kind is None:
+        if await self._release(holder, holder.lease) and kind is None:
             raise self._lost_error()
 
 
 class Lock(LockBase):
     """A distributed lock for `with`, or for `acquire` and `release`. Get one from `ShardClerk.lock`,
     `semaphore` or `register`.
-
-    The event `lost` is set if the lock is lost before it is released.
     """
 
     def __init__(
         self, find_keep_alive: Callable[[], LeaseKeepAlive], check: Callable[[], None], request: LockRequest
     ) -> None:
         super().__init__(find_keep_alive, check, request)
-        self.lost: threading.Event = Event()
-        # A signal may interrupt any step of `with`, so such a lock is also released when it is collected.
-        self._is_in_block = False
+        self._last_lost: threading.Event = Event()
+
+    @property
+    def lost(self) -> threading.Event:
+        """The event that is set if the lock is lost before it is released. Each acquisition has a new one."""
+        holder = self._slot or self._holder()
+        return self._last_lost if holder is None else holder.lost
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Wait for the lock, and hold it until `release` is called or the clerk is closed.
@@ -264,7 +385,7 @@ class Lock(LockBase):
         once, and returns False if the lock is taken.
         """
         try:
-            self._acquire(self._request_for(blocking, timeout), currentframe(), is_in_block=False)
+            self._acquire(self._request_for(blocking, timeout), currentframe())
         except LockTimeout:
             if blocking:
                 raise
@@ -272,62 +393,77 @@ class Lock(LockBase):
         return True
 
     def release(self) -> None:
-        """Release the lock, from any thread.
-
-        Raises LockLost if it was lost, or RuntimeError if it is not held.
-        """
-        if self._release(self._current_lease()):
+        """Release the lock. Raises LockLost if it was lost, or RuntimeError if it is not held."""
+        holder, lease = self._current()
+        while not self._leave(holder):  # Another thread has released that slot of a semaphore.
+            holder, lease = self._current()
+        if self._release(holder, lease):
             raise self._lost_error()
 
     def update(self, text: str | bytes) -> None:
         """Change the value of a registration. The key exists throughout, and is replaced as by `register`."""
-        lease = self._prepare_update(text)
-        LoopCall(self._keep_alive.loop, partial(self._keep_alive.update, lease, self._request)).start().result()
+        keep_alive, lease = self._prepare_update(text)
+        LoopCall(keep_alive.loop, partial(keep_alive.update, lease, self._request)).start().result()
 
-    def _acquire(self, request: LockRequest, frame: FrameType | None, is_in_block: bool) -> None:
-        caller = CallSite(frame, threading.current_thread())
-        self._begin(request, caller)
-        self.lost = lost = Event()
-        self._is_in_block, keep_alive = is_in_block, self._keep_alive
-        attempt = LoopCall(keep_alive.loop, partial(keep_alive.acquire, request, lambda _: lost.set(), caller))
+    def _acquire(self, request: LockRequest, frame: FrameType | None, is_block: bool = False) -> Self:
+        lost = Event()
+        acquisition = self._begin(request, frame, lost)
+        keep_alive = acquisition.keep_alive
+        work = partial(self._acquire_lease, acquisition, request, lambda _: lost.set())
+        attempt = LoopCall(keep_alive.loop, work)
         try:
-            self._lease = attempt.start().result()
+            acquisition.lease = attempt.start().result()
+            self._last_lost = lost
+            return self._begin_block(acquisition) if is_block else self
         except BaseException:
-            self._is_used = False
+            acquisition.lease = None
             attempt.cancel(undo=keep_alive.release_in_background)
+            # Only the loop can tell that the attempt will not join the holders any more.
+            keep_alive.loop.call_soon_threadsafe(self._leave, acquisition)
             raise
 
-    def _release(self, lease: Lease) -> bool:
+    def _release(self, holder: Acquisition, lease: Lease) -> bool:
         """Return whether the lock had been lost."""
-        was_lost = lease.is_lost
+        keep_alive, was_lost = holder.keep_alive, lease.is_lost
         try:
+            self._leave(holder)
             self._check()
-            was_lost = (
-                LoopCall(self._keep_alive.loop, partial(self._keep_alive.release, lease)).start().result()
-            )
+            was_lost = LoopCall(keep_alive.loop, partial(keep_alive.release, lease)).start().result()
         except ClerkClosed:
             pass  # Closing the clerk has released the lock.
         except BaseException:  # A signal has interrupted the wait.
-            self._keep_alive.loop.call_soon_threadsafe(self._keep_alive.release_in_background, lease)
+            self._leave(holder)
+            keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, lease)
             raise
         finally:
-            self._lease, self._is_used = None, False
-            lease.caller.forget_frames()
+            holder.lease = None
+            if holder not in self._blocks:
+                holder.caller.forget_frames()
         return was_lost
 
     def __enter__(self) -> Self:
-        self._acquire(self._request, currentframe(), is_in_block=True)
-        return self
+        return self._acquire(self._request, currentframe(), is_block=True)
 
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        lease = self._lease
-        if lease is None or self._keep_alive.is_forked:  # The block may have released the lock early.
+        block = self._callers_own(self._blocks[:])
+        holder = self._holder_of_block(block)
+        if holder is None or (lease := holder.lease) is None:
+            self._end_block(block)
             return
-        if self._release(lease) and kind is None:
+        try:
+            was_lost = self._release(holder, lease)
+        finally:
+            if holder.lease is None:  # Otherwise a signal has left the release to `__del__`.
+                self._end_block(block)
+        if was_lost and kind is None:
             raise self._lost_error()
 
     def __del__(self) -> None:
+        """A signal may interrupt any step of `with`, so a block's lock is also released on collection."""
         self._warn_if_unused()
-        lease = getattr(self, "_lease", None)  # The attribute is missing if the constructor has failed.
-        if lease is not None and self._is_in_block and not is_finalizing() and not self._keep_alive.is_forked:
-            self._keep_alive.loop.call_soon_threadsafe(self._keep_alive.release_in_background, lease)
+        # The attribute is missing if the constructor has failed, and a view does not own the blocks.
+        if getattr(self, "_slot", True) is None and not is_finalizing():
+            for block in self._blocks:
+                keep_alive = block.keep_alive
+                if block.lease and not keep_alive.is_forked:
+                    keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, block.lease)

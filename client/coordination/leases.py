@@ -75,7 +75,8 @@ class LeaseOptions:
     outcome_timeout_seconds: float = 60.0
     # A first waiter that watches the keys itself reports to the queue at this interval, which keeps its place.
     first_waiter_seconds: float = 0.5
-    # A caller behind such a waiter checks at this interval that a slot is still free.
+    # A caller behind such a waiter checks at this interval that a slot is still free. So does one that waits
+    # for another caller of its own lock object.
     free_slot_seconds: float = 0.1
 
     def retry_seconds(self, ttl: float) -> float:
@@ -136,6 +137,11 @@ class LockRequest:
     def name(self) -> str:
         """The name for messages."""
         return quoted(self.raw_name)
+
+    @property
+    def capacity(self) -> int:
+        """The number of callers that may hold it at a time."""
+        return self.slots or 1
 
     @property
     def is_registration(self) -> bool:
@@ -296,7 +302,7 @@ class LeaseKeepAlive:
         self._scheduler = scheduler
         self._releases: set[ReplyFuture] = set()
         self._streaks = legacy.LockStreaks()
-        self._closed = False
+        self.is_closed = False
 
     @property
     def is_forked(self) -> bool:
@@ -524,10 +530,18 @@ class LeaseKeepAlive:
 
     async def close(self, timeout: float) -> None:
         """Release all leases, and wait up to `timeout` seconds for the replies."""
-        self._closed = True
+        self.is_closed = True
         self.lock_queues.close()
         for lease in list(self._leases):
             self._lose(lease, is_closing=True)
+        if self._releases:
+            await asyncio.wait(self._releases, timeout=timeout)
+
+    async def release_at_exit(self, keeps_locks: bool, timeout: float) -> None:
+        """Release the registrations, and the locks unless `keeps_locks`. Wait for the replies."""
+        for lease in list(self._leases):
+            if lease.is_registration or not keeps_locks:
+                self.release_in_background(lease)
         if self._releases:
             await asyncio.wait(self._releases, timeout=timeout)
 
@@ -555,7 +569,7 @@ class LeaseKeepAlive:
         if status != Status.OK:
             return False
         lease.extend(sent_at, fence)
-        if self._closed or not lease.is_valid:
+        if self.is_closed or not lease.is_valid:
             self._release(lease)
             return False
         self._leases[lease] = None

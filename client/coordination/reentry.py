@@ -7,16 +7,22 @@ release. So the test uses the call stack, and reports only two cases:
 - The request comes from the very function call that has acquired the lock with `acquire()`.
 
 Both see through `contextlib` and other context managers that wrap a lock. In any other case, the caller waits.
+Two requests through one lock object are compared more strictly (`repeats`). The stack also tells apart the
+holders of a shared semaphore (`affinity`).
 """
 
 from __future__ import annotations
 
-from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
+import asyncio
+import threading
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR, currentframe
 from opcode import opname
+from traceback import walk_stack
 from types import FrameType
 
 ENTER_METHODS = ("__enter__", "__aenter__")
 ACQUIRE_METHODS = ("acquire", "enter_context", "enter_async_context")
+POOL_MODULES = ("concurrent.futures.", "multiprocessing.pool", "anyio.")
 
 
 class CallSite:
@@ -55,9 +61,43 @@ class CallSite:
             return False
         return bool(holder._blocks & self._stack or holder._acquirers & self._requesters)
 
+    def is_inside(self, holder: CallSite) -> bool:
+        """Return whether this call comes from inside the `with` block of `holder`."""
+        return self.runner is holder.runner and bool(holder._blocks & self._stack)
+
+    def repeats(self, holder: CallSite) -> bool:
+        """Return whether this request has the same caller as `holder`, who has used the same lock object.
+
+        A task or a thread is one caller, unless the thread may have left the lock to another request: it
+        belongs to a pool, or has acquired the lock in a generator or as a callback. Call this on the caller's
+        thread.
+        """
+        if self.runner is not holder.runner:
+            return False
+        if isinstance(self.runner, asyncio.Task) or self.runner is threading.main_thread():
+            return True
+        is_below_holder = bool((holder._blocks | holder._acquirers) & self._stack)
+        return is_below_holder or (bool(holder._acquirers) and not holder._blocks and not _is_in_pool())
+
+    def affinity(self, holder: CallSite) -> int:
+        """Rank how clearly this call belongs to `holder`. It is 0 if nothing connects them."""
+        is_same_runner = self.runner is holder.runner
+        if holder._blocks:  # A block in a generator may move from thread to thread.
+            return 2 + is_same_runner if holder._blocks & self._stack else 0
+        return int(is_same_runner)
+
+    def may_act_for(self, other: CallSite) -> bool:
+        """Return whether `other` has made this request, or may have had a pool or `wait_for` make it."""
+        return self.runner is other.runner or not self._acquirers
+
     def forget_frames(self) -> None:
         """Free the local variables of the frames, once the lock is released."""
         self._blocks, self._acquirers, self._frames = set(), set(), []
+
+
+def _is_in_pool() -> bool:
+    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(currentframe()))
+    return any(module.startswith(POOL_MODULES) for module in modules)
 
 
 def _acts_for_caller(frame: FrameType) -> bool:

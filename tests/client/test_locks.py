@@ -28,8 +28,7 @@ async def test_the_lock_methods_of_a_clerk(group: OneGroup, clerk: AsyncShardCle
         assert await clerk.holder("a") == Holder(lock.fence, "host 1")
         with pytest.raises(LockTimeout, match="others held it for 0 s"):
             await asyncio.create_task(clerk.lock("a", wait=0).acquire())
-        with pytest.raises(RuntimeError, match="ask the clerk for another"):
-            await asyncio.create_task(lock.acquire())
+        assert not await asyncio.create_task(lock.acquire(blocking=False))
         first = lock.fence
     assert await clerk.get("a") is None
     async with lock:
@@ -132,7 +131,7 @@ async def test_one_object_serves_one_caller_at_a_time(group: OneGroup, clerk: As
             await asyncio.sleep(1)
 
     first, second = await asyncio.gather(work(), work(), return_exceptions=True)
-    assert first is None and isinstance(second, RuntimeError)
+    assert first is None and second is None
     await work()
 
 

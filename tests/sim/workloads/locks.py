@@ -79,4 +79,4 @@ class Holding:
 
 def _has_valid_lease(lock: AsyncLock) -> bool:
     """Return whether the lock's lease is valid by the clock of its process."""
-    return lock._lease is not None and lock._lease.is_valid
+    return lock.held
