@@ -21,6 +21,7 @@ import random
 import sys
 import threading
 import time
+import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
@@ -29,10 +30,10 @@ from random import Random
 from sys import is_finalizing
 from threading import get_ident
 from typing import Any, Self, TypeVar
-from weakref import WeakValueDictionary, ref
+from weakref import WeakSet, WeakValueDictionary, ref
 
 from shardkv.client import forks
-from shardkv.client.core import BATCHER_OPTIONS, ClerkCore
+from shardkv.client.core import BATCHER_OPTIONS, CLOSE_SECONDS, ClerkCore
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
 from shardkv.client.limits import LearnedLimits
@@ -119,6 +120,7 @@ class Driver(ClerkBase):
                 DIRECT_OPTIONS,
             )
         self._loop, self._dialer, self._last_core = loop, dialer, core
+        _cores.add(core)
         self._relay = Relay(loop, partial(_weak_wake_if_pending, ref(self)))
         self._is_connected = True
 
@@ -446,13 +448,16 @@ _is_stopped = False
 # It is reentrant, because a signal handler may create a clerk while its thread is creating one.
 _starting = threading.RLock()
 _drivers = WeakValueDictionary[int, Driver]()  # The blocking clerks of this process, by their `id`.
+# Their cores, and those of dropped clerks that are still closing. Only the background thread adds to it.
+_cores = WeakSet[ClerkCore]()
 
 
 def _reset_after_fork() -> None:
     """Reset the state in a forked child, which has neither the background thread nor the lock's holder."""
-    global _background, _threads, _starting
+    global _background, _threads, _starting, _cores
     forks.abandon(_background)
     _background, _threads, _starting = None, set(), threading.RLock()
+    _cores = WeakSet()
     for driver in list(_drivers.values()):
         driver._on_fork()
 
@@ -504,12 +509,12 @@ def _start_loop() -> asyncio.AbstractEventLoop:
 
 
 class _StopAtExit:
-    """Stops the clerks' thread after the last `atexit` function, and before the interpreter is finalized.
+    """Releases the clerks' leases and stops their thread, between the last `atexit` function and finalization.
 
-    Otherwise uvloop calls into an interpreter that no longer exists, and the process crashes. An `atexit`
+    A running uvloop would call into an interpreter that no longer exists, and crash the process. An `atexit`
     function would be too early, because those that were registered before it run after it and may still use a
-    clerk. CPython releases the registered callables only when all have run, so the finalizer of one runs at the
-    right time.
+    clerk or rely on its locks. CPython releases the registered callables only when all have run, so the
+    finalizer of one runs at the right time.
 
     The thread blocks for good instead of ending. Its stack keeps the tasks and sockets of open clerks alive,
     which would each print a warning if they were collected.
@@ -530,16 +535,34 @@ class _StopAtExit:
         global _is_stopped
         _is_stopped = True
         stopped, forever = self._stopped, self._forever
+        keeps_locks = _has_other_threads()
 
-        def block() -> None:
+        async def block() -> None:
+            releases = [core.keep_alive.release_at_exit(keeps_locks, CLOSE_SECONDS) for core in _cores]
+            await asyncio.gather(*releases, return_exceptions=True)
             stopped.release()
             forever.acquire()
 
         # Both locks serve as events: `block` sets the first, and then waits for the second, which nobody sets.
         stopped.acquire()
         forever.acquire()
-        self._loop.call_soon_threadsafe(block)
+        LoopCall(self._loop, block).start()
         stopped.acquire(timeout=STOP_SECONDS)
+
+
+def _has_other_threads() -> bool:
+    """Return whether the program has a thread besides the caller's. The clerks' own threads do not count.
+
+    It recognizes threads by their stacks, because gevent replaces their ids.
+    """
+    known = {_has_other_threads.__code__, _run_forever.__code__}
+    for top in sys._current_frames().values():
+        stack = [frame for frame, _ in traceback.walk_stack(top)]
+        # DNS lookups and reads of TLS files run on threads that begin in `wire`.
+        is_lookup = stack[-1].f_globals.get("__name__", "").startswith("shardkv.wire.")
+        if not is_lookup and known.isdisjoint(frame.f_code for frame in stack):
+            return True
+    return False
 
 
 def _run_forever(loop: asyncio.AbstractEventLoop) -> None:

@@ -509,10 +509,11 @@ def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
                 if re.match(r"_[a-z]", name):
                     yield f"the protocol {node.name} redeclares the private name {name}"
         if isinstance(node, ast.Attribute) and re.match(r"_[a-z]", node.attr) and node.attr not in own:
-            # Python's ssl reads certificates in no other way, and `os._exit` and `_replace` are public.
+            # Python's ssl reads certificates in no other way.
             is_from_ssl = dotted(node).startswith("ssl._ssl") or node.attr == "_msg_callback"
             is_from_celery = source.name == CELERY_INTERNALS
-            if not is_from_ssl and not is_from_celery and node.attr not in ("_exit", "_replace"):
+            is_public = node.attr in ("_exit", "_replace", "_current_frames")  # Python documents these.
+            if not is_from_ssl and not is_from_celery and not is_public:
                 yield f"{ast.unparse(node)} is private to another file"
         if isinstance(node, ast.ImportFrom) and (node.module or "").split(".")[0] in PACKAGES:
             for alias in node.names:

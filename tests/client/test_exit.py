@@ -1,12 +1,14 @@
-"""A program that leaves a blocking clerk open exits cleanly, and its `atexit` functions can still use the
-clerk.
+"""A program that leaves a blocking clerk open exits cleanly, and releases its locks and registrations. Its
+`atexit` functions can still use them.
 """
 
 import subprocess
 import sys
+import time
 
 import pytest
 
+from shardkv.client._sync.driver import STOP_SECONDS
 from shardkv.testing import ThrowawayCluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.versions]
@@ -58,9 +60,14 @@ sys.exit(7)
 
 
 @pytest.fixture(scope="module")
-def controller():
-    with ThrowawayCluster() as cluster:
-        yield cluster.controllers[0]
+def cluster():
+    with ThrowawayCluster() as started:
+        yield started
+
+
+@pytest.fixture
+def controller(cluster):
+    return cluster.controllers[0]
 
 
 @pytest.mark.parametrize(
@@ -74,3 +81,70 @@ def test_a_program_with_an_open_clerk_exits_with_its_own_status(controller, mode
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", PROGRAM, mode, controller]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stdout, done.stderr) == (7, "1\n", "")
+
+
+HOLDER = """
+import sys
+mode, controller = sys.argv[1:]
+if mode == "gevent":
+    from gevent import monkey
+    monkey.patch_all()
+import atexit, multiprocessing, os, threading, time
+
+@atexit.register  # This runs after anything that shardkv registers.
+def last_call():
+    if mode != "dropped clerk" and os.getpid() == parent:
+        assert clerk.atomic().require(lock).put("last", "1").commit()
+        print("last call", flush=True)
+        sys.stdin.read()
+
+from shardkv import ShardClerk
+parent, clerk = os.getpid(), ShardClerk([controller])
+(lock := clerk.lock(f"{mode}/lock", ttl=120)).acquire()
+clerk.semaphore(f"{mode}/slot", 2, ttl=120).acquire()
+clerk.register(f"{mode}/registration", "here", ttl=120).acquire()
+if mode == "daemon thread":
+    threading.Thread(target=time.sleep, args=(100,), daemon=True).start()
+if mode == "slow lookup":
+    from shardkv.wire.util.daemon_calls import DaemonCalls
+    async def look_up():
+        DaemonCalls().start(lambda: time.sleep(100))
+    clerk._on_loop(look_up)
+if mode == "children":
+    if not os.fork():
+        clerk.lock("children/of the child", ttl=120).acquire()
+        sys.exit()
+    os.wait()
+    (worker := multiprocessing.get_context("fork").Process(target=clerk.get, args=("a",))).start()
+    worker.join()
+if mode == "dropped clerk":
+    del clerk, lock
+"""
+
+
+def holder(controller, mode):
+    return [sys.executable, "-W", "ignore::DeprecationWarning", "-c", HOLDER, mode, controller]
+
+
+@pytest.mark.parametrize(
+    "mode", ["plain", "gevent", "dropped clerk", "children", "slow lookup", "daemon thread"]
+)
+def test_an_exit_releases_what_no_other_thread_may_rely_on(cluster, controller, mode):
+    if mode == "gevent":
+        pytest.importorskip("gevent")
+    done = subprocess.run(holder(controller, mode), input="", capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+    with cluster.clerk() as clerk:
+        left = [key.split(b"/")[1] for key in clerk.scan(prefix=f"{mode}/", keys_only=True)]
+    assert left == ([b"lock", b"slot"] if mode == "daemon thread" else [])
+
+
+def test_a_silent_cluster_delays_the_exit_only_briefly(cluster, controller):
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    with subprocess.Popen(holder(controller, "silent"), text=True, **pipes) as program:
+        assert program.stdout.readline() == "last call\n"
+        with cluster.pause_leader():
+            began = time.monotonic()
+            _, errors = program.communicate(timeout=60)
+            assert time.monotonic() - began < STOP_SECONDS
+    assert (program.returncode, errors) == (0, "")
