@@ -28,6 +28,7 @@ from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Consistency, 
 from shardkv.client.requests import (
     BatchBuilder,
     ByKey,
+    CasWithAlternative,
     CountPager,
     DeletePager,
     K,
@@ -288,8 +289,8 @@ class AsyncKeys(AsyncUndo):
         Only one caller at a time is inside such a block, and waiters are served in the order of their arrival.
         The clerk renews the lease in the background. The lock also has the methods `acquire` and `release`. It
         is not reentrant. Taking it again inside its `with` block, or in the function that has called `acquire`,
-        raises RuntimeError at once, or LockTimeout if `wait` is given. Any other caller waits, even on the same
-        thread.
+        raises RuntimeError at once, or LockTimeout if `wait` is given. So does a second request through the
+        same object from the same task or thread, except in a thread pool. Any other caller waits.
 
         - `ttl`: the length of the lease in seconds. If this process dies or is partitioned away, the lock
           becomes free after that time.
@@ -331,7 +332,9 @@ class AsyncKeys(AsyncUndo):
     ) -> AsyncLock:
         """Return a distributed semaphore. It works like `lock`, but admits up to `slots` callers at a time.
 
-        Each caller holds one of the locks `NAME/0`, `NAME/1`, and so on.
+        Each caller holds one of the locks `NAME/0`, `NAME/1`, and so on. If callers share the object, its
+        attributes and `release` refer to the slot of the calling thread or task, or else to the oldest one.
+        The target of `with … as slot` refers to that block's slot wherever it is passed.
         """
         return AsyncLock(
             lambda: self._core.keep_alive,
@@ -833,17 +836,17 @@ class AsyncBatch(BatchBuilder):
     async def __aexit__(self, kind: object, *rest: object) -> None:
         if kind is not None:
             self._writes.clear()  # The block raised an exception, so nothing is sent.
-            self._alternatives.clear()
             return
         await self.execute()
 
     async def execute(self) -> list[Outcome]:
         """Send the writes, and return their outcomes in order. Raises BatchError unless all were applied."""
         writes, self._writes = self._writes, []
-        alternatives, self._alternatives = self._alternatives, {}
+        alternatives = {
+            at: write.alternative for at, write in enumerate(writes) if isinstance(write, CasWithAlternative)
+        }
         replies = await (self._send_in_rounds(writes, alternatives) if alternatives else self._send(writes))
-        self._record_results(writes, replies)
-        return self.results
+        return self._record_results(writes, replies)
 
     async def _send(self, writes: list[Write]) -> list[tuple[int, bytes] | ShardKVError]:
         replies: list[tuple[int, bytes] | ShardKVError] = []

@@ -817,7 +817,7 @@ class AsyncNamespaceAtomic(WriterView, Generic[KeyT, ValueT]):
             raise
         self._atomic.expect(self._translator.full_key(key), data)
         if other := other_spelling(self._translator.codec, value):
-            add_alternative(self._atomic, other)
+            add_alternative(self._atomic, self._translator.full_key(key), data, other)
         return self
 
     def expect_absent(self, key: Key) -> Self:

@@ -28,7 +28,7 @@ from shardkv.client.requests import (
     OnProgress,
     Outcome,
     Ttl,
-    add_cas_alternative,
+    add_cas_of_either,
     check_keys,
     key_range,
     quoted,
@@ -270,10 +270,11 @@ class NamespaceBatch(WriterView, Generic[KeyT, ValueT]):
         translator = self._translator
         full_key, before = translator.full_key(key), translator.encode_expected(expected)
         after = translator.encode(new)
-        self._batch.cas(full_key, before, after, ttl=ttl)
         other = None if expected is None else other_spelling(translator.codec, expected)
-        if other is not None and other != before:
-            add_cas_alternative(self._batch, other, after, ttl)
+        if before is None or other is None or other == before:
+            self._batch.cas(full_key, before, after, ttl=ttl)
+        else:
+            add_cas_of_either(self._batch, full_key, (before, other), after, ttl)
 
     def put_if_absent(self, key: Key, value: ValueT, *, ttl: Ttl | None = None) -> None:
         """Set `key` to `value` if the key is absent."""

@@ -410,13 +410,18 @@ Write = tuple[int, bytes, bytes]
 Outcome = bool | int | ShardKVError | None
 
 
+class CasWithAlternative(tuple[int, bytes, bytes]):
+    """A `cas` in a batch, with the write to try if it finds another value."""
+
+    alternative: Write
+
+
 class BatchBuilder:
     """Collects the writes of a batch. Each method queues the same write as the clerk's method of that name."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = for_builders(limits)
         self._writes: list[Write] = []
-        self._alternatives: dict[int, Write] = {}  # What to try if the `cas` at that index finds another value.
         self.results: list[Outcome] = []
         """After the batch has run, this has the result or the error of each write, in order."""
 
@@ -468,25 +473,40 @@ class BatchBuilder:
 
     def _add(self, kind: int, key: Key, value: bytes, ttl: Ttl | None = None) -> None:
         kind, value = with_ttl(kind, value, ttl)
-        self._writes.append((kind, check_key(key, self._limits), value))
+        # The list is looked up last, because another thread may execute the batch meanwhile.
+        write = kind, check_key(key, self._limits), value
+        self._writes.append(write)
 
-    def _record_results(self, writes: list[Write], replies: list[tuple[int, bytes] | ShardKVError]) -> None:
-        """Set `results`. Raises BatchError unless all writes were applied."""
-        self.results = [
+    def _record_results(
+        self, writes: list[Write], replies: list[tuple[int, bytes] | ShardKVError]
+    ) -> list[Outcome]:
+        """Set `results`, and return them. Raises BatchError unless all writes were applied."""
+        self.results = results = [
             reply if isinstance(reply, ShardKVError) else _outcome(*write, *reply)
             for write, reply in zip(writes, replies, strict=True)
         ]
         first = next((reply for reply in replies if isinstance(reply, ShardKVError)), None)
         if first is not None:
-            raise batch_error(self.results) from first
+            raise batch_error(results) from first
+        return results
 
 
-def add_cas_alternative(batch: BatchBuilder, expected: bytes, new: bytes, ttl: Ttl | None) -> None:
-    """Let the last write, which is a `cas`, also succeed if its key has the value `expected`."""
-    if len(expected) <= batch._limits.value_bytes:  # A longer value cannot be stored.
-        _, key, _ = batch._writes[-1]
-        kind, argument = with_ttl(CAS_OP, frames.pack_cas(expected, new), ttl)
-        batch._alternatives[len(batch._writes) - 1] = kind, key, argument
+def add_cas_of_either(
+    batch: BatchBuilder, key: bytes, expected: tuple[bytes, bytes], new: bytes, ttl: Ttl | None
+) -> None:
+    """Add a `cas` that succeeds if its key has either value. It takes one step, for the sake of threads."""
+    limits = batch._limits
+    first, second = expected
+
+    def cas(before: bytes) -> Write:
+        kind, argument = with_ttl(CAS_OP, frames.pack_cas(before, check_value(new, limits)), ttl)
+        return kind, check_key(key, limits), argument
+
+    write = cas(check_value(first, limits))
+    if len(second) <= limits.value_bytes:  # A longer value cannot be stored.
+        write = CasWithAlternative(write)
+        write.alternative = cas(second)
+    batch._writes.append(write)
 
 
 def _outcome(kind: int, _: bytes, argument: bytes, status: int, reply: bytes) -> Outcome:

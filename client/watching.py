@@ -107,7 +107,7 @@ class WatchBase(Generic[E_co]):
         return None if self._last is None else self._last.token
 
     def close(self) -> None:
-        """End the watch, and any loop over it. This may be called from any thread, and more than once."""
+        """End the watch, and any loop over it. This may be called more than once."""
         self._is_closed = True
         if self._feed is not None:
             self._feed.close()

@@ -130,8 +130,7 @@ class AsyncQueue(Generic[ValueT]):
     effects outside shardkv can repeat. One worker gets one producer's jobs in order, except for repeats. With
     several workers or producers, the order is approximate.
 
-    Each object is one worker, which any number of callers may share. A forked child starts without claims.
-    A `timeout` defaults to the clerk's.
+    Each object is one worker. A forked child starts without claims. A `timeout` defaults to the clerk's.
     """
 
     def __init__(

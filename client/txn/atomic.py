@@ -37,6 +37,7 @@ MAX_SIZE_IN_VALUES = 16  # The size limit of a transaction, as a multiple of the
 # A status and its detail. With CAS_FAILED, the detail is the key that was not as expected.
 Outcome = tuple[int, bytes]
 EXPECTED_NONE = "expect takes a value, not None: call `expect_absent(key)` if the key must not exist"
+ALREADY_COMMITTED = "the transaction was already committed: create a new one"
 
 
 class AtomicBuilder:
@@ -115,7 +116,10 @@ class AtomicBuilder:
         return self._write(EXPIRE, pack_ttl(check_ttl(ttl)), key)
 
     def _write(self, kind: int, value: bytes, key: Key) -> Self:
-        self._writes.append((kind, check_key(key, self._limits), value))
+        write = kind, check_key(key, self._limits), value
+        if self._is_closed:  # Another caller may have committed the builder, and the write would be lost.
+            raise TransactionClosed(ALREADY_COMMITTED)
+        self._writes.append(write)
         return self
 
     @property
@@ -130,7 +134,7 @@ class AtomicBuilder:
     def _finish(self) -> Body:
         """Close the builder and return its body. Raises TransactionClosed, TransactionTooLarge, ValueError."""
         if self._is_closed:
-            raise TransactionClosed("the transaction was already committed: create a new one")
+            raise TransactionClosed(ALREADY_COMMITTED)
         self._is_closed = True
         return check_body(self._limits, Body(tuple(self._expected), (), tuple(self._writes)))
 
@@ -148,9 +152,9 @@ def add_write(builder: AtomicBuilder, kind: int, argument: bytes, key: bytes) ->
     builder._write(kind, argument, key)
 
 
-def add_alternative(builder: AtomicBuilder, value: bytes) -> None:
-    """Let the last expectation also hold if its key has `value`."""
-    builder._alternatives[builder._expected[-1]] = value
+def add_alternative(builder: AtomicBuilder, key: bytes, expected: bytes, value: bytes) -> None:
+    """Let the expectation that `key` has `expected` also hold if it has `value`."""
+    builder._alternatives[key, fingerprint(expected)] = value
 
 
 def check_body(limits: Limits, body: Body) -> Body:

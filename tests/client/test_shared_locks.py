@@ -1,0 +1,230 @@
+"""Callers that share one lock object. `test_sharing.py` has the ordinary cases, for all objects."""
+
+import asyncio
+import os
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from shardkv import ClerkClosed, ForkedClerk, LockLost, LockTimeout
+from tests.client.one_clerk import against_one_group
+
+# ---- Tasks, in virtual time
+
+
+async def hold(shared, seconds):
+    async with shared:
+        fence = shared.fence
+        await asyncio.sleep(seconds)
+        assert shared.fence == fence and shared.held
+    return fence
+
+
+@against_one_group
+async def test_a_waiter_that_gives_up_does_not_affect_the_holder(group, clerk):
+    clock = asyncio.get_running_loop().time
+    for shared in (clerk.lock("a"), clerk.semaphore("b", 1), clerk.register("c", "here")):
+        holder, cancelled, last = (asyncio.create_task(hold(shared, 5)) for _ in range(3))
+        await asyncio.sleep(1)
+        cancelled.cancel()
+        began = clock()
+        assert not await shared.acquire(blocking=False) and clock() - began < 0.1
+        with pytest.raises(LockTimeout):
+            await shared.acquire(timeout=2)
+        assert 2 <= clock() - began < 2.2
+        assert await holder != await last
+        assert not shared.held and not shared.lost.is_set()
+
+
+@against_one_group
+async def test_the_next_caller_waits_until_a_lost_lock_is_released(group, clerk):
+    lock = clerk.lock("a", ttl=2)
+    await lock.acquire()
+    fence, waiter = lock.fence, asyncio.create_task(hold(lock, 1))
+    await clerk.delete("a")
+    await asyncio.sleep(10)
+    assert lock.lost.is_set() and lock.fence == fence and not waiter.done()
+    assert await clerk.holder("a") is None, "the waiter keeps other processes out"
+    with pytest.raises(LockTimeout, match="has not released it"):
+        await asyncio.create_task(lock.acquire(timeout=1))
+    with pytest.raises(LockLost):
+        await lock.release()
+    assert await waiter > fence and not lock.lost.is_set()
+
+
+@against_one_group
+async def test_a_lost_slot_cancels_only_its_own_block(group, clerk):
+    semaphore = clerk.semaphore("a", 2, ttl=2)
+    other = asyncio.create_task(hold(semaphore, 10))
+    await asyncio.sleep(0.5)
+    with pytest.raises(LockLost):
+        async with semaphore:
+            key, _ = semaphore.pair
+            await clerk.delete(key)
+            await asyncio.sleep(5)
+    await other
+
+
+@against_one_group
+async def test_the_target_of_a_block_refers_to_its_slot_in_any_task(group, clerk):
+    semaphore = clerk.semaphore("a", 3)
+
+    async def fence_of(slot):
+        await asyncio.sleep(1)
+        return slot.fence
+
+    async def work():
+        async with semaphore as slot:
+            assert semaphore.fence == await asyncio.create_task(fence_of(slot))
+
+    await asyncio.gather(*(work() for _ in range(7)))
+    assert await clerk.count(prefix="a/") == 0
+
+
+@against_one_group
+async def test_a_block_that_has_released_early_leaves_the_next_caller_alone(group, clerk):
+    lock = clerk.lock("a")
+
+    async def acquire_and_release():
+        await lock.acquire()
+        await asyncio.sleep(2)
+        await lock.release()
+
+    for work in (lambda: hold(lock, 2), acquire_and_release):
+        async with lock:
+            other = asyncio.create_task(work())
+            await lock.release()
+            await asyncio.sleep(1)
+        assert await clerk.holder("a") is not None
+        await other
+    for again in (lock.acquire, lambda: asyncio.create_task(lock.acquire())):
+        async with lock:
+            await lock.release()
+            await again()
+        assert await clerk.holder("a") is None
+
+
+@against_one_group
+async def test_a_caller_that_would_wait_for_itself_gets_an_error(group, clerk):
+    async def take(shared):
+        await shared.acquire()
+
+    for shared in (clerk.lock("a"), clerk.register("b", "here")):
+        await take(shared)
+        with pytest.raises(RuntimeError, match="already holds"):
+            await take(shared)
+    async with (semaphore := clerk.semaphore("c", 2)), semaphore:
+        with pytest.raises(RuntimeError, match="already holds"):
+            await take(semaphore)
+
+
+@against_one_group
+async def test_closing_the_clerk_ends_the_wait_for_a_registration(group, clerk):
+    registration = clerk.register("a", "here")
+    await registration.acquire()
+    waiter = asyncio.create_task(registration.acquire())
+    await asyncio.sleep(1)
+    await clerk.close()
+    with pytest.raises(ClerkClosed):
+        await waiter
+
+
+# ---- Threads
+
+
+@pytest.fixture
+def frequent_switches():
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    yield
+    sys.setswitchinterval(interval)
+
+
+@pytest.mark.processes
+def test_workers_release_the_slots_that_a_dispatcher_acquires(shardkv_clerk, frequent_switches):
+    semaphore, releases = shardkv_clerk.semaphore("a", 4, wait=30), []
+    with ThreadPoolExecutor(4) as pool:
+        for _ in range(40):
+            semaphore.acquire()
+            releases.append(pool.submit(semaphore.release))
+    assert [release.result() for release in releases] == [None] * 40
+    assert shardkv_clerk.count(prefix="a/") == 0
+
+
+@pytest.mark.processes
+def test_blocks_may_move_between_the_threads_of_pools(shardkv_clerk):
+    """FastAPI runs the two halves of a dependency like this."""
+    lock, semaphore = shardkv_clerk.lock("a", wait=0.01), shardkv_clerk.semaphore("b", 2)
+
+    def dependency(shared):
+        with shared as held:
+            yield held
+
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(next, holder := dependency(lock)).result()
+        with pytest.raises(LockTimeout, match="others held"):
+            pool.submit(next, dependency(lock)).result()
+        blocks = [dependency(semaphore), dependency(semaphore)]
+        older, newer = (pool.submit(next, block).result() for block in blocks)
+        kept, _ = older.pair
+        assert pool.submit(lambda: older.fence).result() != newer.fence
+    assert next(holder, None) is next(blocks[1], None) is None
+    assert list(shardkv_clerk.scan(keys_only=True)) == [kept]
+    blocks[0].close()
+
+
+@pytest.mark.processes
+def test_a_thread_is_one_caller_unless_it_belongs_to_a_pool(shardkv_clerk):
+    lock, errors = shardkv_clerk.lock("a", wait=0.01), []
+
+    def take():
+        try:
+            lock.acquire()
+        except LockTimeout as error:
+            errors.append(str(error))
+
+    (thread := threading.Thread(target=lambda: [take(), take()])).start()
+    thread.join()
+    lock.release()
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(take)
+        pool.submit(take)
+    in_thread, in_pool = errors
+    assert "already holds" in in_thread and "others held" in in_pool
+
+
+@pytest.mark.processes
+def test_a_forked_child_waits_for_a_lock_that_another_thread_had(shardkv_clerk):
+    others, own = shardkv_clerk.lock("a"), shardkv_clerk.lock("b")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(others.acquire).result()
+    with own:
+        child = os.fork()
+        if child == 0:
+            status = 1
+            try:
+                with pytest.raises(ForkedClerk):
+                    own.acquire()
+                others.acquire(timeout=30)
+                others.release()
+                status = 0
+            finally:
+                os._exit(status)
+        others.release()
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+@pytest.mark.processes
+def test_a_batch_keeps_a_write_that_is_added_while_another_caller_executes_it(shardkv_clerk, monkeypatch):
+    batch = shardkv_clerk.batch()
+
+    def execute_meanwhile(key, limits):
+        batch.execute()
+        return key
+
+    with monkeypatch.context() as patch:
+        patch.setattr("shardkv.client.requests.check_key", execute_meanwhile)
+        batch.incr(b"a")
+    assert batch.execute() == [1]
