@@ -191,9 +191,14 @@ class ControllerMachine(InMemoryMachine):
         return join is not None and join.is_lost
 
     def awaits_claim(self, group: pb.Claim) -> bool:
-        """Whether the group did not reply when the map was rebuilt, and has yet to claim its join."""
+        """Whether the group has claimed a join of this history, but the history lacks that claim.
+
+        Either the group did not reply when the map was rebuilt, or a recovery has lost the claim.
+        """
         join = self._claims.join_of(group.gid, group.joined)
-        return join is not None and join.incarnation == ANY_INCARNATION
+        if join is None or join.is_lost:
+            return False
+        return join.incarnation == ANY_INCARNATION or (self.in_doubt and not join.incarnation)
 
     @property
     def has_claims(self) -> bool:

@@ -44,6 +44,8 @@ FORGET_SECONDS = 60.0  # A foreign group is forgotten this long after its last r
 # several times a second.
 DISCOVERY_SECONDS = 10.0
 MAX_FOREIGN_GROUPS = 1000  # The maximum number of foreign groups that are remembered.
+# These refusals of a plan mean that no group, or none with some of the keys, has called or replied so far.
+INCOMPLETE_SURVEY = (RejectionCode.UNKNOWN_GROUP, RejectionCode.UNKNOWN_SHARD)
 JUST_STARTED = "this controller has just started, and knows neither groups nor users yet: try again"
 NOTHING_TO_REBUILD = "the groups follow this map, so there is nothing to rebuild"
 CHANGED_MEANWHILE = "the groups' shards have changed meanwhile: repeat the command"
@@ -136,7 +138,8 @@ class ForeignGroups:
         """Plan a map from the groups' holdings, and propose it if `request.confirmed` is the plan's digest.
 
         Returns JSON with "lines" for the operator, the "lost" ranges in hexadecimal, and one of "refused",
-        "plan" and "done". A refusal may have its code in "kind". Raises RaftError.
+        "plan" and "done". A refusal may have its code in "kind", and has "is_settling" if a group that is
+        still starting would explain it. Raises RaftError.
         """
         await self._replica.read_barrier()
         self._replica.check_leader()
@@ -162,12 +165,7 @@ class ForeignGroups:
         }
         reports = [found[key] for key in sorted(found)]
         try:
-            behind = [
-                holdings.group.gid
-                for holdings in reports
-                if self._machine.in_doubt and holdings.config_num < self._machine.config.num
-            ]
-            if behind:
+            if behind := [holdings.group.gid for holdings in reports if self._is_still_learning(holdings)]:
                 raise AdminRejection(
                     RejectionCode.OUTDATED,
                     f"group {behind[0]} is still learning what this history has: repeat the command in some "
@@ -188,7 +186,8 @@ class ForeignGroups:
             await check_replicas(self._dialer, reassignment)
         except AdminRejection as rejected:
             lines = [f"{addresses} {reason}" for addresses, reason in sorted(missing.items())]
-            return as_json(lines, refused=str(rejected), kind=rejected.kind)
+            is_settling = bool(missing) or rejected.kind in INCOMPLETE_SURVEY
+            return as_json(lines, refused=str(rejected), kind=rejected.kind, is_settling=is_settling)
         lines = describe_rebuild(message, reports, missing) + reassignment.lines
         users, text = self._newest_users(reports)
         lines.append(text)
@@ -217,6 +216,18 @@ class ForeignGroups:
             return as_json(lines, refused=reply.message, kind=reply.refusal)
         self._last_seen.clear()
         return as_json(lines, lost, done=reply.num)
+
+    def _is_still_learning(self, holdings: pb.Holdings) -> bool:
+        """Whether a group lacks changes of the recovered history, and is not barred from learning them."""
+        machine, group = self._machine, holdings.group
+        if not machine.in_doubt or holdings.config_num >= machine.config.num:
+            return False
+        if not group.joined:  # It is new, and gets the join unless the group on its lost disks has claimed it.
+            claimant = machine.config.claims.get(group.gid, group.incarnation)
+            return group.gid in machine.config.groups and claimant == group.incarnation
+        if machine.has_lost(group):
+            return True  # It exits once it has called the controllers, and its copies must not enter the plan.
+        return machine.awaits_claim(group) or machine.is_history_of(group, holdings.config_num)
 
     def _discovery_reason(self) -> str:
         """Why some groups may not have called this controller yet, or an empty string."""

@@ -33,7 +33,7 @@ def ownership_problems(overview: Overview) -> list[Problem]:
 
 
 def orphaned_pulls(overview: Overview) -> Iterator[tuple[Gid, ShardId, ShardStatus]]:
-    """The stuck shards whose source has finished their migration, although their target still waits for it."""
+    """The stuck shards whose source has finished their migration or will never begin it."""
     leaders = _leaders(overview)
     for gid, target in sorted(leaders.items()):
         if target.config_num < overview.config.num:
@@ -48,7 +48,10 @@ def _has_finished(source: ReplicaStatus, shard: ShardId, at_target: ShardStatus)
     if source.config_num < at_target.epoch or at_target.reason not in ("not_learned", "taken_back"):
         return False
     row = source.shards.get(shard)
-    return row is None or row.epoch > at_target.epoch or (row.epoch == at_target.epoch and not row.peer)
+    if row is None or row.epoch > at_target.epoch:
+        return True
+    # With an earlier epoch, the source has not begun. It never will if a rebuilt map lacks that migration.
+    return not row.peer and (row.epoch == at_target.epoch or not row.waiting)
 
 
 def _leaders(overview: Overview) -> dict[Gid, ReplicaStatus]:
@@ -57,6 +60,13 @@ def _leaders(overview: Overview) -> dict[Gid, ReplicaStatus]:
 
 
 def _lost_shard_problem(overview: Overview, gid: Gid, shard: ShardId, row: ShardStatus) -> Problem:
+    at_source = _leaders(overview)[row.peer].shards.get(shard)
+    if at_source is not None and at_source.epoch < row.epoch:
+        text = (
+            f"group {gid} waits for shard {shard} from group {row.peer}, but the rebuilt map lacks that move. "
+            "`shardkv admin rebuild-map` cancels it"
+        )
+        return Problem(ProblemKind.STUCK, text, facts=["unknown move"])
     in_map = overview.config.by_id.get(shard)
     keys = f" ({range_arguments(in_map.start, in_map.end, ' to ')})" if in_map and not row.waiting else ""
     text = (

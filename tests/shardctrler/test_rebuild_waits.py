@@ -1,0 +1,119 @@
+"""Tests what `rebuild-map` waits for, and that it never waits for something that cannot happen."""
+
+import asyncio
+import json
+
+import pytest
+
+from shardkv.cli.map_rebuild import READY_SECONDS
+from tests.cluster.sharded_data import all_there, fill, shards_of
+from tests.sim.faults.disasters import Operator, Survivor
+from tests.sim.loop import world_time
+from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import Console
+from tests.sim.world import in_world
+
+pytestmark = pytest.mark.costly
+two_groups = in_world(controllers=1, replicas=1, shards=2)
+
+
+async def rebuild(world, *options):
+    return await Console(world).type("admin", "rebuild-map", *options)
+
+
+@two_groups
+async def test_one_command_waits_for_the_groups_to_report_and_to_start(world):
+    values = await fill(world)
+    world.kill(late := world.of(2)[0])
+    await world.lose_group(CONTROLLER)
+
+    async def start_later():
+        await asyncio.sleep(READY_SECONDS - 10)
+        await world.start(late)
+
+    done, _ = await asyncio.gather(rebuild(world, "--yes"), start_later())
+    assert not done.exit_code and "the map is rebuilt" in done.stdout, done.output
+    assert "waiting: groups are still reporting to this controller\n" in done.stderr
+    await all_there(world, values)
+
+
+@pytest.mark.parametrize(("options", "seconds"), [((), READY_SECONDS), (("--timeout", "5"), 5)])
+def test_the_wait_ends_with_the_last_refusal(options, seconds):
+    @two_groups
+    async def scenario(world):
+        world.kill(world.of(2)[0])
+        await Survivor(world, CONTROLLER).recover()
+        began = world_time()
+        done = await rebuild(world, "--yes", "-o", "json", *options)
+        assert seconds - 1 < world_time() - began < seconds + 3
+        assert done.exit_code == 1 and json.loads(done.stdout)["error"]["kind"] == "UnknownShard"
+        assert "waiting: no group that replies has the keys" in done.stderr
+
+    scenario()
+
+
+@two_groups
+async def test_a_group_claims_a_join_again_if_the_recovery_has_lost_only_the_claim(world):
+    values = await fill(world)
+    await world.leave(2)
+    await world.settle()
+    world.kill(group := world.of(2)[0])
+    await world.join(2)
+    await world.split((await shards_of(world, 2))[0], b"zz", force=True)
+    survivor = Survivor(world, CONTROLLER)
+    await world.start(group)
+    ownership = group.group.machine.ownership
+    while ownership.joins[0] == ownership.joins[1]:
+        await asyncio.sleep(0.0001)
+    survivor.lose_others()
+    assert ownership.config_num < ownership.joins[1]
+    await survivor.recover()
+    done = await rebuild(world, "--yes")
+    assert not done.exit_code, done.output
+    await world.settle()
+    await all_there(world, values)
+
+
+@two_groups
+async def test_a_group_that_runs_on_empty_disks_does_not_keep_the_map_in_doubt(world):
+    await world.lose_group(2)
+    await Survivor(world, CONTROLLER).recover()
+    assert "--data-is-lost" in (await rebuild(world, "--yes", "--timeout", "5")).stderr
+    done = await rebuild(world, "--yes", "--data-is-lost")
+    assert not done.exit_code, done.output
+    await all_there(world, await fill(world))
+
+
+@two_groups
+async def test_a_group_that_left_before_an_earlier_rebuild_does_not_keep_the_map_in_doubt(world):
+    values = await fill(world)
+    await world.leave(2)
+    await world.settle()
+    world.kill(departed := world.of(2)[0])
+    for _ in range(2):
+        await Survivor(world, CONTROLLER).recover()
+        done = await rebuild(world, "--yes")
+        assert not done.exit_code, done.output
+        await all_there(world, values)
+        if departed.server is None:
+            await world.start(departed)
+
+
+@two_groups
+async def test_status_advises_a_repair_if_a_silent_group_had_learned_a_move_that_was_lost(world):
+    values = await fill(world)
+    await world.move((await shards_of(world, 2))[0], 1)
+    await world.settle()
+    survivor = Survivor(world, CONTROLLER)
+    world.kill(source := world.of(1)[0])
+    await world.move(1, 2)
+    await asyncio.sleep(1)
+    world.kill(target := world.of(2)[0])
+    await survivor.recover()
+    await world.start(source)
+    assert not (await rebuild(world, "--yes")).exit_code
+    await world.start(target)
+    operator = Operator(world)
+    await operator.repair()
+    assert not any("LOST" in text for text in operator.transcript), operator.transcript
+    await all_there(world, values)
