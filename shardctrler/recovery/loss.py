@@ -273,9 +273,11 @@ class GroupLossRecovery:
                 if not is_deleted:
                     silent.add(group.gid)
             elif isinstance(holdings, str):
+                named = " ".join(map(str, sorted({group.gid, *(gid for gid, _ in lost)})))
                 raise AdminRejection(
                     RejectionCode.UNSAFE,
-                    f"group {group.gid} may still have some of the keys, so it must reply first. It {holdings}",
+                    f"group {group.gid} may still have some of the keys, so it must reply first. It "
+                    f"{holdings}. If its disks are gone, run `shardkv admin leave {named} --data-is-lost`",
                 )
             elif holdings.config_num < machine.config.num:
                 raise AdminRejection(

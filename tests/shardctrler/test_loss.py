@@ -18,6 +18,7 @@ from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
 from tests.doubles import dialer_double
 from tests.server.migrations import freeze, state_at
+from tests.sim.faults.disasters import Operator
 from tests.sim.faults.lost_data import give_up
 from tests.sim.world import World, in_world
 from tests.waiting import eventually
@@ -150,6 +151,15 @@ async def test_a_replica_without_any_entry_does_not_prevent_a_loss(world: World)
     await world.start(world.of(2)[0])  # It has no majority, so its log stays empty.
     await asyncio.sleep(3.0)
     assert "plan" in await world.controller.rebuild((), True, "", 10.0, [2])
+
+
+@pytest.mark.costly
+@in_world(groups=(1, 2, 3, 4), replicas=1, controllers=1, shards=4)
+async def test_the_advice_leads_to_one_command_for_several_lost_groups(world: World) -> None:
+    for gid in (1, 2, 3):
+        world.wipe_group(gid)
+    await Operator(world, lost=(1, 2, 3)).repair()
+    await all_there(world, await fill(world))
 
 
 @in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
