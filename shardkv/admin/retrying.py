@@ -1,4 +1,4 @@
-"""Repeats an attempt until it succeeds. Commands such as `init`, `health` and `rebuild-map` wait in this way."""
+"""Repeats an attempt until it succeeds. `init`, `health`, `can-stop` and `rebuild-map` wait in this way."""
 
 from __future__ import annotations
 
