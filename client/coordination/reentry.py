@@ -74,10 +74,13 @@ class CallSite:
         """
         if self.runner is not holder.runner:
             return False
+        return self.continues(holder) or (bool(holder._acquirers) and not holder._blocks and not _is_in_pool())
+
+    def continues(self, holder: CallSite) -> bool:
+        """Return whether the thread or task of `holder`, which makes this call, serves the same request."""
         if isinstance(self.runner, asyncio.Task) or self.runner is threading.main_thread():
             return True
-        is_below_holder = bool((holder._blocks | holder._acquirers) & self._stack)
-        return is_below_holder or (bool(holder._acquirers) and not holder._blocks and not _is_in_pool())
+        return bool((holder._blocks | holder._acquirers) & self._stack)
 
     def affinity(self, holder: CallSite) -> int:
         """Rank how clearly this call belongs to `holder`. It is 0 if nothing connects them."""

@@ -49,8 +49,7 @@ class Block:
     def _try_open_block(self, caller: CallSite) -> bool:
         """Record the block as open, and return True, unless `caller` is inside another one."""
         other = _last_block(caller.runner)
-        is_one_caller = isinstance(caller.runner, asyncio.Task) or caller.runner is threading.main_thread()
-        if other is not None and (is_one_caller or caller.would_deadlock(other._opener)):
+        if other is not None and caller.continues(other._opener):
             if other._statement is None:  # It may have been interrupted, so it rejects only one other block.
                 other._close_block()
                 return False

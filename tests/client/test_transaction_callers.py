@@ -93,6 +93,20 @@ def test_nesting_is_rejected_even_after_an_earlier_transaction_of_the_thread_has
     in_pool(nest)
 
 
+def test_an_exit_stack_counts_as_nesting_only_below_the_function_that_has_filled_it(clerk, in_pool):
+    def nest():
+        with ExitStack() as stack:
+            stack.enter_context(clerk.transaction())
+            with pytest.raises(TransactionMisused, match="end it before"):
+                clerk.transact(lambda tx: None)
+
+    in_pool(nest)
+    with ExitStack() as stack:
+        for key in "ab":
+            in_pool(lambda: stack.enter_context(clerk.transaction())).put(key, "1")
+    assert clerk.multi_get(["a", "b"]) == {"a": b"1", "b": b"1"}
+
+
 def test_a_function_may_pass_its_transaction_to_a_pool(clerk, in_pool):
     assert clerk.transact(lambda tx: in_pool(tx.incr, "a")) == 1
     assert clerk.get("a") == b"1"
