@@ -164,6 +164,7 @@ class ForeignGroups:
             if isinstance(holdings, str)
         }
         reports = [found[key] for key in sorted(found)]
+        self._relocate_peers(reports)
         try:
             if behind := [holdings.group.gid for holdings in reports if self._is_still_learning(holdings)]:
                 raise AdminRejection(
@@ -228,6 +229,14 @@ class ForeignGroups:
         if machine.has_lost(group):
             return True  # It exits once it has called the controllers, and its copies must not enter the plan.
         return machine.awaits_claim(group) or machine.is_history_of(group, holdings.config_num)
+
+    def _relocate_peers(self, reports: Iterable[pb.Holdings]) -> None:
+        """Update the addresses of leaving groups in migrations. Only the controllers learn of their changes."""
+        moves = [each.move for holdings in reports for each in holdings.hand_overs]
+        for peer in (group for move in moves for group in (move.source, move.target)):
+            departed = self._machine.departed_group(peer.gid)
+            if departed is not None and departed.joined == peer.joined:
+                peer.addresses[:] = departed.addresses
 
     def _discovery_reason(self) -> str:
         """Why some groups may not have called this controller yet, or an empty string."""

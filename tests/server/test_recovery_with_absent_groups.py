@@ -10,6 +10,7 @@ import json
 
 import pytest
 
+from shardkv.shardctrler import shardctrler_pb2 as ctl
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor
 from tests.sim.processes import CONTROLLER, Settings
@@ -65,5 +66,29 @@ def test_status_names_the_silent_group_that_keeps_a_recovered_one_closed(is_lost
             assert (await problems(world))["recovering"].endswith("rebuild-map` has completed the map")
             await admin(world, "rebuild-map --yes")
         assert await world.clerk().get(KEY) == b"old"
+
+    simulate(scenario)
+
+
+async def slow_down_migrations(world):
+    async with world.clerk().batch() as batch:
+        for number in range(60):
+            batch.put(b"1/%02d" % number, bytes(100_000))
+    await world.controller.admin(ctl.AdminRequest(set_move_rate={"bytes_per_second": 100_000}), 10.0)
+
+
+def test_a_rebuilt_map_has_the_last_addresses_of_a_silent_leaving_group():
+    async def scenario(world):
+        await slow_down_migrations(world)
+        await world.leave(1)
+        old, new = world.of(1)[0], world.add_member(1)
+        await world.start(new)
+        await admin(world, f"member replace 1 {old.replica} {new.replica}={new.address}")
+        await asyncio.sleep(1)
+        world.kill(old)
+        world.kill(new)
+        await Survivor(world, CONTROLLER).recover()
+        await admin(world, "rebuild-map --yes")
+        assert (await world.config()).groups[1].addresses == (new.address,)
 
     simulate(scenario)

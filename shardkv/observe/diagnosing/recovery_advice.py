@@ -69,7 +69,7 @@ def rebuild_problems(overview: Overview) -> list[Problem]:
     step = _run_as_node(overview, "shardkv admin rebuild-map --yes")
     text = (
         "the controllers were recovered, and may lack the current map. The groups have that map. Once every "
-        f"group has a leader, {step}. Repeat that while it waits for the groups"
+        f"group has a leader, {step}"
     )
     return [Problem(ProblemKind.MAP_IN_DOUBT if in_doubt else ProblemKind.LOST_MAP, text)]
 
