@@ -32,6 +32,7 @@ NOT_RUN = [
     ("docs/failures.md", REPEATED, "It repeats commands of other pages, which tests/node/test_guide.py runs."),
     ("docs/failures.md", "^A disk is lost", "tests/node/test_failures.py runs it."),
     ("docs/failures.md", "^A majority is lost", "tests/node/test_lost_majority.py runs it."),
+    ("docs/failures.md", "^All addresses have changed", "tests/node/test_renumbering.py runs it."),
     (
         "docs/failures.md",
         "^A certificate has expired|^The name server|^Shut everything down",

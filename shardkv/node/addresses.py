@@ -15,7 +15,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 
 from shardkv.node.options import SupervisorOptions
-from shardkv.process.directory.identity import CannotStart
+from shardkv.process.directory.identity import RENUMBERING_ADVICE, CannotStart
 from shardkv.wire.rpc.resolver import is_loopback, resolve
 from shardkv.wire.util.address import split_address
 
@@ -77,7 +77,7 @@ async def check_addresses(options: SupervisorOptions) -> tuple[list[str], bool]:
     if foreign:
         what = "is" if foreign == [options.listen_host] else f"resolves to {foreign[0]}, which is"
         advice = "" if options.listen else ". Behind NAT or in a container, add --listen 0.0.0.0"
-        raise CannotStart(f"{given} {what} not an address of this machine{advice}")
+        raise CannotStart(f"{given} {what} not an address of this machine{advice}. {RENUMBERING_ADVICE}")
     return listening, is_exposed
 
 

@@ -29,7 +29,7 @@ from shardkv.access.accounts import ACCOUNTS
 from shardkv.node.abandonment import QUESTION, Channel, NoticeReceiver, ReplicaFiles, describe_abandonment
 from shardkv.node.witness import Witness
 from shardkv.observe.collecting.node_reports import report_of
-from shardkv.process.directory.identity import CannotStart, Identity, claim_directory
+from shardkv.process.directory.identity import RENUMBERING_ADVICE, CannotStart, Identity, claim_directory
 from shardkv.process.exit_report import ExitReason
 from shardkv.process.file_names import FOUNDING, NODE_FILE
 from shardkv.raft.checked_file import pack_file, unpack_file
@@ -604,8 +604,9 @@ def check_address(stored: pb.NodeFile | None, address: str) -> None:
     if stored is not None and stored.founding.id and stored.address != address:
         raise CannotStart(
             f"the directory belongs to the node at {stored.address}, not {address}, and a node's address is "
-            "permanent. Start it with that --address and --port; --listen can bind another one. To move, add "
-            f"a new node with another --data, and run `shardkv admin node decommission {stored.address}`"
+            "permanent. Start it with that --address and --port; --listen can bind another one. To move one "
+            "machine, add a new node with another --data, and run "
+            f"`shardkv admin node decommission {stored.address}`. {RENUMBERING_ADVICE}"
         )
 
 

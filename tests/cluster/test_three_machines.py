@@ -4,13 +4,15 @@ import re
 import shlex
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from bench.live import SHARDKV
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
-from tests.cluster.hosts import Hosts, pytestmark  # noqa: F401 (the same conditions)
+from tests.cluster.hosts import Hosts, ip, pytestmark  # noqa: F401 (the same conditions)
+from tests.waiting import until
 
 SERVERS, ADMIN = (0, 1, 2), 3
 # Replacements for what a real machine has and a test lacks. `systemctl` runs the units' commands, and returns
@@ -68,7 +70,7 @@ class Machines:
     def copy_certificates(self, host):
         """Copy only the files that step 1 names."""
         target = self._roots[host] / "checkout/pki"
-        target.mkdir()
+        target.mkdir(exist_ok=True)
         for pattern in ("ca.pem", f"controller-{host + 1}.*", f"group-1-{host + 1}.*"):
             for file in (self._roots[ADMIN] / "checkout/pki").glob(pattern):
                 shutil.copy(file, target)
@@ -94,9 +96,14 @@ class Machines:
         self.type(host, f"systemctl stop {unit}; rm -r /var/lib/shardkv/{directory}")
 
     def stop(self):
-        for host in SERVERS:
-            for file in (self._roots[host] / "var/lib/shardkv").glob("*.pid"):
-                self.type(host, f"systemctl stop {file.stem}")
+        with ThreadPoolExecutor() as pool:
+            stops = [
+                pool.submit(self.type, host, f"systemctl stop {file.stem}")
+                for host in SERVERS
+                for file in (self._roots[host] / "var/lib/shardkv").glob("*.pid")
+            ]
+        for stop in stops:
+            stop.result()
 
 
 def blocks(page, heading):
@@ -145,6 +152,48 @@ def test_the_pages_lead_to_a_cluster_with_tls_users_and_backups_and_through_thre
                 machines.lose_disk(host, "shardkv-group@1", "group-1")
             machines.type(0, recover)
             assert greeting() == "hello"
+        finally:
+            machines.stop()
+
+
+def test_all_processes_restart_in_another_network_with_new_certificates_and_options(tmp_path):
+    certificates, processes, users = blocks("docs/by-hand.md", r"\d\. ")
+    exports = "".join(line + "\n" for line in users.splitlines() if line.startswith("export"))
+    with Hosts(4, "10.0.0") as hosts:
+        machines = Machines(hosts, tmp_path)
+
+        def install(network):
+            """Follow steps 1 and 2 with the addresses of this network."""
+            machines.type(ADMIN, certificates.replace("10.0.0", network))
+            steps = processes.replace('sed "s/^id', f'sed "s/10.0.0/{network}/g; s/^id')
+            for host in SERVERS:
+                machines.copy_certificates(host)
+                machines.type(host, steps.replace("N=1", f"N={host + 1}"))
+
+        def admin(text):
+            return machines.type(ADMIN, exports.replace("10.0.0", "10.1.0") + text)
+
+        def status():
+            return admin("shardkv status || true")
+
+        def is_healthy():
+            shown = status()
+            return shown.count("follower") == 4 and "\n!" not in shown and "10.0.0." not in shown
+
+        try:
+            install("10.0.0")
+            machines.type(ADMIN, users)
+            machines.stop()
+            for host, name in enumerate(hosts.names, 1):
+                ip("-n", name, "address", "flush", "dev", "eth0")
+                ip("-n", name, "address", "add", f"10.1.0.{host}/24", "dev", "eth0")
+            for role, config in (("controller", "controller"), ("group", "group-1")):
+                error = machines.type(0, f"! shardkv serve {role} --config /etc/shardkv/{config}.toml 2>&1")
+                assert "cannot listen on 10.0.0.1" in error and "All addresses have changed" in error
+
+            install("10.1.0")
+            until(is_healthy, describe=status)
+            assert admin("shardkv get app/greeting --tls-cert pki/app.pem --tls-key pki/app.key") == "hello"
         finally:
             machines.stop()
 

@@ -56,6 +56,7 @@ LOST_DISK_ADVICE = (
     "Treat this like a lost disk: move the directory away, start the replica again with the same command, "
     "and add it again with `shardkv admin member replace`"
 )
+RENUMBERING_ADVICE = 'If the whole cluster was renumbered, see "All addresses have changed" in docs/failures.md'
 
 
 class CannotStart(Exception):

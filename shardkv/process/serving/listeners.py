@@ -6,6 +6,7 @@ Each listener has its own share of the process's file descriptors. All write to 
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
@@ -17,7 +18,7 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.exporting.http import serve_http
 from shardkv.observe.exporting.metrics import Metrics, MetricsServer
 from shardkv.process.child import HANDOFF_VARIABLE
-from shardkv.process.directory.identity import CannotStart
+from shardkv.process.directory.identity import RENUMBERING_ADVICE, CannotStart
 from shardkv.process.options import ProcessOptions
 from shardkv.process.serving.wiring import Server
 from shardkv.raft.replica import Replica, voters
@@ -71,7 +72,10 @@ class Listeners:
                 option = "--join (this replica's own)"
             else:
                 option = "--peers"
-            raise _cannot_listen(address, option, error) from None
+            failure = _cannot_listen(address, option, error)
+            if error.errno == errno.EADDRNOTAVAIL:
+                raise CannotStart(f"{failure}. {RENUMBERING_ADVICE}") from None
+            raise failure from None
         self._stops.append(listener.close)
         log.info("listening on %s%s", address, " with TLS" if options.tls is not None else "")
 
