@@ -242,8 +242,9 @@ class GroupLossRecovery:
             raise unknown_group(gid, machine.config.num)
         lost: set[Join] = set()
         for gid in sorted(gids):
-            group = machine.known_groups[gid]
-            held = await asyncio.gather(*map(self._held_at, group.addresses))
+            # The nodes may have replaced a replica of a leaving group without a record of its addresses.
+            addresses = {*machine.known_groups[gid].addresses, *machine.nodes.as_group(gid).addresses}
+            held = await asyncio.gather(*map(self._held_at, sorted(addresses)))
             present = {number for pair in held for number in pair if number}
             joins = [claim for claim in machine.claims() if claim.gid == gid]
             # A group that was silent during a rebuild claims only its last join, but has the earlier ones too.
