@@ -6,9 +6,10 @@ import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from shardkv.admin.backups import FindLogin, describe_newer_archive
+from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, FindLogin, describe_newer_archive
 from shardkv.admin.restore_settings import restore_retention, restore_users, warn_of_skipped_users
 from shardkv.admin.session import Session
+from shardkv.backup.complete_map import query_complete_map
 from shardkv.backup.history.last_holders import HeldRange
 from shardkv.backup.restoring.incident_advice import (
     explaining_rejection,
@@ -82,6 +83,7 @@ class RestoreRun:
     async def restore(self, point: RestorePoint, work: Restore) -> RestoreReport:
         """Restore `point` by means of `work`, which the caller closes."""
         session, store, request, report = self._session, self._store, self._request, self._report
+        await query_complete_map(session.controller, session.dialer, CONTROLLER_TIMEOUT_SECONDS)
         manifest = point.manifest
         accounts = await read_accounts(store, point, self._warn)
         if accounts is not None:

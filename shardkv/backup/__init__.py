@@ -8,6 +8,7 @@ Begin with `manifest.py`, and then read `creation/create.py`. These files are sh
 
     manifest.py         the format of a backup, and `BackupError`
     source.py           reads a group's data and log from its replicas
+    complete_map.py     rejects a shard map that awaits its rebuild
     known_levels.py     rejects data whose feature level is too new
     release_0_1.py      converts the formats of release 0.1
 

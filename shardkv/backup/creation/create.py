@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from random import Random
 
+from shardkv.backup.complete_map import query_complete_map
 from shardkv.backup.creation.backup_point import Cut, NoCut, choose_cut
 from shardkv.backup.creation.chunk_writer import ChunkWriter
 from shardkv.backup.creation.confirmation import Confirmation, SourceDiffers, describe_unconfirmed
@@ -105,6 +106,7 @@ class Backup:
 
         With `rewrite`, existing chunks are written again instead of being reused, which repairs corrupt ones.
         """
+        await query_complete_map(self._controller, self._dialer, QUERY_TIMEOUT_SECONDS)  # Before any write.
         await check_store_key(self._store, writing=True)
         id = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
         async with gc_lock.pending_backup(self._store, id, self._on_note):
@@ -240,7 +242,7 @@ class Backup:
 
     async def _try_cut(self, copy_set: CopySet) -> tuple[Config, Cut]:
         """Raises NoCut, BackupError, ControllerUnavailable, AccessDenied."""
-        config = await self._controller.query(None, QUERY_TIMEOUT_SECONDS)
+        config = await query_complete_map(self._controller, self._dialer, QUERY_TIMEOUT_SECONDS)
         if not config.groups:
             raise BackupError("the cluster has no group, so there is nothing to back up")
         # This call fetches the cluster's id.
