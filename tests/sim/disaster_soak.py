@@ -24,6 +24,7 @@ from unittest import mock
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
+from shardkv.backup.manifest import BackupError
 from shardkv.client.errors import Busy
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
@@ -98,7 +99,9 @@ class Scenario:
             if rng.random() < 0.6:
                 await self.operator.repair()
         await self._disaster(is_last=True)
+        await self._keep_archiving()
         await self.operator.repair()
+        await self._keep_archiving()
         await self._change_map()
         await self.operator.repair()
         await self._verify()
@@ -135,6 +138,12 @@ class Scenario:
 
     async def _back_up(self) -> None:
         await Backup(self.world.controller, self.world._dialer, self.store, self.rng).create()
+
+    async def _keep_archiving(self) -> None:
+        """The archive then has the ends of the sources' logs, but lacks what the failed targets have lost."""
+        if self.archiver is not None:
+            with suppress(BackupError, ControllerUnavailable):
+                await self.archiver.run_round()
 
     # ---- A disaster
 

@@ -109,11 +109,13 @@ def handover_in(data: bytes) -> Handover | None:
     return None
 
 
+def is_command(entry: pb.LoggedEntry, kind: int) -> bool:
+    return entry.kind == EntryKind.COMMAND and entry.data[STAMP.size : STAMP.size + 1] == bytes([kind])
+
+
 def is_freeze(entry: pb.LoggedEntry) -> bool:
     """Whether this entry may begin a handover, after which another group serves the shard."""
-    return entry.kind == EntryKind.COMMAND and entry.data[STAMP.size : STAMP.size + 1] == bytes(
-        [commands.FREEZE]
-    )
+    return is_command(entry, commands.FREEZE)
 
 
 def _add_events(section: frames.Section, events: EntryEvents) -> None:

@@ -50,7 +50,8 @@ def held_ranges(
 ) -> list[HeldRange]:
     """Partition the key space, and assign each range to its last holder. Raises BackupError.
 
-    `when` names the target time in errors. With `wanted`, the holders of other keys may be outdated.
+    `when` names the target time in errors. With `wanted`, the holders of other keys may be outdated, and a
+    source stands in for a target that was never archived.
     """
     ranges = []
     for start, end, copy in _newest_copies(groups):
@@ -71,7 +72,7 @@ def held_ranges(
         failure = group.failure
         if not failure and descriptor.state is State.FROZEN:
             # A source that had frozen the shard may have reopened it later. Only its own log shows that.
-            failure = _target_may_have_served(descriptor, groups)
+            failure = _target_may_have_served(descriptor, groups, needs_log=wanted is None)
         is_wanted = wanted is None or overlap(start, end, *wanted)
         if failure and is_wanted:
             raise BackupError(failure)
@@ -120,7 +121,9 @@ def _newest_copies(groups: Sequence[GroupShards]) -> Iterator[tuple[bytes, bytes
         yield start, end, newest
 
 
-def _target_may_have_served(descriptor: ShardDescriptor, groups: Sequence[GroupShards]) -> str:
+def _target_may_have_served(
+    descriptor: ShardDescriptor, groups: Sequence[GroupShards], needs_log: bool = True
+) -> str:
     """Explain why a frozen shard's migration target may already have served writes. Empty if it had not."""
     assert descriptor.peer is not None
     named = (
@@ -137,4 +140,4 @@ def _target_may_have_served(descriptor: ShardDescriptor, groups: Sequence[GroupS
     for group in groups:
         if install in group.later_handovers:
             return group.failure
-    return f"the archive has no log of {named}"
+    return f"the archive has no log of {named}" if needs_log else ""

@@ -71,7 +71,7 @@ class RecoveryWindows:
         """List each group once for all of these backups, and not in each `end_ms`. Raises BackupError."""
         needed_by: dict[tuple[str, ArchivedGroup], list[Manifest]] = {}
         for manifest in manifests:
-            for group in await self._groups_after(manifest):
+            for group in await self.groups_after(manifest):
                 if _Start.of(manifest, group) not in self._group_ends:
                     needed_by.setdefault((manifest.cluster, group), []).append(manifest)
         for (_, group), backups in needed_by.items():
@@ -111,16 +111,16 @@ class RecoveryWindows:
 
     async def _max_end_ms(self, manifest: Manifest) -> int:
         """An upper bound of the window's end, from the watermarks alone. Raises BackupError."""
-        remaining = [ends[-1] for ends in (await self._groups_after(manifest)).values() if not has_left(ends)]
+        remaining = [ends[-1] for ends in (await self.groups_after(manifest)).values() if not has_left(ends)]
         return min((end.watermark.covered_ms for end in remaining if end.watermark), default=MAX_TIME_MS)
 
     async def end_ms(self, manifest: Manifest) -> int | None:
         """The window's end in ms, or None if the archive does not go past the backup. Raises BackupError."""
         archived = await self.series_by_group(manifest.cluster)
-        unarchived = _groups_in(manifest) - archived.keys()
+        unarchived = groups_in(manifest) - archived.keys()
         if not archived or (unarchived and not await self._had_left(unarchived, manifest)):
             return None
-        groups = await self._groups_after(manifest)
+        groups = await self.groups_after(manifest)
         ends = {group: await self._checked_end_ms(group, manifest) for group in groups}
         # The archive of a departed group never advances, so the window ends there only if no group remains.
         until_ms = min(ends.values(), default=0) if all(map(has_left, groups.values())) else MAX_TIME_MS
@@ -144,7 +144,7 @@ class RecoveryWindows:
         if end_ms is None:
             return []
         gaps = []
-        for group, all_series in (await self._groups_after(manifest)).items():
+        for group, all_series in (await self.groups_after(manifest)).items():
             watermark = all_series[-1].watermark
             if watermark is None:
                 continue
@@ -160,18 +160,18 @@ class RecoveryWindows:
         """The groups because of which the backup's window ends at this time. Raises BackupError."""
         archived = await self.series_by_group(manifest.cluster)
         limiting = {
-            *(_groups_in(manifest) - archived.keys()),
+            *(groups_in(manifest) - archived.keys()),
             *await self._rejecting(manifest.cluster, end_ms + 1),
         }
-        for group, all_series in (await self._groups_after(manifest)).items():
+        for group, all_series in (await self.groups_after(manifest)).items():
             log_end_ms = await self._checked_end_ms(group, manifest)
             if _last_covered_ms(end_ms + 1, log_end_ms, all_series[-1].watermark) <= end_ms:
                 limiting.add(group)
         return sorted({group.gid for group in limiting})
 
-    async def _groups_after(self, manifest: Manifest) -> dict[ArchivedGroup, list[SeriesEnd]]:
+    async def groups_after(self, manifest: Manifest) -> dict[ArchivedGroup, list[SeriesEnd]]:
         """The groups that are in the backup, or have belonged to the archive at any time since."""
-        backed_up = _groups_in(manifest)
+        backed_up = groups_in(manifest)
         groups = {}
         for group, all_series in (await self.series_by_group(manifest.cluster)).items():
             watermark = all_series[-1].watermark
@@ -299,7 +299,7 @@ class RecoveryWindows:
             self.damaged.append(error)
 
 
-def _groups_in(manifest: Manifest) -> set[ArchivedGroup]:
+def groups_in(manifest: Manifest) -> set[ArchivedGroup]:
     return {ArchivedGroup(gid, group_backup.incarnation) for gid, group_backup in manifest.all_groups()}
 
 

@@ -45,6 +45,7 @@ class DatedIncident:
     # Whether the recovered group is known to have kept every entry that the backup and the archive had.
     has_kept_all: bool = False
     is_cut_short: bool = False  # Whether a gap hides writes that were archived after `before_ms`.
+    is_behind_backup: bool = False  # Whether the archive continues a log that lacks entries of the backup.
 
     @property
     def backup(self) -> Manifest:
@@ -135,7 +136,7 @@ class Timeline:
         # The archive has not forked. But the backup may have been ahead of it, or a gap may hide the fork.
         part = backup.find_group(group.gid, group.incarnation)
         if part is not None and first_index <= part.last:
-            return DatedIncident(incident, backup.time_ms, after_ms)
+            return DatedIncident(incident, backup.time_ms, after_ms, is_behind_backup=True)
         before_ms = max(backup.time_ms, min(usable_ms, after_ms - 1))
         return DatedIncident(incident, before_ms, after_ms, has_kept_all=after_ms <= usable_ms)
 

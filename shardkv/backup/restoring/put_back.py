@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from shardkv.backup.history.archive import SeriesEnd
+from shardkv.backup.history.last_freeze import last_freeze_ms
 from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.restoring.incident_advice import describe
@@ -115,7 +116,9 @@ async def before_loss(
     """Find the last backup before the latest loss or recovery, and the end of what was archived before it.
 
     If several groups have failed after that backup, the time is the latest of their ends. Without an archive,
-    it is that of the backup. Raises BackupError, ControllerUnavailable.
+    it is that of the backup. A later migration may postpone it (`last_freeze.py`).
+
+    Raises BackupError, ControllerUnavailable.
     """
     backups = await catalog.list_backups(store)
     if recoveries and any(key_range):
@@ -136,7 +139,10 @@ async def before_loss(
             ends.append(end_ms or manifest.time_ms)
         if recovered:
             _warn_of_recoveries(recovered, warn)
-        return manifest, max(ends) if ends else min(each.before_ms for each in recovered)
+        failed_ms = max(ends) if ends else min(each.before_ms for each in recovered)
+        if any(each.is_behind_backup for each in recovered):
+            return manifest, failed_ms
+        return manifest, await last_freeze_ms(store, manifest, failed_ms)
     raise BackupError(
         f"{store.url} has no backup from before the loss of a group of this cluster, or before a recovery: run "
         "`shardkv admin leave GID --data-is-lost` or `shardkv recover` first, or leave out --before-loss"

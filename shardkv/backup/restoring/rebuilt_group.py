@@ -6,7 +6,7 @@ unresolved transactions stay in memory.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
@@ -15,7 +15,7 @@ from typing import cast
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup import release_0_1
 from shardkv.backup.history.archive import ArchivedGroup
-from shardkv.backup.history.consistent_cut import Handover, ParticipantId
+from shardkv.backup.history.consistent_cut import Handover, ParticipantId, handover_in, is_command
 from shardkv.backup.history.last_holders import HeldRange
 from shardkv.backup.history.log_reader import History
 from shardkv.backup.known_levels import check_command_level, check_state_level
@@ -24,7 +24,8 @@ from shardkv.backup.restoring.cluster_writer import chunks_of
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import Store
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
-from shardkv.state import layout
+from shardkv.shardctrler.shard_map import Group
+from shardkv.state import commands, layout
 from shardkv.state.digests import ABOVE_ALL
 from shardkv.state.machine import ShardMachine
 from shardkv.state.values import HEADER, MARKER
@@ -46,6 +47,9 @@ class RebuiltGroup:
         self.failure = ""  # This explains why the state may not be that of the target time.
         self.later_handovers: set[Handover] = set()  # The group has logged these just after that time.
         self.history: History | None = None  # The archived log, if it was read and is not corrupt.
+        # The entries that have deleted a migrated shard, each with the migration's target.
+        self.releases: dict[Index, tuple[Handover, Group]] = {}
+        self.skipped: Collection[Index] = ()  # `replay` gives these entries no effect.
 
     async def load(
         self, store: Store, backup: str, group_backup: GroupBackup, on_progress: Callable[[int], None]
@@ -83,13 +87,28 @@ class RebuiltGroup:
                 raise Damaged(f"the log of group {self.gid} has no entry {last + 1}")
             if item.kind == EntryKind.COMMAND:
                 check_command_level(item.data)
-            batch.append(Entry(item.index, item.term, EntryKind(item.kind), item.data))
+            if is_command(item, commands.RELEASE):
+                self._apply(batch)  # The descriptor names the target only until the release.
+                batch = []
+                self._record_release(item)
+            kind = EntryKind.NOOP if item.index in self.skipped else EntryKind(item.kind)
+            batch.append(Entry(item.index, item.term, kind, item.data))
             last = item.index
+        self._apply(batch)
+        self.machine.drop_caches()
+
+    def _apply(self, batch: list[Entry]) -> None:
         if self.name.incarnation == release_0_1.INCARNATION:
             release_0_1.apply(self.machine, batch)
         elif batch:
             self.machine.apply(batch)
-        self.machine.drop_caches()
+
+    def _record_release(self, entry: pb.LoggedEntry) -> None:
+        release = handover_in(entry.data)
+        assert release is not None
+        descriptor = self.machine.ownership.descriptors.get(release.shard)
+        if descriptor and descriptor.peer and descriptor.epoch == release.epoch:
+            self.releases[entry.index] = release, descriptor.peer
 
     def participants(self) -> dict[ParticipantId, ParticipantList]:
         """The participant list of each of the group's participants in cross-group transactions."""

@@ -6,6 +6,9 @@ is taken from its last holder, whose log must be complete up to that time. If al
 holder, the group is not needed, so its log may be incomplete: it had left, or was no longer archived. Nothing
 is written to the cluster until all these checks have passed.
 
+A migration's target may have lost the end of its log before that was archived. The newest archived copy of the
+shard is then the one that its source has deleted, so the source is rebuilt a second time, without the deletion.
+
 Limitation: if the clocks of two groups differ, a shard that migrated between them at the target time is
 restored by the clock of one of them.
 """
@@ -20,6 +23,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from operator import attrgetter, itemgetter
@@ -30,6 +34,7 @@ from shardkv.backup.history import archive
 from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog
 from shardkv.backup.history.consistent_cut import (
     EntryEvents,
+    Handover,
     ParticipantId,
     committed_transactions,
     consistent_cut,
@@ -47,10 +52,10 @@ from shardkv.backup.source import Throttle
 from shardkv.backup.stores.store import Store, log_entries
 from shardkv.raft.protocol.messages import Index
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_map import overlap
+from shardkv.shardctrler.shard_map import Group, overlap
 from shardkv.state import layout
 from shardkv.state.locks import MIN_SKIP, MIN_SKIP_WITH_VERSIONS, token_above
-from shardkv.state.ownership import ShardDescriptor
+from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.txn.group_participants import GroupParticipants
 from shardkv.state.txn.participant import ParticipantState, decide
 from shardkv.state.values import value_in
@@ -125,6 +130,8 @@ class Restore:
         committed: Committed = set()
         if at_ms is not None:
             committed = await self._replay_archive(at_ms)
+            for source in list(self._groups.values()):
+                await self._rebuild_released_shards(source, manifest)
         until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
         ranges = self._held_ranges(f"at {format_time(until)}")
         self._resolve_transactions(ranges, committed, until)
@@ -226,6 +233,29 @@ class Restore:
             later = [entry for entry in events.get(name, []) if entry.index > last]
             group.later_handovers = {entry.handover for entry in later if entry.handover}
         return committed_transactions(cutoffs, events, waiting)
+
+    async def _rebuild_released_shards(self, source: RebuiltGroup, manifest: Manifest) -> None:
+        """Add the copies that `source` has deleted, although no log shows that their targets served them."""
+        unconfirmed = {index for index, release in source.releases.items() if self._is_lost_at(*release)}
+        if not unconfirmed or source.history is None:
+            return
+        earlier = self._add_group(replace(source.name, series=1))  # Any other name would do.
+        earlier.skipped = unconfirmed
+        if group_backup := manifest.find_group(source.gid, source.name.incarnation):
+            await earlier.load(self._store, manifest.id, group_backup, lambda size: None)
+            await self._replay_tail(earlier, group_backup)
+        await self._replay(earlier, source.history, max(unconfirmed))
+        # Its other shards are outdated, so they must not compete with those of `source`.
+        ownership = earlier.machine.ownership
+        ownership.descriptors = {each.shard: each for each in ownership.in_state(State.FROZEN)}
+
+    def _is_lost_at(self, release: Handover, target: Group) -> bool:
+        """Whether a migration's target lacks the released shard, and no missing log could explain that."""
+        for group in self._groups.values():
+            ownership = group.machine.ownership
+            if ownership.is_us(target.gid, target.joined):
+                return not group.failure and not ownership.serves_epoch(release.shard, release.epoch)
+        return self._lost_range is not None  # A lost target may never have been archived.
 
     async def _replay(self, group: RebuiltGroup, history: History, until: Index) -> None:
         async with aclosing(history.entries(self._store, group.machine.applied.index, until)) as segments:

@@ -1,0 +1,110 @@
+"""Keys come back from the archive if a group fails around a migration, and no backup trusts a recovered map."""
+
+import asyncio
+import re
+
+import pytest
+
+from shardkv.admin.archiving import BACKUP_BACKOFF_SECONDS, retry
+from shardkv.backup.creation.create import Backup
+from shardkv.backup.creation.schedule import Schedule
+from shardkv.backup.retention import catalog
+from shardkv.wire.util.text import format_time
+from tests.backup.failed_migrations import KEYS, simulate
+from tests.sim.faults.disasters import Survivor
+
+pytestmark = pytest.mark.costly
+
+# Each scenario has the number of the last write that the archive has, and that of the advised consistent time.
+SCENARIOS = [
+    ("write round write move-and-lag:2 write", 2, 2),
+    ("write round write lag:0 move-and-lag:2 lag:1 write", 2, 2),
+    ("write round write lag:2 move:2 split write", 2, 2),
+    ("write round split write lag:2 leave:1 write", 2, 2),
+    ("write lag:2 move:2 move:1 round write move:2 write", 2, 1),  # The archive forks.
+    ("write round write move:2 write lose:2", 2, 1),
+    ("write round write move:2 write round write lose:2", 3, 3),
+    ("write round write join:3 move:3 write lose:3", 2, None),
+    ("write join:3 round write move:3 write move:2 write lose:2", 3, 1),
+    ("write round write round lose:1", 2, 2),
+]
+
+
+@pytest.mark.parametrize(("words", "archived", "consistent"), SCENARIOS)
+def test_the_newest_archived_values_come_back_and_all_advised_times_work(words, archived, consistent):
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        assert not any(await scenario.values())
+        output = await scenario.put_back()
+        assert await scenario.values() == [archived] * len(KEYS)
+        (time,) = set(re.findall(r"consistent state, run .* --at (\S+)`", output))
+        values = await scenario.restore(time)
+        assert consistent is None or values == [consistent] * len(KEYS)
+        for time in await scenario.advised_times("latest", format_time(scenario.outage_ms)):
+            await scenario.restore(time)
+
+    simulate(words, check)
+
+
+@pytest.mark.parametrize("words", ["write round write join:3 move:2 lose:2", "write lag:2 move:2 write round"])
+def test_moves_after_the_repair_do_not_hide_the_lost_keys(words):
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        for word in ("join:3" if "join" not in words else "round", "move:3", "move:1", "move:3", "round"):
+            await scenario.step(word)
+        await scenario.put_back()
+        assert await scenario.values() == [2] * len(KEYS)
+
+    simulate(words, check)
+
+
+def test_a_backup_that_is_ahead_of_the_survivor_and_the_archive_is_used_despite_a_later_move():
+    async def check(scenario):
+        await scenario.survivors.pop(1).recover()
+        await asyncio.sleep(10)
+        for word in ("round", "move:2", "round"):
+            await scenario.step(word)
+        await scenario.put_back()
+        assert await scenario.values() == [1] * len(KEYS)
+
+    simulate("lag:1 write backup", check)
+
+
+def test_backups_and_restores_wait_for_the_rebuild_of_a_recovered_map():
+    async def check(scenario):
+        world, store, notes = scenario.world, scenario.store, []
+        for survivor in scenario.survivors.values():
+            await survivor.recover()
+        await asyncio.sleep(15)
+        before = [item.name async for item in store.list("")]
+        for line in ("backup create URL", "restore URL"):
+            done = await scenario.operator.type(*line.split())
+            assert done.exit_code == 1 and "`shardkv admin rebuild-map`" in done.stderr, done.output
+        assert [item.name async for item in store.list("")] == before
+
+        def new_backup():
+            return Backup(world.controller, world._dialer, store, world.rng)
+
+        schedule = Schedule(
+            world.controller, world._dialer, store, scenario.archiver, new_backup, 1.0, None, notes.append
+        )
+        running = asyncio.create_task(retry("it", schedule.run_once, BACKUP_BACKOFF_SECONDS, notes.append))
+        await asyncio.sleep(10)
+        assert "rebuild-map" in notes[-1] and len(await catalog.list_backups(store)) == 1
+        await scenario.operator.repair()
+        await running
+        _, newest = await catalog.list_backups(store)
+        assert sorted(newest.groups) == [1, 2, 3]
+
+    simulate("write lag:0 lag:1 join:3 move:3 write", check)
+
+
+def test_a_backup_succeeds_while_a_recovered_group_has_one_replica():
+    async def check(scenario):
+        await Survivor(scenario.world, 1).recover()
+        await scenario.run("backup create URL")
+        await scenario.clerk.delete_range(b"", b"")
+        await scenario.run("restore URL")
+        assert await scenario.values() == [1] * len(KEYS)
+
+    simulate("write", check)
