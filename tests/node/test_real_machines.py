@@ -110,6 +110,18 @@ def test_a_cluster_outlives_its_ip_addresses_mounts_and_certificates(tmp_path):
         assert all(path.is_dir() for path in cover.rglob("*")) and (data / "node").read_bytes() == identity
         restart(1)
         wait_until_whole()
+
+        # The whole network is renumbered while the nodes are down. The clerk keeps running.
+        for host in range(3):
+            kill(host)
+        for host in (0, 1, 2, ADMIN):
+            ip("-n", hosts.names[host], "address", "flush", "dev", "eth0")
+            ip("-n", hosts.names[host], "address", "add", f"10.1.0.{host + 1}/24", "dev", "eth0")
+        publish("10.1.0.1", "10.1.0.2", "10.1.0.3")
+        for host in range(3):
+            restart(host)
+        wait_for_writes()
+        wait_until_whole()
         workload.stdin.close()
         assert workload.wait(60) == 0
 
