@@ -7,6 +7,7 @@ import pytest
 from shardkv.cli.progress import ProgressLine, show_waiting
 from shardkv.observe.diagnosing.availability import count_available, unavailable_shards
 from shardkv.observe.diagnosing.migrations import blocked_migrations, outdated_groups, stuck_migrations
+from shardkv.observe.diagnosing.ownership import ownership_problems
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.util.steps import run_at_once
 from tests.observe.statuses import overview_of, parsed
@@ -91,6 +92,23 @@ def test_a_move_that_waits_for_a_silent_departed_group_names_the_last_resort(sta
     stuck = row(state, peer=peer, stuck_seconds=30.0, why="no reply", reason="unreachable")
     (problem,) = stuck_migrations(cluster(leader({}), leader({2: stuck})))
     assert (f"`shardkv admin leave {peer} --data-is-lost`" in problem) == has_left
+
+
+@pytest.mark.parametrize(
+    ("second", "is_reported"),
+    [
+        pytest.param(leader({}, joined=2), True, id="missing"),
+        pytest.param(leader({2: row("ABSENT", waiting=1)}, joined=2), False, id="expected"),
+        pytest.param(leader({}, joined=2, config_num=1), False, id="not learned yet"),
+        pytest.param(leader({}, joined=2, config_num=3), False, id="the map has changed since"),
+        pytest.param(leader({}, joined=2, brief={"omitted": 1}), False, id="omitted"),
+        pytest.param(leader({}, joined=2, recovery={"shards": [3]}), False, id="recovering"),
+        pytest.param(leader({}), False, id="on empty disks"),
+    ],
+)
+def test_a_shard_that_its_group_in_the_map_does_not_expect_needs_a_rebuild(second, is_reported):
+    found = ownership_problems(cluster(leader({1: row("SERVING", b"", b"m")}, joined=2), second))
+    assert any("group 2 does not expect shard 2" in problem for problem in found) == is_reported
 
 
 @pytest.mark.parametrize(("start", "can_undo"), [(b"m", True), (b"f", False)])

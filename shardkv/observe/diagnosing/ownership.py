@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from shardkv.observe.collecting.overview import Overview
@@ -29,7 +30,31 @@ def ownership_problems(overview: Overview) -> list[Problem]:
         if leader.recovery:
             found += _recovery_problems(overview, gid, leader.recovery, leaders)
     found += [_lost_shard_problem(overview, gid, shard, row) for gid, shard, row in orphaned_pulls(overview)]
-    return found
+    return found + _missing_shard_problems(overview, leaders)
+
+
+def _missing_shard_problems(overview: Overview, leaders: Mapping[Gid, ReplicaStatus]) -> list[Problem]:
+    """A map that was rebuilt without a silent group may give it shards that it neither has nor expects."""
+    informed = {
+        gid: leader
+        for gid, leader in leaders.items()
+        if leader.joined and leader.config_num == overview.config.num
+        if not leader.recovery and not leader.brief.omitted
+    }
+    missing = defaultdict[Gid, list[ShardId]](list)
+    for shard in overview.config.in_order:
+        if shard.gid in informed and shard.id not in informed[shard.gid].shards:
+            missing[shard.gid].append(shard.id)
+    return [
+        Problem(
+            ProblemKind.STUCK,
+            f"group {gid} does not expect {_name_shards(shards)}, which a rebuilt map has given it. "
+            "`shardkv admin rebuild-map` gives the keys to the group that has them",
+            facts=["missing"],
+        )
+        for gid, shards in sorted(missing.items())
+        if not overview.has_lost_disks(gid)
+    ]
 
 
 def orphaned_pulls(overview: Overview) -> Iterator[tuple[Gid, ShardId, ShardStatus]]:
