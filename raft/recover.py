@@ -13,7 +13,7 @@ them from starting.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from random import Random
 
@@ -38,6 +38,7 @@ async def force_single_voter(
     command: Callable[[Sequence[Entry]], bytes] = lambda entries: b"",
     check: Callable[[Membership], None] = lambda before: None,
     is_recovering: bool = False,
+    unproven: Callable[[Sequence[Entry]], Iterable[tuple[int, ...]]] = lambda tail: (),
 ) -> tuple[Index, Membership]:
     """Append a membership to the log of a stopped replica that makes it the only voter.
 
@@ -47,6 +48,7 @@ async def force_single_voter(
     - `command` is given the log's entries, and returns a timestamped command to append next, or nothing.
     - `check` is called with the previous membership before anything is written.
     - `is_recovering` sets that flag of the membership, for a group that will clear it again.
+    - `unproven` is given the entries after `applied`, and returns what to add to that field of the membership.
 
     Returns the index of the new entry, and the previous membership. Raises StorageError, or ValueError if no
     address is known.
@@ -66,11 +68,13 @@ async def force_single_voter(
         last_term = entries[-1].term if entries else applied.term
         term = max(recovered.hard_state.term, last_term, applied.term) + SKIPPED_TERMS
         abandoned = {node: before.incarnations.get(node, 0) for node in before.members() if node != id}
+        tail = [entry for entry in entries if entry.index > applied.index]
         single_voter = replace(
             Membership.of({id: address}),
             incarnations={id: incarnation},
             abandoned={**before.abandoned, **abandoned},
             is_recovering=is_recovering,
+            unproven=before.unproven.union(unproven(tail)),
         )
         entry = Entry(recovered.last_index + 1, term, EntryKind.MEMBERSHIP, single_voter.encode())
         extra_command = command(entries)

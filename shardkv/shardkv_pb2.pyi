@@ -490,7 +490,7 @@ class PullReply(_message.Message):
     def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ..., has_log_readers: bool = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., written: _Optional[int] = ..., min_attempt: _Optional[int] = ..., recovering: bool = ...) -> None: ...
 
 class ServesRequest(_message.Message):
-    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen", "restart")
+    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen", "restart", "takeover")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     GID_FIELD_NUMBER: _ClassVar[int]
@@ -498,6 +498,7 @@ class ServesRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     FROZEN_FIELD_NUMBER: _ClassVar[int]
     RESTART_FIELD_NUMBER: _ClassVar[int]
+    TAKEOVER_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     gid: int
@@ -505,23 +506,26 @@ class ServesRequest(_message.Message):
     attempt: int
     frozen: bool
     restart: bool
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., frozen: bool = ..., restart: bool = ...) -> None: ...
+    takeover: bool
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., frozen: bool = ..., restart: bool = ..., takeover: bool = ...) -> None: ...
 
 class ServesReply(_message.Message):
-    __slots__ = ("yes", "incarnation", "other_group", "attempt", "given_up", "restarted")
+    __slots__ = ("yes", "incarnation", "other_group", "attempt", "given_up", "restarted", "newer_copy")
     YES_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     OTHER_GROUP_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     GIVEN_UP_FIELD_NUMBER: _ClassVar[int]
     RESTARTED_FIELD_NUMBER: _ClassVar[int]
+    NEWER_COPY_FIELD_NUMBER: _ClassVar[int]
     yes: bool
     incarnation: int
     other_group: bool
     attempt: int
     given_up: bool
     restarted: bool
-    def __init__(self, yes: bool = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., attempt: _Optional[int] = ..., given_up: bool = ..., restarted: bool = ...) -> None: ...
+    newer_copy: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, yes: bool = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., attempt: _Optional[int] = ..., given_up: bool = ..., restarted: bool = ..., newer_copy: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ViewRequest(_message.Message):
     __slots__ = ("id", "cursor", "close", "check")

@@ -339,6 +339,7 @@ class RecoveryStatus(Document):
     awaits_map: bool = False  # The group has not learned a map yet that is known to be complete.
     awaited_groups: list[int] = []  # These may have taken shards, and have yet to report whether they did.
     needs_reassignment: bool = False  # Only `admin rebuild-map` can end the disagreement.
+    lacks_copy: bool = False  # The reason is that no group which replies has a complete copy of some keys.
     shards: list[int] = []  # The shards that are held back meanwhile.
     serves_nothing: bool = False  # The group's other shards are closed to clients too.
 
@@ -516,6 +517,7 @@ class ReplicaStatus(Document):
     # A leader sends this once its request for changes of the map is overdue: how long it has had no reply.
     map_overdue_seconds: float = 0.0
     recovery: RecoveryStatus | None = None  # A leader sends this until its shards are no longer in doubt.
+    may_be_outdated: bool = False  # After a recovery, its copies may be older than their epochs say.
     incarnation: Hex | None = ""  # A replica sends null until it has applied its log, which reads as "".
     joined: int = 0  # The configuration of the group's last join.
     level: int = 0

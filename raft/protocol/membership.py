@@ -33,6 +33,7 @@ class Membership:
 
     `is_recovering` means that such a recovery may have lost committed entries, and that the group has yet to
     deal with that. Raft only passes it on. A leader before 0.12 ignores it, and its next change drops it.
+    `unproven` lasts as long. It has the group's notes on entries that perhaps only the recovery has committed.
     """
 
     voters: frozenset[NodeId]
@@ -42,6 +43,7 @@ class Membership:
     incarnations: Mapping[NodeId, int] = field(default_factory=dict, hash=False)
     abandoned: Mapping[NodeId, int] = field(default_factory=dict, hash=False)
     is_recovering: bool = False
+    unproven: frozenset[tuple[int, ...]] = frozenset()
 
     def __post_init__(self) -> None:
         assert not self.learners & (self.voters | self.outgoing), (
@@ -98,6 +100,8 @@ class Membership:
             }
         if self.is_recovering:
             fields["recovering"] = True
+        if self.unproven:
+            fields["unproven"] = sorted(self.unproven)
         return json.dumps(fields).encode()
 
     @classmethod
@@ -116,6 +120,7 @@ class Membership:
                 disks,
                 {int(node): int(disk, 16) for node, disk in fields.get("gone", {}).items()},
                 bool(fields.get("recovering")),
+                frozenset(tuple(map(int, note)) for note in fields.get("unproven", ())),
             )
         except (KeyError, TypeError, AttributeError, AssertionError, RecursionError) as error:
             raise ValueError(f"not a membership: {error!r}") from None

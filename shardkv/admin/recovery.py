@@ -36,6 +36,7 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.replica import membership_of, wall_ms
+from shardkv.server.recovery.tail import Takeover, unproven_takeovers
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
 from shardkv.shardctrler.nodes.state import name_of
@@ -255,6 +256,9 @@ async def _make_only_voter(
             return map_in_doubt(machine)
         return recovery_command(machine, entries, wall_ms()) if isinstance(machine, ShardMachine) else b""
 
+    def unproven(tail: Sequence[Entry]) -> list[Takeover]:
+        return unproven_takeovers(machine.ownership, tail) if isinstance(machine, ShardMachine) else []
+
     try:
         known = membership_of(machine, Membership.of(identity.first))
         return await force_single_voter(
@@ -267,6 +271,7 @@ async def _make_only_voter(
             known=known,
             command=command,
             is_recovering=isinstance(machine, ShardMachine),
+            unproven=unproven,
         )
     finally:
         machine.close()

@@ -14,6 +14,7 @@ from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.server.service import CallHandler, Service
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.codec import group_to_pb
+from shardkv.shardctrler.shard_map import overlap
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Ownership, State
@@ -61,6 +62,9 @@ class HoldingsService(Service):
         for shard in reply.held:
             shard.is_served &= not self._tasks.gate.is_closed
             shard.is_blocked |= blocked.overlaps(shard.start, shard.extent_end)
+            for epoch, (start, end) in self._tasks.reconciler.newer_copies:
+                if shard.is_complete and overlap(shard.start, shard.end, start, end):
+                    shard.epoch = min(shard.epoch, epoch - 1)  # A reassignment keeps the later epoch.
 
 
 def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -> ctl.Holdings:

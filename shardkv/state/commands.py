@@ -143,7 +143,10 @@ def take_back(shard: int, epoch: int) -> bytes:
 
 
 def ended(shard: int, epoch: int) -> bytes:
-    """The target cancels a migration, because the source reports that it has taken the shard back."""
+    """The target cancels a migration, because the source reports that it has taken the shard back.
+
+    Once the migration has ended, this has no effect. It then proves that the end was committed.
+    """
     return bytes([ENDED]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
 
 

@@ -16,6 +16,7 @@ from shardkv.server.holdings import HoldingsService
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.service import MigrationService
 from shardkv.server.migration.tasks import LeaderTasks
+from shardkv.server.recovery.tail import unproven_takeovers
 from shardkv.server.reports.shard_status import ShardStatusService
 from shardkv.server.service import StatusRequest
 from shardkv.shardctrler import shardctrler_pb2 as ctl
@@ -102,7 +103,9 @@ def _with_new_leader(state):
 @memoized
 def _recovered(state, tail):
     group = Group(state.with_new_leader())
-    group.membership = replace(group.membership, is_recovering=True)
+    takeovers = unproven_takeovers(group.machine.ownership, [group.entry_of(command) for command in tail])
+    unproven = group.membership.unproven.union(takeovers)
+    group.membership = replace(group.membership, is_recovering=True, unproven=unproven)
     for command in (*tail, commands.skip_tokens()):
         group.apply(command)
     return group.capture(has_applied=True)

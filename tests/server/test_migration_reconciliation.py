@@ -42,6 +42,7 @@ async def source_leader(reply, is_frozen=True):
 
     async with Target(OPTIONS) as leader:
         await leader.copy(changes(1, final=True))
+        leader.proposals.clear()
         leader.source.call = mock.AsyncMock(side_effect=serves)
         leader.move(1, TWO, ONE)
         if is_frozen:

@@ -106,7 +106,8 @@ async def test_a_reply_for_a_migration_that_has_ended_meanwhile_is_dropped():
         await target.copy(page(0, has_log_readers=True), seconds=PULL_MS / 2000)
         target.apply(commands.empty(1, EPOCH))
         await asyncio.sleep(1.0)
-        assert not target.proposals and not target.backlog.leases.positions()
+        assert [each.command for each in target.proposals] == [commands.ended(1, EPOCH)]
+        assert not target.backlog.leases.positions()
 
 
 # ---- Checks
@@ -370,7 +371,7 @@ async def test_a_shard_shows_no_progress_from_the_moment_when_it_is_served():
         shown = []
         target.on_applied = lambda: shown.append((target.descriptor().state, "copied_bytes" in target.status()))
         await target.copy(page(0), changes(1, final=True))
-        assert shown == [(State.PULLING, False), (State.PULLING, True), (State.SERVING, False)]
+        assert shown == [(State.PULLING, False), (State.PULLING, True), *[(State.SERVING, False)] * 2]
 
 
 # ---- Retention rules at a new group

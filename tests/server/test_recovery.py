@@ -255,6 +255,192 @@ async def test_a_target_does_not_serve_for_a_final_chunk_that_only_the_recovery_
     assert await site.read() == dict.fromkeys(KEYS, NEW)
 
 
+# ---- Steps that only the survivor has logged
+
+
+async def survivor_with_uncommitted(site, gid, is_step):
+    """Wait until the group proposes such a step. Only its survivor gets that, and the proposal hangs."""
+    replica, caught = site.group(gid).replica, asyncio.Queue()
+    propose = replica.propose
+
+    async def intercept(command, *more):
+        if more or not is_step(command):
+            return await propose(command, *more)
+        caught.put_nowait(command)
+        await asyncio.Event().wait()
+
+    replica.propose = intercept
+    command = await caught.get()
+    survivor = Survivor(site.world, gid)
+    await survivor.append(command)
+    return survivor
+
+
+def is_last_chunk(command):
+    return command[0] == commands.INSTALL and pb.Install.FromString(command[1:]).final
+
+
+async def assert_closed_until_start(site, gid, silent):
+    await asyncio.sleep(10)
+    assert site.group(gid).gate.is_closed
+    assert f"until group {silent} confirms" in (await site.operator.type("status")).output
+    await site.world.start_all()
+
+
+@pytest.mark.parametrize("source", cases(["serves", "is frozen again", "is recovered", "took it back"], fast=2))
+def test_an_uncommitted_last_chunk_does_not_replace_a_newer_copy(source):
+    async def scenario(site):
+        world = site.world
+        await site.begin_slow_move()
+        survivor = await survivor_with_uncommitted(site, 2, is_last_chunk)
+        epoch = site.shard_at(2).epoch
+        await site.group(2).replica.propose(commands.abandon(1, epoch, 0))
+        await site.write(NEW)
+        if source == "is frozen again":
+            await site.group(1).replica.propose(commands.freeze(1, epoch, 1))
+        elif source == "took it back":
+            await world.move(1, 1)
+            await until(lambda: site.shard_at(1).state is State.SERVING)
+        if source == "is recovered":
+            await site.recover(Survivor(world, 1), survivor)
+        else:
+            world.kill(world.of(1)[0])
+            await site.recover(survivor)
+            await assert_closed_until_start(site, 2, silent=1)
+        await asyncio.sleep(10)
+        await site.operator.repair()
+        assert await site.read() == dict.fromkeys(KEYS, NEW)
+        await site.assert_one_owner()
+
+    simulate(scenario)
+
+
+@simulated
+async def test_an_uncommitted_last_chunk_counts_if_the_source_is_still_frozen_for_it(site):
+    await site.begin_slow_move()
+    await site.recover(await survivor_with_uncommitted(site, 2, is_last_chunk))
+    assert await site.read() == dict.fromkeys(KEYS, OLD)
+    await site.assert_one_owner()
+
+
+@pytest.mark.parametrize("has_target_served", cases([True, False], fast=1))
+def test_an_uncommitted_take_back_counts_only_if_the_target_has_not_served(has_target_served):
+    async def scenario(site):
+        world = site.world
+        await site.begin_slow_move()
+        epoch = site.shard_at(1).epoch
+        # The target misses the return, and so goes on copying.
+        with mock.patch.object(site.group(2).machine.ownership, "may_learn", return_value=False):
+            site.group(2).leader_tasks._claim = lambda joined: asyncio.sleep(1)
+            interception = survivor_with_uncommitted(site, 1, commands.take_back_unfrozen(1, epoch).__eq__)
+            survivor, _ = await asyncio.gather(interception, world.move(1, 1))
+            if has_target_served:
+                await until(lambda: site.shard_at(2).serves)
+                await site.grpc(2, "Put", pb.PutRequest(key=LOW, value=NEW))
+            world.kill(world.of(2)[0])
+        await site.recover(survivor)
+        await assert_closed_until_start(site, 1, silent=2)
+        await asyncio.sleep(10)
+        assert site.group(1).gate.is_closed == has_target_served
+        await site.operator.repair()
+        assert await site.read() == dict.fromkeys(KEYS, OLD) | {LOW: NEW if has_target_served else OLD}
+        await site.assert_one_owner()
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("source", cases(["starts", "is lost"], fast=1))
+def test_writes_survive_after_a_last_chunk_whose_commit_is_unproven(source):
+    """The log is like that of an older release. A second recovery and a new leader keep the doubt."""
+
+    async def scenario(site):
+        world = site.world
+        site.group(2).leader_tasks._prove_takeover = mock.AsyncMock()
+        await site.change("move 1 2")
+        await site.write(NEW)
+        world.kill(world.of(1)[0])
+        await site.recover(Survivor(world, 2))
+        await asyncio.sleep(1)
+        await site.group(2).machine.flush()
+        await site.recover(Survivor(world, 2))
+        newcomer = world.add_member(2)
+        await world.start(newcomer)
+        await site.admin(f"member add 2 {newcomer.replica}={newcomer.address}")
+        await site.admin("transfer-leader 2")
+        await asyncio.sleep(10)
+        assert newcomer.group.leader_tasks.reconciler.status().awaited_groups == [1]
+        if source == "starts":
+            await world.start_all()
+        else:
+            await site.admin("leave 1 --data-is-lost --yes")
+        assert await site.read() == dict.fromkeys(KEYS, NEW)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("owner", cases([2, 1], fast=1))
+def test_a_finished_or_cancelled_move_does_not_need_its_peer(owner):
+    async def scenario(site):
+        await site.begin_slow_move()
+        if owner == 1:
+            await site.world.move(1, 1)
+        await site.world.settle()
+        await site.write(NEW)
+        site.world.kill(site.world.of(3 - owner)[0])
+        await site.recover(Survivor(site.world, owner))
+        assert await site.read() == dict.fromkeys(KEYS, NEW)
+
+    simulate(scenario)
+
+
+# ---- Partial copies
+
+
+@pytest.mark.parametrize("missed", cases(["move 1 2", "move 1 1", "move 1 3"], fast=1))
+def test_the_only_partial_copy_stays_until_an_operator_agrees(missed):
+    """The last target has the partial copy, or the first one does. No group has a complete copy."""
+
+    async def scenario(site):
+        world = site.world
+        await site.begin_slow_move()
+        survivors = [Survivor(world, 2)]
+        await world.settle()
+        holders = {2, int(missed[-1])}
+        if len(holders) > 1:
+            await world.move(1, int(missed[-1]))
+            await asyncio.sleep(0.3)
+        await site.recover(*survivors)
+        await asyncio.sleep(20)
+        for gid in holders:
+            assert list(site.group(gid).machine.engine.scan(b"d1/", b"d10"))
+        assert site.group(2).leader_tasks.reconciler.status().lacks_copy
+        await site.admin("rebuild-map --yes", status=1)
+        await site.operator.repair()
+        assert await site.read() == {}
+        await site.assert_one_owner()
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("change", cases(["move 1 2", "leave 1"], fast=1))
+def test_a_partial_copy_stays_until_its_source_replies(change):
+    async def scenario(site):
+        world = site.world
+        await site.begin_slow_move()
+        if change == "leave 1":
+            await site.admin(change)
+        world.kill(world.of(1)[0])
+        await site.recover(Survivor(world, 2))
+        await asyncio.sleep(10)
+        assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
+        await site.grpc(2, "Put", pb.PutRequest(key=b"a", value=NEW))  # Its other shard serves.
+        await world.start_all()
+        await world.settle()
+        assert await site.read() == dict.fromkeys(KEYS, OLD)
+
+    simulate(scenario)
+
+
 # ---- While others are silent
 
 
@@ -415,7 +601,7 @@ async def test_an_interrupted_reassignment_is_reported_and_can_be_repeated(site)
 
     async def halt_and_fail(*arguments):
         await halt_groups(*arguments)
-        raise AdminRejection(RejectionCode.OUTDATED, "interrupted")
+        raise AdminRejection(RejectionCode.UNSAFE, "interrupted")
 
     with mock.patch.object(loss, "halt_groups", halt_and_fail):
         await site.admin("rebuild-map --data-is-lost --yes", status=1)

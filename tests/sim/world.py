@@ -44,6 +44,7 @@ from shardkv.raft.repair import record_corruption
 from shardkv.raft.replica import ReplicaOptions, membership_of
 from shardkv.raft.snapshot import StreamOptions
 from shardkv.server.group import GroupServer
+from shardkv.server.recovery.tail import unproven_takeovers
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.machine import ControllerMachine
@@ -425,6 +426,9 @@ class World(Inspection):
             known,
             command,
             is_recovering=survivor.gid != CONTROLLER,
+            unproven=lambda tail: (
+                unproven_takeovers(machine.ownership, tail) if isinstance(machine, ShardMachine) else ()
+            ),
         )
         self.invariants.skip_replay(survivor.gid, index)
         await self.start(survivor)

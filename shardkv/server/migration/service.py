@@ -140,8 +140,10 @@ class MigrationService(Service):
             self._replica.check_leader()
         ownership = self._machine.ownership
         is_this_group = ownership.is_us(request.gid, request.joined)
+        if request.takeover:
+            return await self._judge_takeover(request)
         with self._replica.guard_read():
-            has_served = ownership.serves_epoch(shard, epoch)
+            has_served = ownership.serves_epoch(shard, epoch) and not self._tasks.gate.may_be_outdated
             has_given_up = ownership.has_given_up(shard, epoch)
         reply = pb.ServesReply(
             yes=is_this_group and has_served,
@@ -159,6 +161,29 @@ class MigrationService(Service):
             elif request.frozen:
                 self._tasks.on_source_frozen(shard, epoch, request.attempt)
         return ok_reply(reply.SerializeToString())
+
+    async def _judge_takeover(self, request: pb.ServesRequest) -> bytes:
+        """Refute a recovered peer's takeover with a newer copy, or else end this group's side of the migration.
+
+        That end is logged, so it comes after any step that is still in flight from the peer's lost majority.
+        """
+        shard, epoch, ownership = request.shard, request.epoch, self._machine.ownership
+        if not ownership.is_us(request.gid, request.joined):
+            return reject(Code.BUSY, "this group is not the peer of that migration")
+        copy = ownership.descriptors.get(shard)
+        if copy is None or not copy.is_complete:
+            is_ended = await self._delete_partial_copy(shard, epoch)
+        elif copy.served_epoch == epoch or (copy.epoch == epoch and self._has_thawed(copy, request.attempt)):
+            return ok_reply(pb.ServesReply(newer_copy=(copy.start, copy.end)).SerializeToString())
+        elif copy.epoch == epoch and copy.state is State.FROZEN:
+            is_ended = bool(await self._replica.propose(commands.release(shard, epoch)))
+        else:
+            is_ended = True
+        return ok_reply(b"") if is_ended else reject(Code.BUSY, "the migration has changed meanwhile")
+
+    def _has_thawed(self, copy: ShardDescriptor, attempt: int) -> bool:
+        """Whether an outgoing shard was served after that attempt. A recovery may also have lost its freeze."""
+        return copy.attempt > attempt or (copy.serves and not self._tasks.gate.holds_back(copy))
 
     async def _delete_partial_copy(self, shard: int, epoch: int) -> bool:
         """Make sure that no chunk which was pulled so far has any effect. Returns False if that has failed."""

@@ -114,7 +114,7 @@ class LeaderTasks:
             elif descriptor.peer is None or descriptor.halted_for or self.gate.holds_back(descriptor):
                 continue
             elif descriptor.state is State.PULLING:
-                self._start(("fetch", shard, epoch), partial(self._fetcher.fetch, shard, epoch))
+                self._start(("fetch", shard, epoch), partial(self._fetch, shard, epoch))
             elif descriptor.state is State.FROZEN or descriptor.is_returning:
                 self._start(("release", shard, epoch), partial(self._release, shard, epoch))
         migrating = [descriptor for descriptor in descriptors.values() if descriptor.state in MIGRATING_STATES]
@@ -287,6 +287,16 @@ class LeaderTasks:
             self._tracker.stalls.pop((shard, descriptor.epoch), None)
             await asyncio.sleep(min(loop.time() - started_at, self._options.max_session_copy_sleep_seconds))
 
+    async def _fetch(self, shard: int, epoch: int) -> None:
+        if self._fetcher.pulling(shard, epoch):
+            await self._fetcher.fetch(shard, epoch)
+            await self._prove_takeover(shard, epoch)
+
+    async def _prove_takeover(self, shard: int, epoch: int) -> None:
+        """If the migration has ended with this group as the owner, log that for `server/recovery/tail.py`."""
+        if self._machine.ownership.serves_epoch(shard, epoch):
+            await self._replica.propose(commands.ended(shard, epoch))
+
     async def _release(self, shard: int, epoch: int) -> None:
         """At the source: delete the frozen copy once the target serves, or serve again if it never will.
 
@@ -300,6 +310,7 @@ class LeaderTasks:
             if descriptor.state is State.LENDING:
                 # The shard is not frozen, and the map returns it to this group.
                 await self._replica.propose(commands.take_back_unfrozen(shard, epoch))
+                await self._prove_takeover(shard, epoch)
                 continue
             request = pb.ServesRequest(
                 shard=shard,

@@ -8,6 +8,7 @@ false, and lets the group forget what it has given away. One rule repairs both:
 
 - `gate.py` enforces the rule. The recovery's own log entry closes the gate (`Membership.is_recovering`).
 - `doubts.py` finds the keys that another group may have taken.
+- `tail.py` finds the takeovers that perhaps only the recovery has committed.
 - `reconciler.py` queries the controllers and the other groups, and opens the gate.
 
 This logs only the ordinary steps of migrations, so it works at every feature level. Where those cannot bring
@@ -30,14 +31,15 @@ The source of a migration, about its target:
 - "It serves the shard, so I may delete my copy." If the source has not done that yet, the target copies the
   shard again. If a later owner has the keys, the target skips the migration. Otherwise they are reassigned:
   to the newest copy that is left, or to an empty shard.
-- "It has abandoned this attempt, or given up." The target deletes its partial copy, and continues with an
-  attempt that the source accepts. It reports neither to a source while it may have passed the shard on.
-- "It has not installed the shard." The survivor's log may end with a final chunk that was never committed, and
-  now is. So the group looks for others that serve its keys. If such a group is silent just then, only `status`
-  reports the two owners.
+- "It has abandoned this attempt, or given up." The target deletes its partial copy once it knows of a complete
+  one, and continues with an attempt that the source accepts. It reports neither to a source while it may have
+  passed the shard on.
 
 Any group, about another one:
 
+- "It has not installed the shard", or "it has not taken the shard back". The survivor's log may end with such a
+  takeover that was never committed, and now is. The group serves nothing, and nobody relies on its copies,
+  until the peer has confirmed the takeover. If the peer has a newer copy, the keys are reassigned to that.
 - "It has prepared, committed or aborted its part of a transaction." The parts that are left are resolved as
   usual, so no key stays locked. The transaction may be half applied, like any other set of lost writes.
 - Its addresses. The group registers its new members with the controllers.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from shardkv.server.recovery.gate import MigrationId
@@ -41,10 +41,14 @@ class ForeignCopies:
     """
 
     def __init__(
-        self, statuses: Iterable[ReplicaStatus], leaders: Iterable[ReplicaStatus], config: Config
+        self, statuses: Collection[ReplicaStatus], leaders: Iterable[ReplicaStatus], config: Config
     ) -> None:
         """`statuses` are the latest ones, of any replica. `leaders` show what the groups serve."""
-        self._copies = list(_copies_in(statuses, config))
+        self._copies = list(_copies_in((each for each in statuses if not each.may_be_outdated), config))
+        self.spans = [copy.span for copy in _copies_in(statuses, config)]
+        rows = (item for status in statuses for item in status.shards.items())
+        # An older server, or one with very long keys, reports only the ids of its migrating shards.
+        self.unbounded = {id for id, row in rows if row.state in STATES_WITH_DATA and row.span is None}
         self._served = KeyRanges.of(copy.span for copy in _copies_in(leaders, config) if copy.is_served)
         self._newer_than: dict[tuple[int, bool], KeyRanges] = {}  # Thousands of migrations may share an epoch.
 

@@ -34,6 +34,7 @@ class RecoveryGate:
     def reset(self) -> None:
         """Forget all that the reconciler has found out."""
         self.admits_clients = False
+        self.are_takeovers_confirmed = False
         self.doubted_keys: KeyRanges = EVERY_KEY
         # The incoming migrations whose keys the lost entries may have passed on. None stands for all.
         self.doubted_arrivals: Set[MigrationId] | None = None
@@ -41,6 +42,11 @@ class RecoveryGate:
     @property
     def is_recovering(self) -> bool:
         return self._replica.membership.is_recovering
+
+    @property
+    def may_be_outdated(self) -> bool:
+        """Whether a copy here may be older than its epoch says, so that no other group may rely on it."""
+        return bool(self._replica.membership.unproven) and not self.are_takeovers_confirmed
 
     @property
     def is_closed(self) -> bool:

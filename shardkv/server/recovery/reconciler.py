@@ -1,10 +1,12 @@
 """The leader's task that brings a recovered group into agreement with the rest of the cluster.
 
-It first learns the whole map, which shows every migration that the lost entries may have advanced. Then it
-works in rounds, until no key is in doubt:
+It first learns the whole map, which shows every migration that the lost entries may have advanced, and has its
+peers confirm the takeovers at the end of its log (`tail.py`). Then it works in rounds, until no key is in
+doubt:
 
-1. It asks the target of each outgoing migration to delete its partial copy, and to *confirm* that it has never
-   installed the shard. From then on, only this group's new log can complete that migration.
+1. It deletes its partial copies. It asks the target of each outgoing migration to do the same, and to *confirm*
+   that it has never installed the shard. From then on, only this group's new log can complete that migration.
+   Keys without a known complete copy stay in doubt instead, because a partial one may be all that is left.
 2. It skips the migrations whose keys have reached a later owner, and deletes its outdated copies of them.
 3. It freezes the outgoing shards that are still in doubt, and opens the gate for all others. A shard that is
    in doubt but not outgoing cannot be frozen, so it keeps the gate closed.
@@ -27,13 +29,14 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.recovery.doubts import ForeignCopies, arrivals_before, differences_from_map
 from shardkv.server.recovery.gate import MigrationId, RecoveryGate
+from shardkv.server.recovery.tail import Takeover
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
-from shardkv.shardctrler.shard_map import Config, Gid, Group, ShardId
+from shardkv.shardctrler.shard_map import Config, Gid, Group, Move, ShardId
 from shardkv.shardctrler.whereabouts import poll_groups
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
-from shardkv.state.ownership import ShardDescriptor, State
+from shardkv.state.ownership import START, ShardDescriptor, State
 from shardkv.state.projection import Projection
 from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
@@ -57,6 +60,11 @@ class _Findings:
     first_attempts: dict[MigrationId, int] = field(default_factory=dict)
     # The last status of each other group's leader. A group that has served our keys may do so again.
     leaders: dict[Gid, ReplicaStatus] = field(default_factory=dict)
+    restarted: set[MigrationId] = field(default_factory=set)  # The incoming migrations that began again.
+    confirmed_takeovers: set[Takeover] = field(default_factory=set)
+    # The copies with which peers refute takeovers, each with the epoch of the takeover.
+    newer_copies: list[tuple[int, Span]] = field(default_factory=list)
+    uncopied_keys: KeyRanges = NO_KEYS  # At most a partial copy of these is known to exist.
     awaited_groups: list[Gid] = field(default_factory=list)
     blocked_keys: KeyRanges = NO_KEYS  # No reply of a target can end the doubt about these.
 
@@ -84,11 +92,16 @@ class Reconciler:
         """The keys that need a reassignment, unless a silent group turns out to have a newer copy."""
         return self._found.blocked_keys
 
+    @property
+    def newer_copies(self) -> Sequence[tuple[int, Span]]:
+        return self._found.newer_copies
+
     def status(self) -> RecoveryStatus:
         return RecoveryStatus(
             awaits_map=not self._found.horizon,
             awaited_groups=self._found.awaited_groups,
             needs_reassignment=bool(self.blocked_keys),
+            lacks_copy=bool(self._found.uncopied_keys),
             serves_nothing=self.gate.is_closed,
             shards=sorted(descriptor.shard for descriptor in self._held_back()),
         )
@@ -119,10 +132,15 @@ class Reconciler:
             newer = await self.controller.changes(config.num, 0.0, CALL_SECONDS, limit=1)
             if newer and not is_replaced:
                 return  # The map may have been rebuilt during the call, with migrations that `config` lacks.
-            await self._restart_incoming_copies()
             self._found.horizon = config.num
+        if self.gate.may_be_outdated:
+            await self._confirm_takeovers(config)
+        if self.gate.may_be_outdated:
+            return
+        self._found.uncopied_keys = self._find_uncopied_keys(await self._find_copies(config))
+        await self._restart_incoming_copies()
         await self._query_targets()
-        copies = await self._find_copies(config)
+        copies = await self._find_copies(config)  # A target that has served the shard must show its copy.
         await self._skip_superseded_migrations(copies)
         await self._narrow_doubts(copies, misassigned)
         self.on_progress()
@@ -143,15 +161,70 @@ class Reconciler:
             if each.epoch <= found.horizon and each.id not in found.confirmed
         ]
 
+    # ---- Before the rounds: confirm takeovers
+
+    async def _confirm_takeovers(self, config: Config) -> None:
+        """Ask the peer of each takeover, unless an operator has given that group up. The gate stays closed."""
+        found, ownership = self._found, self.machine.ownership
+        joins = await self.controller.joins(CALL_SECONDS)
+        live = {join.gid for join in joins if not join.lost}
+        lost = {(join.gid, join.joined) for join in joins if join.lost}
+        groups = await self.controller.locate(live - config.groups.keys()) | config.groups
+        silent, newer_copies = set[Gid](), []
+        for note in sorted(self.replica.membership.unproven - found.confirmed_takeovers):
+            takeover = shard, epoch, attempt, gid, joined = Takeover(*note)
+            has_had_effect = ownership.serves_epoch(shard, epoch)
+            if not has_had_effect or gid not in live or (gid, joined) in lost:
+                continue
+            request = pb.ServesRequest(
+                shard=shard, epoch=epoch, attempt=attempt, gid=gid, joined=joined, restart=True, takeover=True
+            )
+            body = None
+            if gid in groups and gid not in silent:
+                payload = request.SerializeToString()
+                body = await self.peers.call(gid, groups[gid].addresses, "shard.serves", payload)
+            if body is None:
+                silent.add(gid)
+            elif span := pb.ServesReply.FromString(body).newer_copy:
+                newer_copies.append((epoch, (span[0], span[1])))
+            else:
+                found.confirmed_takeovers.add(takeover)
+        found.awaited_groups, found.newer_copies = sorted(silent), newer_copies
+        found.blocked_keys = KeyRanges.of(span for _, span in newer_copies)
+        self.gate.are_takeovers_confirmed = not silent and not newer_copies
+
+    # ---- Step 1: restart the copies, and confirm outgoing migrations
+
+    def _find_uncopied_keys(self, copies: ForeignCopies) -> KeyRanges:
+        """The keys of which this group or a target may have a partial copy, and no group a complete one."""
+        own = [(each.start, each.end) for each in self._held_back() if each.is_complete]
+        complete = KeyRanges.of([*own, *copies.spans])
+        partial = [each for each in self._held_back() if each.state is State.PULLING and each.cursor != START]
+        outgoing = [each.move for each in self._unconfirmed(self._project())]
+        at_risk: list[ShardDescriptor | Move] = [*partial, *outgoing]
+        return KeyRanges.of(
+            (each.start, each.end)
+            for each in at_risk
+            if not complete.covers(each.start, each.end) and each.shard not in copies.unbounded
+        )
+
     async def _restart_incoming_copies(self) -> None:
         """Delete the partial copies. A lost entry may have done so, because their source was recovered too."""
-        for descriptor in list(self.machine.ownership.in_state(State.PULLING)):
-            await self.replica.propose(commands.abandon(descriptor.shard, descriptor.epoch, descriptor.attempt))
-
-    # ---- Step 1: confirm outgoing migrations
+        found = self._found
+        for each in self._held_back():
+            id = each.shard, each.epoch
+            is_due = each.state is State.PULLING and id not in found.restarted
+            if is_due and not found.uncopied_keys.overlaps(each.start, each.end):
+                await self.replica.propose(commands.abandon(*id, each.attempt))
+                found.restarted.add(id)
 
     async def _query_targets(self) -> None:
-        unconfirmed = self._unconfirmed(self._project())
+        uncopied = self._found.uncopied_keys
+        unconfirmed = [
+            each
+            for each in self._unconfirmed(self._project())
+            if not uncopied.overlaps(each.move.start, each.move.end)
+        ]
         if not unconfirmed:
             return
         lost_joins = await self.controller.lost_joins(CALL_SECONDS)
@@ -213,8 +286,10 @@ class Reconciler:
     # ---- Step 2: skip what others have completed
 
     async def _find_copies(self, config: Config) -> ForeignCopies:
-        targets = {each.target.gid: each.target for each in self._project().outgoing}  # Some may have left.
-        others = [group for gid, group in (targets | config.groups).items() if gid != self.machine.gid]
+        projection = self._project()
+        peers = [*(each.source for each in projection.incoming), *(each.target for each in projection.outgoing)]
+        groups = {peer.gid: peer for peer in peers} | config.groups  # Some peers may have left the map.
+        others = [group for gid, group in groups.items() if gid != self.machine.gid]
         statuses = await poll_groups(self.dialer, others)
         known = self._found.leaders | {gid: status for gid, status in statuses.items() if status.is_leader}
         self._found.leaders = {group.gid: known[group.gid] for group in others if group.gid in known}
@@ -251,7 +326,7 @@ class Reconciler:
         contested = [
             (each.start, each.end) for each in held_back if each.halted_for or copies.compete_with(each)
         ]
-        disputed = KeyRanges.of([*misassigned, *contested])
+        disputed = KeyRanges.of([*misassigned, *contested, *found.uncopied_keys])
         doubted = KeyRanges.of([*disputed, *((each.move.start, each.move.end) for each in unconfirmed)])
 
         for descriptor in held_back:

@@ -36,6 +36,8 @@ class ShardStatusService(Service):
             status.map_overdue_seconds = overdue_seconds
         if recovery := self._tasks.recovery_status():
             status.recovery = recovery
+        if self._tasks.gate.may_be_outdated:
+            status.may_be_outdated = True
         if self._tasks.gate.is_closed:
             for row in status.shards.values():
                 if row.is_served:

@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Collection
 
 from shardkv.observe.symptoms.replica_problems import lost_group_advice
+from shardkv.raft.machine import STAMP
+from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import align_log_with_state
 from shardkv.raft.wal import open_wal
 from shardkv.state.machine import ShardMachine
@@ -39,6 +41,16 @@ class Survivor:
         else:
             world.kill(self._process)
             self.disk = self._process.disk
+
+    async def append(self, command: bytes) -> None:
+        """Give the survivor an entry that the others never get, as if it had been a leader that was cut off."""
+        recover_image(self.disk)
+        wal, log = await open_wal(self.disk.open(), self.disk.rng)
+        stamp = STAMP.pack(self._world.of(self._process.gid)[0].raft.machine.clock_ms, 0)
+        entry = Entry(log.last_index + 1, log.hard_state.term, EntryKind.COMMAND, stamp + command)
+        await wal.append(log.hard_state, [entry])
+        wal.close()
+        self.disk = self.disk.copy()
 
     def lose_others(self) -> None:
         world, survivor = self._world, self._process
