@@ -340,6 +340,7 @@ class RecoveryStatus(Document):
     awaited_groups: list[int] = []  # These may have taken shards, and have yet to report whether they did.
     needs_reassignment: bool = False  # Only `admin rebuild-map` can end the disagreement.
     lacks_copy: bool = False  # The reason is that no group which replies has a complete copy of some keys.
+    silent_groups: list[int] = []  # These hold data, perhaps the newest copy, but have no leader that replies.
     shards: list[int] = []  # The shards that are held back meanwhile.
     serves_nothing: bool = False  # The group's other shards are closed to clients too.
 

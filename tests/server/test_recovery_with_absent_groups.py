@@ -92,3 +92,46 @@ def test_a_rebuilt_map_has_the_last_addresses_of_a_silent_leaving_group():
         assert (await world.config()).groups[1].addresses == (new.address,)
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("target", [1, 2])
+def test_a_recovered_group_finds_a_newer_copy_at_a_leaving_group(target):
+    """The leaving group is a source either of the recovered group, or only of another one."""
+
+    async def scenario(world):
+        survivor = Survivor(world, 1)
+        for gid in (2, 3):
+            await world.move(1, gid)
+            await world.settle()
+        await world.clerk().put(KEY, b"new")
+        await slow_down_migrations(world)
+        survivor.lose_others()
+        await world.move(1, target)
+        await world.leave(3, force=True)
+        await survivor.recover()
+        await asyncio.sleep(5)
+        assert not await problems(world)
+        assert await world.clerk().get(KEY) == b"new"
+
+    simulate(scenario)
+
+
+def test_status_names_the_silent_group_that_may_have_the_newest_copy():
+    async def scenario(world):
+        survivor = Survivor(world, 1)
+        for gid in (2, 3):
+            await world.move(1, gid)
+            await world.settle()
+        await world.clerk().put(KEY, b"new")
+        survivor.lose_others()
+        world.kill(world.of(3)[0])
+        await world.leave(3, force=True)
+        await survivor.recover()
+        await asyncio.sleep(10)
+        assert world.of(1)[0].group.leader_tasks.reconciler.status().silent_groups == [3]
+        await world.start(world.of(3)[0])
+        await asyncio.sleep(10)
+        assert not await problems(world)
+        assert await world.clerk().get(KEY) == b"new"
+
+    simulate(scenario)

@@ -33,7 +33,7 @@ from shardkv.server.recovery.tail import Takeover
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
 from shardkv.shardctrler.shard_map import Config, Gid, Group, Move, ShardId
-from shardkv.shardctrler.whereabouts import poll_groups
+from shardkv.shardctrler.whereabouts import partners_of, poll_groups
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import START, ShardDescriptor, State
@@ -66,6 +66,7 @@ class _Findings:
     newer_copies: list[tuple[int, Span]] = field(default_factory=list)
     uncopied_keys: KeyRanges = NO_KEYS  # At most a partial copy of these is known to exist.
     awaited_groups: list[Gid] = field(default_factory=list)
+    silent_groups: list[Gid] = field(default_factory=list)  # Their leaders did not reply to the last poll.
     blocked_keys: KeyRanges = NO_KEYS  # No reply of a target can end the doubt about these.
 
 
@@ -101,6 +102,7 @@ class Reconciler:
             awaits_map=not self._found.horizon,
             awaited_groups=self._found.awaited_groups,
             needs_reassignment=bool(self.blocked_keys),
+            silent_groups=self._found.silent_groups,
             lacks_copy=bool(self._found.uncopied_keys),
             serves_nothing=self.gate.is_closed,
             shards=sorted(descriptor.shard for descriptor in self._held_back()),
@@ -286,13 +288,19 @@ class Reconciler:
     # ---- Step 2: skip what others have completed
 
     async def _find_copies(self, config: Config) -> ForeignCopies:
-        projection = self._project()
+        """Poll the groups that hold data: those of the map, and the leaving ones that migrations name."""
+        projection, own = self._project(), self.machine.gid
         peers = [*(each.source for each in projection.incoming), *(each.target for each in projection.outgoing)]
-        groups = {peer.gid: peer for peer in peers} | config.groups  # Some peers may have left the map.
-        others = [group for gid, group in groups.items() if gid != self.machine.gid]
-        statuses = await poll_groups(self.dialer, others)
-        known = self._found.leaders | {gid: status for gid, status in statuses.items() if status.is_leader}
-        self._found.leaders = {group.gid: known[group.gid] for group in others if group.gid in known}
+        groups = {peer.gid: peer for peer in peers} | config.groups
+        statuses, others = dict[Gid, ReplicaStatus](), set[Gid]()
+        while gids := (groups.keys() | partners_of(statuses.values())) - others - {own}:
+            others |= gids
+            if departed := gids - config.groups.keys():
+                groups |= await self.controller.locate(sorted(departed))
+            statuses |= await poll_groups(self.dialer, [groups[gid] for gid in sorted(gids & groups.keys())])
+        leaders = {gid: status for gid, status in statuses.items() if status.is_leader}
+        self._found.silent_groups = sorted(others - leaders.keys())
+        self._found.leaders = {gid: old for gid, old in self._found.leaders.items() if gid in others} | leaders
         return ForeignCopies(statuses.values(), self._found.leaders.values(), config)
 
     async def _skip_superseded_migrations(self, copies: ForeignCopies) -> None:
