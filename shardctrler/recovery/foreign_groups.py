@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from hashlib import blake2b
 
 from google.protobuf.message import DecodeError
@@ -25,7 +25,7 @@ from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.recovery.reassignment import Reassignment, too_old
-from shardkv.shardctrler.recovery.rebuild import describe_rebuild, plan_with_reassignment
+from shardkv.shardctrler.recovery.rebuild import describe_rebuild, pending_migrations, plan_with_reassignment
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import KeyRange
 from shardkv.wire.calls import REJECTS_LOGIN, Code, Dialer, HandshakeFailed, Unreachable
@@ -49,6 +49,10 @@ INCOMPLETE_SURVEY = (RejectionCode.UNKNOWN_GROUP, RejectionCode.UNKNOWN_SHARD)
 JUST_STARTED = "this controller has just started, and knows neither groups nor users yet: try again"
 NOTHING_TO_REBUILD = "the groups follow this map, so there is nothing to rebuild"
 CHANGED_MEANWHILE = "the groups' shards have changed meanwhile: repeat the command"
+START_SILENT_GROUP = (
+    "Start it. If it lacks a majority, let the replica with the newest log continue alone (`shardkv recover`). "
+    "Only if all of its disks are lost, continue with --data-is-lost"
+)
 MAP_IS_LOST = (
     "these controllers have lost the map and the users: nobody can log in until an operator has run "
     "`shardkv admin rebuild-map`, with the cluster's secret (`--secret-file`) or a controller's certificate"
@@ -184,6 +188,8 @@ class ForeignGroups:
             )
             if reassignment.shards or any(holdings.is_recovering for holdings in reports):
                 self._check_all_replied(message, request.data_is_lost)
+            if not request.data_is_lost:
+                _check_sources_replied(reports)
             await check_replicas(self._dialer, reassignment)
         except AdminRejection as rejected:
             lines = [f"{addresses} {reason}" for addresses, reason in sorted(missing.items())]
@@ -260,8 +266,7 @@ class ForeignGroups:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
                 f"group {min(silent)} may have taken keys that another group claims, so it must reply first. "
-                "Start it. If it lacks a majority, let the replica with the newest log continue alone "
-                "(`shardkv recover`). Only if all of its disks are lost, continue with --data-is-lost",
+                f"{START_SILENT_GROUP}",
             )
 
     def _newest_users(self, reports: Iterable[pb.Holdings]) -> tuple[bytes, str]:
@@ -280,6 +285,22 @@ class ForeignGroups:
             newest.next_version().encode(),
             f"the groups have {plural(len(newest.users), 'user')}; access control is {state}",
         )
+
+
+def _check_sources_replied(reports: Sequence[pb.Holdings]) -> None:
+    """Raises AdminRejection if the source of an unfinished migration is silent.
+
+    It may have missed a split or merge, which the rebuilt history lacks. It would then hand over other keys
+    than its target expects.
+    """
+    replied = {holdings.group.gid for holdings in reports if holdings.group.joined}
+    for migration in pending_migrations(reports):
+        if migration.source.gid not in replied:
+            raise AdminRejection(
+                RejectionCode.UNSAFE,
+                f"group {migration.source.gid} has yet to hand over shard {migration.move.shard}, so it must "
+                f"reply first. {START_SILENT_GROUP}",
+            )
 
 
 async def fetch_holdings(dialer: Dialer, addresses: Iterable[str]) -> pb.Holdings | str:

@@ -148,6 +148,30 @@ async def test_a_group_that_does_not_come_back_is_named_with_its_keys(world: Wor
 
 
 @pytest.mark.costly
+@in_world(groups=(1, 2))
+async def test_a_rebuild_waits_for_a_source_that_may_have_missed_a_split(world: World) -> None:
+    values = await fill(world)
+    for process in world.of(1):
+        await world.crash(process)
+    shards = await shards_of(world, 1)
+    config = await world.controller.query(None, 10.0)
+    key = config.by_id[shards[0]].start + b"5"
+    await world.controller.admin(pb.AdminRequest(split=pb.SplitShard(shard=shards[0], key=key)), 10.0)
+    for shard in await shards_of(world, 1):
+        await world.move(shard, 2)
+    await asyncio.sleep(1.0)
+    await world.lose_group(0)
+    await asyncio.sleep(15.0)
+    shown = await world.controller.rebuild((), False, "", 10.0)
+    assert "group 1 has yet to hand over shard" in shown["refused"], shown
+    await world.start_all()
+    await asyncio.sleep(5.0)
+    await rebuild_map(world)
+    await world.settle()
+    await all_there(world, values)
+
+
+@pytest.mark.costly
 @in_world(groups=(1, 2, 3))
 async def test_a_group_that_only_a_migration_names_comes_back_later(world: World) -> None:
     """Its only shard was migrating to it when the controllers and the group itself went down."""
