@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field, fields
 
 ALL_OPERATIONS = "move,split,merge,join,leave"
+MAP_DISASTERS = "recover-map,lose-map"
+ALL_DISASTERS = f"recover,lose,{MAP_DISASTERS}"
 
 
 def _bound(default, help):
@@ -39,7 +41,33 @@ class Scope:
         return " ".join(options)
 
 
-QUICK = {"smallest": Scope(groups=2, changes=1, kinds="lose")}
-CI = {}
+QUICK = {"smallest": Scope(groups=2, changes=1)}
+
+CI = {
+    # A group is recovered.
+    "silent-groups": Scope(silent=1),
+    "tails": Scope(operations="move,leave", tails=True),
+    "abandoned-tails": Scope(groups=2, tails=True, abandons=1, silent=1),
+    "all-operations": Scope(groups=2, operations=ALL_OPERATIONS, tails=True),
+    "two-shards": Scope(groups=2, shards=2, operations="move,merge", tails=True),
+    "delays": Scope(groups=2, delays=1),
+    "all-faults": Scope(
+        groups=2, changes=1, tails=True, silent=1, repairs=1, delays=1, abandons=1, elections=1
+    ),
+    # A group loses all disks.
+    "lost-groups": Scope(operations="move,leave", kinds="lose"),
+    "repeated-repairs": Scope(kinds="lose", silent=1, repairs=2),
+    # The controllers are recovered, or lose all disks.
+    "lost-map": Scope(groups=2, operations=ALL_OPERATIONS, kinds=MAP_DISASTERS, tails=True),
+    "repeated-rebuilds": Scope(groups=2, changes=1, kinds=MAP_DISASTERS, repairs=2),
+    # Any disaster.
+    "new-group": Scope(
+        groups=2, spare=1, shards=2, operations="join", changes=1, kinds=ALL_DISASTERS, tails=True
+    ),
+    "delayed-repairs": Scope(groups=2, changes=1, kinds=ALL_DISASTERS, repairs=1, delays=1),
+    "two-disasters": Scope(groups=2, changes=1, disasters=2, kinds="recover,lose,recover-map", tails=True),
+}
+
 RELEASE = {}
+
 SCOPES = QUICK | CI | RELEASE

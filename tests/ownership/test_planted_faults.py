@@ -1,0 +1,149 @@
+"""The search finds planted faults. Each property can fail, and each kind of fault in a scope has an effect."""
+
+from dataclasses import replace
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.observe.diagnosing import diagnosis
+from shardkv.server.migration import source
+from shardkv.server.peers import PeerClient
+from shardkv.server.recovery.reconciler import Reconciler
+from shardkv.shardctrler.recovery import reassignment
+from shardkv.state import commands
+from shardkv.state.codec import cursor_to_pb
+from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import JOURNAL, Ownership, State
+from tests.mutants.recoveries import a_recovered_group_checks_nothing
+from tests.ownership import group
+from tests.ownership.__main__ import main
+from tests.ownership.liveness import STUCK
+from tests.ownership.scopes import Scope
+from tests.ownership.search import CRASH, search
+from tests.ownership.writes import LAST_COPY, LOST_WRITE, TWO_OWNERS
+
+pytestmark = pytest.mark.costly
+
+ONE_MOVE = Scope(groups=2, changes=1, disasters=0)
+ONE_RECOVERY = replace(ONE_MOVE, disasters=1)
+
+
+def a_chunk_is_final_without_a_freeze(patch):
+    original = source._reply
+
+    def reply(machine, descriptor, request, end):
+        chunk = original(machine, descriptor, request, end)
+        chunk.final = end.phase == JOURNAL
+        return chunk
+
+    patch.setattr(source, "_reply", reply)
+
+
+def a_target_confirms_a_partial_copy(patch):
+    patch.setattr(Ownership, "serves_epoch", lambda self, shard, epoch: shard in self.descriptors)
+
+
+def a_stale_chunk_is_installed(patch):
+    original = ShardMachine._install_chunk
+
+    def install(self, chunk, index):
+        descriptor = self.ownership.descriptors[chunk.shard]
+        chunk.attempt = descriptor.attempt
+        getattr(chunk, "from").CopyFrom(cursor_to_pb(descriptor.cursor))
+        return original(self, chunk, index)
+
+    patch.setattr(ShardMachine, "_install_chunk", install)
+
+
+def silence_counts_as_a_confirmation(patch):
+    original = PeerClient.call
+
+    async def call(self, gid, addresses, method, payload):
+        body = await original(self, gid, addresses, method, payload)
+        return pb.ServesReply(restarted=True).SerializeToString() if body is None else body
+
+    patch.setattr(PeerClient, "call", call)
+
+
+def a_recovery_trusts_its_whole_log(patch):
+    patch.setattr(group, "unproven_takeovers", lambda ownership, tail: [])
+
+
+def a_recovery_deletes_every_partial_copy(patch):
+    original = Reconciler._run_round
+
+    async def run_round(self):
+        for each in list(self.machine.ownership.in_state(State.PULLING)):
+            await self.replica.propose(commands.abandon(each.shard, each.epoch, each.attempt))
+        await original(self)
+
+    patch.setattr(Reconciler, "_run_round", run_round)
+
+
+def a_repair_overlooks_all_copies(patch):
+    original = reassignment.Reassignment._assign
+    patch.setattr(reassignment.Reassignment, "_assign", lambda self, span, copies: original(self, span, []))
+
+
+def status_reports_no_disagreement(patch):
+    patch.setattr(diagnosis, "ownership_problems", lambda overview: [])
+
+
+def a_source_never_serves_again(patch):
+    patch.setattr(Ownership, "thaw", lambda *_: False)
+
+
+def a_release_raises(patch):
+    patch.setattr(Ownership, "release", lambda *_: 1 / 0)
+
+
+@pytest.mark.parametrize(
+    ("plant", "scope", "violated"),
+    [
+        (a_chunk_is_final_without_a_freeze, ONE_MOVE, TWO_OWNERS),
+        (a_recovered_group_checks_nothing, ONE_RECOVERY, TWO_OWNERS),
+        (a_target_confirms_a_partial_copy, ONE_MOVE, LOST_WRITE),
+        (a_repair_overlooks_all_copies, Scope(kinds="lose"), LOST_WRITE),
+        (a_recovery_deletes_every_partial_copy, ONE_RECOVERY, LAST_COPY),
+        (status_reports_no_disagreement, ONE_RECOVERY, STUCK),
+        (a_release_raises, ONE_MOVE, CRASH),
+    ],
+)
+def test_a_planted_fault_violates_its_property(monkeypatch, plant, scope, violated):
+    plant(monkeypatch)
+    result = search(scope, max_violations=3)
+    assert violated in [violation.property for violation in result.violations], str(result)
+
+
+@pytest.mark.parametrize(
+    ("plant", "scope", "bound", "violated"),
+    [
+        (a_stale_chunk_is_installed, replace(ONE_MOVE, abandons=1), {"delays": 1}, TWO_OWNERS),
+        (silence_counts_as_a_confirmation, ONE_RECOVERY, {"silent": 1}, TWO_OWNERS),
+        (a_recovery_trusts_its_whole_log, replace(ONE_RECOVERY, abandons=1), {"tails": True}, LOST_WRITE),
+        (a_source_never_serves_again, ONE_MOVE, {"abandons": 1}, CRASH),
+    ],
+)
+def test_a_planted_fault_shows_only_with_the_bound_that_it_needs(monkeypatch, plant, scope, bound, violated):
+    plant(monkeypatch)
+    assert search(scope).has_passed
+    result = search(replace(scope, **bound))
+    assert [violation.property for violation in result.violations] == [violated], str(result)
+
+
+def test_the_command_prints_the_shortest_trace_and_fails(monkeypatch, capsys):
+    a_chunk_is_final_without_a_freeze(monkeypatch)
+    assert main(["--groups", "2", "--disasters", "0"]) == 1
+    assert capsys.readouterr().out.splitlines()[:5] == [
+        "VIOLATION: a key has two owners: groups 1 and 2 serve b'1'",
+        "   1. admin move 1 2: configuration 3",
+        "   2. group 1, learn: configuration 3",
+        "   3. group 2, learn: configuration 3",
+        "   4. group 2, fetch 1@3: the final chunk",
+    ]
+
+
+def test_a_scope_that_is_not_exhausted_fails(capsys):
+    assert main(["--groups", "2", "--disasters", "0"]) == 0
+    assert main(["--groups", "2", "--disasters", "0", "--seconds", "-1"]) == 1
+    assert "NOT EXHAUSTED" in capsys.readouterr().out
