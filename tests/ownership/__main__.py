@@ -12,6 +12,7 @@ SETS = {"ci": CI, "release": RELEASE}
 
 
 def parse_arguments(argv):
+    """The options, and the scopes to search. A bound that is given replaces that of each named scope."""
     listing = [f"  {name:24}{scope}" for name, scope in SCOPES.items()]
     parser = argparse.ArgumentParser(
         prog="python -m tests.ownership",
@@ -30,17 +31,20 @@ def parse_arguments(argv):
     arguments = parser.parse_args(argv)
     if unknown := set(arguments.names) - SETS.keys() - SCOPES.keys():
         parser.error(f"there is no scope {min(unknown)}: --help lists them")
-    return arguments
+    given = {bound.name: getattr(arguments, bound.name) for bound in fields(Scope)}
+    bounds = {name: value for name, value in given.items() if value is not None}
+    named = [SCOPES[name] for word in arguments.names for name in SETS.get(word, [word])]
+    try:
+        return arguments, [replace(scope, **bounds) for scope in named or [Scope()]]
+    except ValueError as error:
+        parser.error(str(error))
 
 
 def main(argv=None):
-    arguments = parse_arguments(argv)
-    given = {bound.name: getattr(arguments, bound.name) for bound in fields(Scope)}
-    bounds = {name: value for name, value in given.items() if value is not None}
-    scopes = [SCOPES[name] for word in arguments.names for name in SETS.get(word, [word])]
+    arguments, scopes = parse_arguments(argv)
     has_passed = True
-    for scope in scopes or [Scope()]:
-        result = search(replace(scope, **bounds), arguments.violations, max_seconds=arguments.seconds)
+    for scope in scopes:
+        result = search(scope, max(1, arguments.violations), max_seconds=arguments.seconds)
         print(result, flush=True)
         has_passed &= result.has_passed
     return 0 if has_passed else 1

@@ -1,6 +1,8 @@
 """The bounds of each search. Within them, everything happens in every possible order."""
 
-from dataclasses import dataclass, field, fields
+from dataclasses import astuple, dataclass, field, fields
+
+from tests.ownership.writes import MAX_GROUPS
 
 ALL_OPERATIONS = "move,split,merge,join,leave"
 MAP_DISASTERS = "recover-map,lose-map"
@@ -30,6 +32,18 @@ class Scope:
     delays: int = _bound(0, "how many replies arrive after any number of other steps")
     abandons: int = _bound(0, "how often a target abandons a stalled copy")
     elections: int = _bound(0, "how often a new leader takes over during a recovery or a delay")
+
+    def __post_init__(self):
+        """Raises ValueError, because a misspelled scope would pass without checking what was meant."""
+        for given, known in ((self.operations, ALL_OPERATIONS), (self.kinds, ALL_DISASTERS)):
+            if unknown := set(given.split(",")) - set(known.split(",")):
+                raise ValueError(f"{min(unknown)!r} is not one of {known}")
+        if min(value for value in astuple(self) if isinstance(value, int)) < 0:
+            raise ValueError("no bound may be negative")
+        if not self.spare < self.groups <= MAX_GROUPS or self.shards not in (1, 2):
+            raise ValueError(
+                f"a scope needs 1 or 2 shards, and 1 to {MAX_GROUPS} groups, not all of them spare"
+            )
 
     def __str__(self):
         """The options of the command line for this scope."""

@@ -147,3 +147,11 @@ def test_a_scope_that_is_not_exhausted_fails(capsys):
     assert main(["--groups", "2", "--disasters", "0"]) == 0
     assert main(["--groups", "2", "--disasters", "0", "--seconds", "-1"]) == 1
     assert "NOT EXHAUSTED" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "words", ["--kinds recovr", "--operations move,swap", "--shards 3", "--delays -1", "huge"]
+)
+def test_a_mistyped_scope_is_rejected(words):
+    with pytest.raises(SystemExit, match="2"):
+        main(words.split())
