@@ -243,7 +243,7 @@ def _prefix(cluster, run, length):
             before, states = states[gid], replaced(states, gid, change.state)
             if gid != CONTROLLERS:
                 events += writes.data_events(before, change, gid, _has_delayed_chunk(run, position))
-                events.append(writes.check(states, writes.deleted_copies(before, change)))
+                events.append(writes.check(states))
                 # A delayed reply may tell of a copy that was lost since.
                 if run.task.name == "recover" and not run.is_resumed:
                     events += writes.discards(before, change, replaced(states, gid, before))
@@ -316,7 +316,7 @@ def _tail_moves(cluster, run, position, costs):
 
 def _stop(cluster, gid):
     after = cluster.with_new_process(gid, None)
-    effect = effect_of((Copied(None, gid), writes.check(after.states, writes.copies_at(cluster.states[gid]))))
+    effect = effect_of((writes.Deleted(gid), writes.check(after.states)))
     return Move(f"the operator stops group {gid}, and empties it", after, effect, ("advice",), is_progress=True)
 
 

@@ -47,8 +47,6 @@ class Copy(NamedTuple):
     """A group's complete copy of one key."""
 
     gid: int
-    # A later epoch is newer. Within an epoch, the target's copy (True) is newer than the source's.
-    recency: tuple[int, bool]
     is_owned: bool
 
 
@@ -59,8 +57,7 @@ def copies_at(state):
     copies = []
     for key in KEYS:
         held = [each for each in view.ownership.descriptors.values() if each.is_complete and each.contains(key)]
-        recency = held and (held[0].epoch, held[0].state is State.SERVING)
-        copies.append(Copy(state.gid, recency, held[0].serves and not view.is_closed) if held else None)
+        copies.append(Copy(state.gid, held[0].serves and not view.is_closed) if held else None)
     return tuple(copies)
 
 
@@ -68,12 +65,16 @@ class KeyWrites(NamedTuple):
     """The protected writes of one key."""
 
     writes: frozenset = frozenset()
-    newest: tuple[int, bool] = (0, False)  # A copy is outdated if its recency is lower than this.
+    last_owner: int = 0  # The group that has last received the key, or written to it.
+    current: int = 0  # The holders whose copies descend from that owner's. All other copies are outdated.
+    may_lose: bool = False  # The step that is being taken may end the protection of writes.
     has_consent: bool = False  # A command with `--data-is-lost` has changed the map.
+
+    def owned_by(self, gid):
+        return self._replace(last_owner=gid, current=1 << gid)
 
 
 NO_WRITES = (KeyWrites(),) * len(KEYS)
-NO_COPIES = (None,) * len(KEYS)
 
 
 # ---- What can happen to the writes. Each event has `apply`, which takes the position of a key and its writes.
@@ -90,20 +91,35 @@ class Copied(NamedTuple):
         if KEYS[position] not in self.keys:
             return before
         source, target = 0 if self.source is None else 1 << self.source, 1 << self.target
-        writes = frozenset(write | target if write & source else write & ~target for write in before.writes)
-        return before._replace(writes=writes)
+
+        def holders_after(holders):
+            return holders | target if holders & source else holders & ~target
+
+        writes = frozenset(map(holders_after, before.writes))
+        return before._replace(writes=writes, current=holders_after(before.current))
+
+
+class Deleted(NamedTuple):
+    """A group, or the operator, deletes the group's data of these keys."""
+
+    gid: int
+    keys: tuple = KEYS
+
+    def apply(self, position, before):
+        if KEYS[position] not in self.keys:
+            return before
+        is_outdated = not before.current & (1 << self.gid)
+        return Copied(None, self.gid).apply(position, before)._replace(may_lose=is_outdated)
 
 
 class Installed(NamedTuple):
     """A group has committed the final chunk of these keys."""
 
-    epoch: int
+    gid: int
     keys: tuple
 
     def apply(self, position, before):
-        if KEYS[position] not in self.keys:
-            return before
-        return before._replace(newest=max(before.newest, (self.epoch, True)))
+        return before.owned_by(self.gid) if KEYS[position] in self.keys else before
 
 
 class Consented(NamedTuple):
@@ -129,25 +145,26 @@ class Checked(NamedTuple):
     """The groups now have these copies. The properties must hold, and then the owners write."""
 
     copies: tuple  # By key.
-    deleted: tuple  # By key, the complete copy that the last entry has deleted, or None.
     is_disaster: bool
 
     def apply(self, position, before):
-        copies, deleted, key = self.copies[position], self.deleted[position], KEYS[position]
+        copies, key = self.copies[position], KEYS[position]
         owners = [copy for copy in copies if copy.is_owned]
         if len(owners) > 1:
             raise Unsafe(TWO_OWNERS, f"groups {owners[0].gid} and {owners[1].gid} serve {key}")
         complete = sum(1 << copy.gid for copy in copies)
         writes = frozenset(write for write in before.writes if write & complete)
-        is_excused = self.is_disaster or (deleted and deleted.recency < before.newest)
-        if writes != before.writes and not is_excused:
+        if writes != before.writes and not (self.is_disaster or before.may_lose):
             raise Unsafe(LOST_WRITE, f"the last copy of a write to {key} is deleted")
+        after = before._replace(writes=writes, may_lose=False)
         if not owners:
-            return before._replace(writes=writes)
+            return after
         (owner,) = owners
         if not all(write & (1 << owner.gid) for write in writes):
             raise Unsafe(LOST_WRITE, f"group {owner.gid} serves {key} without a write that another group has")
-        return before._replace(writes=writes | {1 << owner.gid}, newest=owner.recency)
+        if owner.gid != after.last_owner or not after.current & (1 << owner.gid):
+            after = after.owned_by(owner.gid)
+        return after._replace(writes=writes | {1 << owner.gid})
 
 
 class Effect:
@@ -183,8 +200,8 @@ def effect_of(events):
 # ---- From the changes of the groups to events
 
 
-def check(states, deleted=NO_COPIES, is_disaster=False):
-    return Checked(_by_key(tuple(copies_at(state) for state in states[1:] if state)), deleted, is_disaster)
+def check(states, is_disaster=False):
+    return Checked(_by_key(tuple(copies_at(state) for state in states[1:] if state)), is_disaster)
 
 
 @memoized
@@ -202,16 +219,10 @@ def data_events(before, change, holder, has_delayed_chunk):
         keys = tuple(filter(descriptor.contains, KEYS))
         events.append(Copied(DELAYED_CHUNK if has_delayed_chunk else descriptor.peer.gid, holder, keys))
         if chunk.final and holder == before.gid:
-            events.append(Installed(chunk.epoch, keys))
+            events.append(Installed(holder, keys))
     if keys := _dropped_keys(change):
-        events.append(Copied(None, holder, keys))
+        events.append(Deleted(holder, keys) if holder == before.gid else Copied(None, holder, keys))
     return tuple(events)
-
-
-@memoized
-def deleted_copies(before, change):
-    keys = _dropped_keys(change)
-    return tuple(copy if key in keys else None for key, copy in zip(KEYS, copies_at(before), strict=True))
 
 
 def discards(before, change, states):
