@@ -407,7 +407,7 @@ class Changes(_message.Message):
     def __init__(self, items: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "can_finish", "level", "is_busy", "table_pages")
+    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "can_finish", "level", "is_busy", "table_pages", "target", "start", "end")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
@@ -418,6 +418,9 @@ class PullRequest(_message.Message):
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     IS_BUSY_FIELD_NUMBER: _ClassVar[int]
     TABLE_PAGES_FIELD_NUMBER: _ClassVar[int]
+    TARGET_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     gid: int
@@ -427,7 +430,10 @@ class PullRequest(_message.Message):
     level: int
     is_busy: bool
     table_pages: int
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., can_finish: bool = ..., level: _Optional[int] = ..., is_busy: bool = ..., table_pages: _Optional[int] = ..., **kwargs) -> None: ...
+    target: int
+    start: bytes
+    end: bytes
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., can_finish: bool = ..., level: _Optional[int] = ..., is_busy: bool = ..., table_pages: _Optional[int] = ..., target: _Optional[int] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., **kwargs) -> None: ...
 
 class PullReply(_message.Message):
     __slots__ = ("ready", "items", "next", "final", "clock_ms", "incarnation", "other_group", "frozen", "left_bytes", "ended", "restoring", "work", "left_ms", "fences", "last_fence", "needs_level", "page", "gone", "left_changes", "leaves", "table", "has_tables", "table_bytes", "has_log_readers", "floors", "written", "min_attempt", "recovering")

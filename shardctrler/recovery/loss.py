@@ -217,8 +217,11 @@ class GroupLossRecovery:
         loss, lines = plan.request(), plan.lines() + reassignment.lines
         if not plan.has_effect and gids:
             is_repeated = all(claim.lost for claim in machine.claims() if claim.gid in gids)
-            raise AdminRejection(RejectionCode.UNSAFE, ALREADY_LOST if is_repeated else NOTHING_IS_LOST)
-        if not plan.has_effect:
+            # A recovered group may be waiting for the lost one to confirm a takeover.
+            if is_repeated or not any(holdings.is_recovering for holdings in found):
+                raise AdminRejection(RejectionCode.UNSAFE, ALREADY_LOST if is_repeated else NOTHING_IS_LOST)
+            lines.append("no shard changes, but recovered groups no longer wait for a reply of the lost group")
+        elif not plan.has_effect:
             found += [await fetch_named(self._dialer, address) for address in addresses]
             check_intact(machine, found, silent, [group.gid for group in self._foreign_groups()])
             return None

@@ -254,7 +254,16 @@ def _claimed_shards(
     disputed += overlapping((shard.start, shard.end) for shard in shards)
     held = (each for holdings in groups.values() for each in holdings.held)
     disputed += [(each.start, each.extent_end) for each in held if each.is_blocked]
-    return shards, disputed
+    return shards, [*disputed, *_contradicted(groups.values(), pending)]
+
+
+def _contradicted(found: Iterable[pb.Holdings], pending: Sequence[PendingMigration]) -> Iterable[Span]:
+    """The migrations that groups describe differently, since one has learned a change that was uncommitted."""
+    by_id = {each.id: each for each in pending}
+    for reported in (PendingMigration.of(each) for holdings in found for each in holdings.hand_overs):
+        other = by_id[reported.id]
+        if (reported.shape, reported.target.gid) != (other.shape, other.target.gid):
+            yield from ((each.move.start, each.move.end) for each in (reported, other))
 
 
 def _unclaimed(shards: Iterable[Shard]) -> list[Span]:

@@ -27,7 +27,7 @@ from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, RpcFailure, identity, service_at
 from tests.mutants import recoveries
 from tests.sim import loop
-from tests.sim.faults.disasters import Operator, Survivor
+from tests.sim.faults.disasters import Operator, Survivor, is_last_chunk, survivor_with_uncommitted
 from tests.sim.nodes.machine import older_release
 from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.world import World
@@ -258,28 +258,6 @@ async def test_a_target_does_not_serve_for_a_final_chunk_that_only_the_recovery_
 # ---- Steps that only the survivor has logged
 
 
-async def survivor_with_uncommitted(site, gid, is_step):
-    """Wait until the group proposes such a step. Only its survivor gets that, and the proposal hangs."""
-    replica, caught = site.group(gid).replica, asyncio.Queue()
-    propose = replica.propose
-
-    async def intercept(command, *more):
-        if more or not is_step(command):
-            return await propose(command, *more)
-        caught.put_nowait(command)
-        await asyncio.Event().wait()
-
-    replica.propose = intercept
-    command = await caught.get()
-    survivor = Survivor(site.world, gid)
-    await survivor.append(command)
-    return survivor
-
-
-def is_last_chunk(command):
-    return command[0] == commands.INSTALL and pb.Install.FromString(command[1:]).final
-
-
 async def assert_closed_until_start(site, gid, silent):
     await asyncio.sleep(10)
     assert site.group(gid).gate.is_closed
@@ -292,7 +270,7 @@ def test_an_uncommitted_last_chunk_does_not_replace_a_newer_copy(source):
     async def scenario(site):
         world = site.world
         await site.begin_slow_move()
-        survivor = await survivor_with_uncommitted(site, 2, is_last_chunk)
+        survivor = await survivor_with_uncommitted(site.world, 2, is_last_chunk)
         epoch = site.shard_at(2).epoch
         await site.group(2).replica.propose(commands.abandon(1, epoch, 0))
         await site.write(NEW)
@@ -318,7 +296,7 @@ def test_an_uncommitted_last_chunk_does_not_replace_a_newer_copy(source):
 @simulated
 async def test_an_uncommitted_last_chunk_counts_if_the_source_is_still_frozen_for_it(site):
     await site.begin_slow_move()
-    await site.recover(await survivor_with_uncommitted(site, 2, is_last_chunk))
+    await site.recover(await survivor_with_uncommitted(site.world, 2, is_last_chunk))
     assert await site.read() == dict.fromkeys(KEYS, OLD)
     await site.assert_one_owner()
 
@@ -332,7 +310,9 @@ def test_an_uncommitted_take_back_counts_only_if_the_target_has_not_served(has_t
         # The target misses the return, and so goes on copying.
         with mock.patch.object(site.group(2).machine.ownership, "may_learn", return_value=False):
             site.group(2).leader_tasks._claim = lambda joined: asyncio.sleep(1)
-            interception = survivor_with_uncommitted(site, 1, commands.take_back_unfrozen(1, epoch).__eq__)
+            interception = survivor_with_uncommitted(
+                site.world, 1, commands.take_back_unfrozen(1, epoch).__eq__
+            )
             survivor, _ = await asyncio.gather(interception, world.move(1, 1))
             if has_target_served:
                 await until(lambda: site.shard_at(2).serves)
@@ -349,14 +329,14 @@ def test_an_uncommitted_take_back_counts_only_if_the_target_has_not_served(has_t
     simulate(scenario)
 
 
-@pytest.mark.parametrize("source", cases(["starts", "is lost"], fast=1))
+@pytest.mark.parametrize("source", cases(["starts", "is lost", "has left"], fast=1))
 def test_writes_survive_after_a_last_chunk_whose_commit_is_unproven(source):
     """The log is like that of an older release. A second recovery and a new leader keep the doubt."""
 
     async def scenario(site):
         world = site.world
         site.group(2).leader_tasks._prove_takeover = mock.AsyncMock()
-        await site.change("move 1 2")
+        await site.change("move 1 2", *["leave 1"] * (source == "has left"))
         await site.write(NEW)
         world.kill(world.of(1)[0])
         await site.recover(Survivor(world, 2))
@@ -393,6 +373,33 @@ def test_a_finished_or_cancelled_move_does_not_need_its_peer(owner):
     simulate(scenario)
 
 
+@pytest.mark.parametrize("late", cases([[2], [1, 2]], fast=1))
+def test_an_uncommitted_move_of_the_controllers_gives_no_second_owner(late):
+    """Only their survivor has the move to group 2, which the `late` groups learn instead of that to group 3."""
+
+    async def scenario(site):
+        world = site.world
+        for gid in late:
+            world.kill(world.of(gid)[0])
+        survivor = Survivor(world, CONTROLLER)
+        now_ms = world.of(CONTROLLER)[0].raft.machine.clock_ms
+        move = ctl.AdminRequest(move={"shard": 1, "gid": 2}, session=bytes(16), seq=1, issued_ms=now_ms)
+        await survivor.append(move.SerializeToString())
+        await world.move(1, 3)
+        await asyncio.sleep(0.01)
+        world.network.isolate(world.of(3)[0].address, [world.of(1)[0].address])
+        await site.recover(survivor)
+        world.network.heal()
+        await world.start_all()
+        await asyncio.sleep(10)
+        assert sorted(site.shard_at(gid).state for gid in (2, 3)) == [State.PULLING, State.SERVING]
+        await site.operator.repair()
+        assert await site.read() == dict.fromkeys(KEYS, OLD)
+        await site.assert_one_owner()
+
+    simulate(scenario)
+
+
 # ---- Partial copies
 
 
@@ -413,7 +420,7 @@ def test_the_only_partial_copy_stays_until_an_operator_agrees(missed):
         await asyncio.sleep(20)
         for gid in holders:
             assert list(site.group(gid).machine.engine.scan(b"d1/", b"d10"))
-        assert site.group(2).leader_tasks.reconciler.status().lacks_copy
+        assert "Any partial copy stays on its disk" in (await site.operator.type("status")).output
         await site.admin("rebuild-map --yes", status=1)
         await site.operator.repair()
         assert await site.read() == {}

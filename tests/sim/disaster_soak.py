@@ -28,6 +28,7 @@ from shardkv.backup.manifest import BackupError
 from shardkv.client.errors import Busy
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
+from shardkv.state import commands
 from shardkv.state.ownership import DATA, JOURNAL, Cursor, State
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -37,7 +38,7 @@ from tests.cluster.grpc_world import FrontEnd, RpcFailure, service_at
 from tests.doubles import inline
 from tests.sim import loop
 from tests.sim.backups.writers import true_ms
-from tests.sim.faults.disasters import Operator, Survivor, state_on
+from tests.sim.faults.disasters import Operator, Survivor, is_last_chunk, state_on, survivor_with_uncommitted
 from tests.sim.loop import world_time
 from tests.sim.nodes.machine import older_release
 from tests.sim.processes import CONTROLLER, Settings
@@ -213,6 +214,9 @@ class Scenario:
         else:
             await world.move(shard.id, rng.choice([gid for gid in GROUPS if gid != shard.gid]))
         target = (await world.config()).by_id[shard.id].gid
+        if self.seed % 12 == 6 and self.settings.replicas == 1:
+            survivors[target] = await self._leave_last_chunk_uncommitted(target)
+            return Victims(survivors, [], [shard.gid] if rng.random() < 0.6 else [])
         victim, other = rng.sample([shard.gid, target], 2)
         is_wiped = rng.random() < 0.35
         if not is_wiped:
@@ -226,6 +230,15 @@ class Scenario:
             await asyncio.sleep(0.002)
         await asyncio.sleep(0 if goal else rng.uniform(0, 0.1))
         return Victims(survivors, [victim] if is_wiped else [], [other] if rng.random() < 0.6 else [])
+
+    async def _leave_last_chunk_uncommitted(self, target: int) -> Survivor:
+        """Only the target's survivor logs the last chunk. The others abandon the copy, so the source thaws."""
+        survivor = await survivor_with_uncommitted(self.world, target, is_last_chunk)
+        group = (await self.world.leader(target)).group
+        for copy in list(group.machine.ownership.in_state(State.PULLING)):
+            await group.replica.propose(commands.abandon(copy.shard, copy.epoch, copy.attempt))
+        await asyncio.sleep(self.rng.uniform(0, 3.0))
+        return survivor
 
     async def _fall_behind(self, gids: list[int]) -> dict[int, Survivor]:
         """Change the map, while one replica of each of these groups stops at a moment of its own."""

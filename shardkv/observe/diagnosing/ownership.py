@@ -126,7 +126,15 @@ def _recovery_problems(
             f"{text}. {advice}",
             facts=["peer", is_running, is_older, recovery.serves_nothing],
         )
-    if recovery.needs_reassignment:
+    if recovery.lacks_copy:
+        text = (
+            f"group {gid} holds back {shards}, because no group that replies has a complete copy of some keys. "
+            "Any partial copy stays on its disk meanwhile. Start every group that is down. If this lasts, "
+            f"{REASSIGN_COMMAND} deletes the partial copies, after showing what would be lost, and says how to "
+            "put the keys back from a backup. If you have none, first copy the replicas' directories"
+        )
+        yield Problem(ProblemKind.LOST_SHARD, text, facts=["partial"])
+    elif recovery.needs_reassignment:
         text = (
             f"group {gid} holds back {shards}, because the groups disagree on who owns the keys. Start every "
             f"group that is down. If this lasts, {REASSIGN_COMMAND} gives each key to the group with its "

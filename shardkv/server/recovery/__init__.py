@@ -57,6 +57,12 @@ The controllers:
   declares it lost.
 - Its load and its shards' sizes. The next report replaces them.
 
+A group, about the controllers:
+
+- "This number is that change." Their survivor may end with a change that was never committed, while some groups
+  have learned another in its place. So a source sends chunks only to the target, and for the keys, that it has
+  learned itself. `rebuild-map` reassigns the keys of the migrations that the groups describe differently.
+
 The archiver:
 
 - "Its log has this entry at this index." A recovery skips terms, so the archiver sees the fork, and begins a

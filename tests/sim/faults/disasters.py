@@ -6,13 +6,15 @@ import asyncio
 import json
 import shlex
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.observe.symptoms.replica_problems import lost_group_advice
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.raft.replica import align_log_with_state
 from shardkv.raft.wal import open_wal
+from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.cluster.engine import SimEngine, recover_image
@@ -66,6 +68,29 @@ class Survivor:
         self.lose_others()
         true_ms = START_MS + int(world_time() * 1000)
         await self._world.recover(self._process, true_ms if wall_ms is None else wall_ms)
+
+
+async def survivor_with_uncommitted(world: World, gid: int, is_step: Callable[[bytes], bool]) -> Survivor:
+    """Wait until a group of one proposes such a step. Only its survivor gets that, and the proposal hangs."""
+    (process,) = world.of(gid)
+    replica, caught = process.group.replica, asyncio.Queue[bytes]()
+    propose = replica.propose
+
+    async def intercept(command: bytes, *more: object) -> bytes:
+        if more or not is_step(command):
+            return await propose(command, *more)
+        caught.put_nowait(command)
+        return await asyncio.Future[bytes]()
+
+    replica.propose = intercept
+    command = await caught.get()
+    survivor = Survivor(world, gid)
+    await survivor.append(command)
+    return survivor
+
+
+def is_last_chunk(command: bytes) -> bool:
+    return command[0] == commands.INSTALL and pb.Install.FromString(command[1:]).final
 
 
 async def state_on(disk: SimDisk, gid: int) -> ShardMachine:
