@@ -214,6 +214,11 @@ class Scenario:
         else:
             await world.move(shard.id, rng.choice([gid for gid in GROUPS if gid != shard.gid]))
         target = (await world.config()).by_id[shard.id].gid
+        if self.archiver is not None and self.seed % 8 == 3:
+            # The target loses a finished copy that is not archived, so only the source's log has the keys.
+            survivors[target] = Survivor(world, target)
+            await world.settle()
+            return Victims(survivors, [], [])
         if self.seed % 12 == 6 and self.settings.replicas == 1:
             survivors[target] = await self._leave_last_chunk_uncommitted(target)
             return Victims(survivors, [], [shard.gid] if rng.random() < 0.6 else [])
