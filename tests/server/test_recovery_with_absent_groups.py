@@ -88,7 +88,7 @@ def test_a_rebuilt_map_has_the_last_addresses_of_a_silent_leaving_group():
         world.kill(old)
         world.kill(new)
         await Survivor(world, CONTROLLER).recover()
-        await admin(world, "rebuild-map --yes")
+        await admin(world, "rebuild-map --data-is-lost --yes")
         assert (await world.config()).groups[1].addresses == (new.address,)
 
     simulate(scenario)
@@ -128,7 +128,8 @@ def test_status_names_the_silent_group_that_may_have_the_newest_copy():
         await world.leave(3, force=True)
         await survivor.recover()
         await asyncio.sleep(10)
-        assert world.of(1)[0].group.leader_tasks.reconciler.status().silent_groups == [3]
+        advice = (await problems(world))["lost_shard"]
+        assert advice.index("It waits for group 3. Start") < advice.index("--data-is-lost")
         await world.start(world.of(3)[0])
         await asyncio.sleep(10)
         assert not await problems(world)

@@ -126,21 +126,24 @@ def _recovery_problems(
             f"{text}. {advice}",
             facts=["peer", is_running, is_older, recovery.serves_nothing],
         )
+    first_step = "Start every group that is down"
+    if recovery.silent_groups:
+        first_step = f"It waits for {_name_groups(recovery.silent_groups)}. {BRING_BACK}"
     if recovery.lacks_copy:
         text = (
             f"group {gid} holds back {shards}, because no group that replies has a complete copy of some keys. "
-            "Any partial copy stays on its disk meanwhile. Start every group that is down. If this lasts, "
+            f"Any partial copy stays on its disk meanwhile. {first_step}. If this lasts, "
             f"{REASSIGN_COMMAND} deletes the partial copies, after showing what would be lost, and says how to "
             "put the keys back from a backup. If you have none, first copy the replicas' directories"
         )
-        yield Problem(ProblemKind.LOST_SHARD, text, facts=["partial"])
+        yield Problem(ProblemKind.LOST_SHARD, text, facts=["partial", first_step])
     elif recovery.needs_reassignment:
         text = (
-            f"group {gid} holds back {shards}, because the groups disagree on who owns the keys. Start every "
-            f"group that is down. If this lasts, {REASSIGN_COMMAND} gives each key to the group with its "
-            "newest copy, after showing what would be lost"
+            f"group {gid} holds back {shards}, because the groups disagree on who owns the keys. "
+            f"{first_step}. If this lasts, {REASSIGN_COMMAND} gives each key to the group with its newest "
+            "copy, after showing what would be lost"
         )
-        yield Problem(ProblemKind.LOST_SHARD, text, facts=["disputed"])
+        yield Problem(ProblemKind.LOST_SHARD, text, facts=["disputed", first_step])
 
 
 def _describe_wait_for_map(overview: Overview) -> str:
