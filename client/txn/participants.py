@@ -40,10 +40,16 @@ def split_to_fit(body: Body, max_bytes: int) -> list[Body]:
         return [body]
     pieces, pending, count, size = list[Body](), list[Body](), 0, 0
     for unit in _indivisible_units(body):
+        if unit.count > MAX_PART_KEYS and not unit.ranges:
+            raise TransactionTooLarge(
+                f"the transaction has {unit.count} expectations and writes for the key "
+                f"{quote_key(unit.primary_key)}: it may have at most {MAX_PART_KEYS} for one key"
+            )
         if unit.count > MAX_PART_KEYS:
             raise TransactionTooLarge(
-                f"the transaction has read a range with the key {quote_key(unit.primary_key)}, and uses "
-                f"{unit.count - 1} keys in this range: it may use at most {MAX_PART_KEYS - 1}"
+                f"the transaction has read a range with the key {quote_key(unit.primary_key)}, and has "
+                f"{unit.count - 1} expectations and writes in this range: it may have at most "
+                f"{MAX_PART_KEYS - 1}"
             )
         if pending and (count + unit.count > MAX_PART_KEYS or size + unit.size > max_bytes // 2):
             pieces.append(merge_bodies(pending))

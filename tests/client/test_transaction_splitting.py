@@ -133,6 +133,14 @@ def test_overlapping_ranges_stay_in_one_piece_with_their_keys(ranges, spans):
     assert sum(piece.count for piece in pieces) == body.count
 
 
+def test_the_writes_to_one_key_may_fill_a_whole_part():
+    assert len(split_to_fit(body_of([b"k"] * MAX_PART_KEYS + [b"z"]), MAX_PART_BYTES)) == 2
+    with pytest.raises(TransactionTooLarge, match=r"has 257 expectations and writes for the key .k.: .* 256"):
+        split_to_fit(body_of([b"k"] * (MAX_PART_KEYS + 1)), MAX_PART_BYTES)
+    with pytest.raises(TransactionTooLarge, match=r"read a range .* 256 expectations and writes in .* 255"):
+        split_to_fit(body_of([b"k"] * MAX_PART_KEYS, ranges=[(b"a", b"z")]), MAX_PART_BYTES)
+
+
 def test_a_range_and_its_keys_may_fill_a_whole_part():
     keys = numbered_keys(MAX_PART_KEYS)
     pieces = split_to_fit(body_of(keys, ranges=[(b"k", keys[-1])]), MAX_PART_BYTES)
