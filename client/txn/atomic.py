@@ -50,7 +50,7 @@ class AtomicBuilder:
         self._required: set[bytes] = set()  # The keys of required locks.
         # A second encoding that also meets an expectation, by the expectation's key and fingerprint.
         self._alternatives: dict[tuple[bytes, bytes | None], bytes] = {}
-        self._is_closed = False
+        self._is_closed = self._is_committed = False
         self.unexpected: bytes | None = None
         """After a commit that returned False, this is the key whose expectation did not hold."""
 
@@ -117,7 +117,7 @@ class AtomicBuilder:
 
     def _write(self, kind: int, value: bytes, key: Key) -> Self:
         write = kind, check_key(key, self._limits), value
-        if self._is_closed:  # Another caller may have committed the builder, and the write would be lost.
+        if self._is_committed:  # Another caller may have committed the builder, and the write would be lost.
             raise TransactionClosed(ALREADY_COMMITTED)
         self._writes.append(write)
         return self
@@ -135,7 +135,7 @@ class AtomicBuilder:
         """Close the builder and return its body. Raises TransactionClosed, TransactionTooLarge, ValueError."""
         if self._is_closed:
             raise TransactionClosed(ALREADY_COMMITTED)
-        self._is_closed = True
+        self._is_closed = self._is_committed = True
         return check_body(self._limits, Body(tuple(self._expected), (), tuple(self._writes)))
 
     def _record_outcome(self, outcome: Outcome) -> bool:

@@ -42,9 +42,13 @@ class Callers:
         stack = stack or self._stack
         return await call(stack.enter_async_context if self._is_async else stack.enter_context, manager)
 
-    async def each(self, work):
-        """Run `work(number)` for each caller, and return the results or errors."""
+    async def each(self, work, unblock=lambda: None):
+        """Run `work(number)` for each caller, and return the results or errors.
+
+        `unblock` provides what the calls wait for. If they overlap, it runs once all have begun.
+        """
         if not self.overlaps:
+            await call(unblock)
             return [await self.one(work, number) for number in CALLERS]
         begun = []
 
@@ -56,6 +60,7 @@ class Callers:
             running = asyncio.gather(*(self.one(begin, number) for number in CALLERS))
             await eventually(lambda: len(begun) == len(CALLERS))
             await asyncio.sleep(0.05)
+        await call(unblock)
         return await running
 
     async def one(self, *work):
@@ -121,9 +126,27 @@ async def transaction(clerk, key, callers):
 async def watch(clerk, key, callers):
     events = await callers.enter(clerk.watch(prefix=key))
     await call(events.next, 30)  # The first event is a reset.
-    for number in CALLERS:
+
+    async def write():
+        for number in CALLERS:
+            await call(clerk.put, f"{key}{number}", str(number))
+
+    delivered = await callers.each(lambda _: events.next(30), unblock=write)
+    assert sorted(event.value for event in delivered) == [b"0", b"1", b"2"]
+
+
+async def scan(clerk, key, callers):
+    for number in range(4):
         await call(clerk.put, f"{key}{number}", str(number))
-    assert sorted(event.value for event in await callers.each(lambda _: events.next(30))) == [b"0", b"1", b"2"]
+    pairs = clerk.scan(prefix=key)
+    advance = partial(anext if isinstance(clerk, AsyncShardClerk) else next, pairs)
+    if callers.overlaps:
+        results = await callers.each(lambda _: advance())
+        assert results.count((f"{key}0".encode(), b"0")) == 1
+        assert sum("already" in str(result) for result in results) == 2  # Python rejects the others.
+    else:
+        await call(advance)  # An async generator now belongs to this event loop.
+        assert [value for _, value in await callers.each(lambda _: advance())] == [b"1", b"2", b"3"]
 
 
 async def mirror(clerk, key, callers):
@@ -211,6 +234,7 @@ CASES = [
     atomic,
     transaction,
     watch,
+    scan,
     mirror,
     queue,
     job,
