@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
-from contextlib import asynccontextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import nullcontext, suppress
 from functools import partial, wraps
 from inspect import currentframe
 from itertools import count
@@ -503,7 +503,6 @@ class AsyncTransaction(AsyncTransactionBase):
         # The attempts of one function share these two.
         self._reservation: Reservation | None = None
         self._wait_guard = WaitGuard()
-        self._read_requests = 0  # The calls that have tried to read, including the rejected ones.
         self._read_calls = 0  # The calls that have read from the servers.
         self._has_read_in_turn = False  # Whether it had its turn at the first of those calls.
         self._has_yielded = False  # Whether it gave up its commit, because others had their turns first.
@@ -540,7 +539,8 @@ class AsyncTransaction(AsyncTransactionBase):
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, bytes | None]:
         """Return the values of several keys, read in one round trip. Absent keys map to None."""
-        async with self._reading():
+        with self._free_read_lock():
+            await self._begin_read()
             encoded_keys = await self._checked_keys(check_keys(keys))
             distinct_keys = dict.fromkeys(encoded_keys.values())
             wanted = [key for key in distinct_keys if self._buffer.needs_value(key)]
@@ -587,7 +587,8 @@ class AsyncTransaction(AsyncTransactionBase):
 
     async def get_entries(self, keys: Iterable[K]) -> dict[K, Entry | None]:
         """Like `get_entry` for many keys, in one round trip."""
-        async with self._reading():
+        with self._free_read_lock():
+            await self._begin_read()
             encoded_keys = await self._checked_keys(check_keys(keys))
             distinct_keys = dict.fromkeys(encoded_keys.values())
             wanted = [key for key in distinct_keys if self._buffer.needs_entry(key)]
@@ -651,7 +652,8 @@ class AsyncTransaction(AsyncTransactionBase):
         `reverse`. The commit fails if a key in the range that was read has changed, appeared or disappeared by
         then. `keys_only` returns keys instead of pairs, but the values are still read and validated.
         """
-        async with self._reading():
+        with self._free_read_lock():
+            await self._begin_read()
             bounds = scan_range(start, end, prefix, after, reverse)
             range_read = self._buffer.read_range(*bounds, limit, reverse)
             with self._wait_guard:
@@ -710,24 +712,17 @@ class AsyncTransaction(AsyncTransactionBase):
         """Whether another run would neither repeat the writes nor hide an exception that came from outside."""
         return not self._may_have_committed and not self._wait_guard.was_interrupted
 
-    @asynccontextmanager
-    async def _reading(self) -> AsyncIterator[None]:
-        """Exclude other reads and the commit during a read. Raises as `_check_idle` does."""
-        with self._mutex:
-            self._read_requests += 1
-            number = self._read_requests
-            self._check_idle()
-            self._is_reading = True
-        try:
-            if self._loop is not None and current_owner() is not self._owner:
-                # Tasks that start together, as in `gather`, are all rejected, even if their keys are cached.
-                # So none of them is still reading when their caller handles the error.
-                await asyncio.sleep(0)
-                if self._read_requests != number:
-                    raise TransactionMisused(OVERLAP)
-            yield
-        finally:
-            self._is_reading = False
+    async def _begin_read(self) -> None:
+        """Check that a read, which has just taken the read lock, may go on."""
+        with self._mutex:  # Another thread may have ended the transaction just before that.
+            self._check_open()
+        if self._loop is not None and current_owner() is not self._owner:
+            # Tasks that start together, as in `gather`, are all rejected, even if their keys are cached.
+            # So none of them is still reading when their caller handles the error.
+            requests = self._read_requests
+            await asyncio.sleep(0)
+            if self._read_requests != requests:
+                raise TransactionMisused(OVERLAP)
 
     async def _checked_keys(self, keys: list[K]) -> dict[K, bytes]:
         """Return each key of a read with its bytes. Raises TypeError or KeyTooLarge."""

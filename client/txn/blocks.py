@@ -17,6 +17,7 @@ import asyncio
 import threading
 from collections.abc import Callable
 from functools import partial
+from types import FrameType
 from typing import Any, TypeVar, cast
 from weakref import ref
 
@@ -46,8 +47,11 @@ class Block:
     _statement: ref[object] | None = None  # The result that the block's `with` statement holds, if it has one.
     _opener: CallSite
 
-    def _try_open_block(self, caller: CallSite) -> bool:
-        """Record the block as open, and return True, unless `caller` is inside another one."""
+    def _try_open_block(self, frame: FrameType | None, owner: object) -> bool:
+        """Record the block as open, and return True, unless the caller of `frame` is inside another one."""
+        caller = CallSite(None, owner)
+        if not caller.continues(caller):  # Reading the stack is slow, so it is skipped if the owner decides.
+            caller = CallSite(frame, owner)
         other = _last_block(caller.runner)
         if other is not None and caller.continues(other._opener):
             if other._statement is None:  # It may have been interrupted, so it rejects only one other block.

@@ -23,7 +23,6 @@ from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from shardkv.client import forks
-from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.errors import (
     Claim,
     ForkedClerk,
@@ -104,8 +103,10 @@ class AsyncTransactionBase(Block):
         self._owner: object = None  # The thread or task that has opened the transaction.
         self._loop: asyncio.AbstractEventLoop | None = None  # The event loop of an async transaction.
         # It orders the writes and the end, so that each write is either committed or raises an error.
-        self._mutex = threading.RLock()
-        self._is_reading = False
+        self._own_mutex = threading.RLock()
+        # A read holds it in a `with` statement. Unlike a flag, it is released wherever a signal interrupts.
+        self._read_lock = threading.Lock()
+        self._read_requests = 0  # The calls that have tried to read, including the rejected ones.
         self._forks = 0  # The fork generation in which the transaction was opened.
         self._has_ended = False
         # Whether the transaction committed. None means that this is not known, or not yet.
@@ -163,6 +164,11 @@ class AsyncTransactionBase(Block):
             self._check_open()
             self._buffer.write(kind, check_key(key, self._limits), value)
 
+    @property
+    def _mutex(self) -> threading.RLock:
+        # Another thread may have held it during a fork, and does not exist in the child.
+        return self._own_mutex if self._forks == forks.generation else threading.RLock()
+
     def _running_loop(self) -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
 
@@ -172,7 +178,7 @@ class AsyncTransactionBase(Block):
         caller = current_owner()
         if self._owner is not None:
             raise TransactionClosed("a transaction can be opened only once: ask the clerk for a new one")
-        if not self._try_open_block(CallSite(frame, caller)):
+        if not self._try_open_block(frame, caller):
             raise TransactionMisused(
                 "this thread or task already has an open transaction: end it before you begin another one"
             )
@@ -192,8 +198,14 @@ class AsyncTransactionBase(Block):
         self._check_open()
         if self._running_loop() is not self._loop:  # Its reservation belongs to the loop.
             raise TransactionMisused("another event loop has opened the transaction: await its calls there")
-        if self._is_reading:
+        if self._read_lock.locked():
             raise TransactionMisused(OVERLAP)
+
+    def _free_read_lock(self) -> threading.Lock:
+        """Return the lock that a read must hold. Raises as `_check_idle` does."""
+        self._read_requests += 1
+        self._check_idle()
+        return self._read_lock
 
     def _end(self, has_failed: bool) -> None:
         """Leave the block. If the block raised an exception, no error of the transaction replaces it."""
@@ -201,10 +213,13 @@ class AsyncTransactionBase(Block):
             self._close_block()
         with self._mutex:
             try:
-                if has_failed or self._is_reading:
-                    self._committed = False  # Nothing is sent.
                 if not has_failed:
                     self._check_idle()
+                elif not self._has_ended:  # Otherwise another caller may have committed the transaction.
+                    self._committed = False  # Nothing is sent.
+            except TransactionMisused:
+                self._committed = False
+                raise
             finally:
                 self._has_ended = True
 

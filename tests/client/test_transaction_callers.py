@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from itertools import count
 from queue import SimpleQueue
 
 import pytest
 
-from shardkv.client import JSON, ShardClerk, TransactionClosed, TransactionMisused
+from shardkv.client import (
+    JSON,
+    ForkedClerk,
+    ShardClerk,
+    TransactionClosed,
+    TransactionConflict,
+    TransactionMisused,
+)
 from shardkv.client._sync import driver
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup
@@ -107,6 +117,13 @@ def test_an_exit_stack_counts_as_nesting_only_below_the_function_that_has_filled
     assert clerk.multi_get(["a", "b"]) == {"a": b"1", "b": b"1"}
 
 
+def test_a_transaction_on_another_thread_is_independent_of_the_one_that_waits_for_it(clerk, in_pool):
+    with pytest.raises(TransactionConflict), clerk.transaction() as tx:
+        tx.incr("a", 10)
+        assert in_pool(clerk.transact, lambda other: other.incr("a")) == 1
+    assert clerk.get("a") == b"1"
+
+
 def test_a_function_may_pass_its_transaction_to_a_pool(clerk, in_pool):
     assert clerk.transact(lambda tx: in_pool(tx.incr, "a")) == 1
     assert clerk.get("a") == b"1"
@@ -193,3 +210,78 @@ async def test_another_event_loop_may_write_but_not_read(group, clerk):
             with pytest.raises(TransactionMisused, match="another event loop"):
                 pool.submit(asyncio.run, tx.get("a")).result()
     assert group.value(b"a") == b"1"
+
+
+@against_one_group
+async def test_a_commit_that_another_event_loop_has_attempted_is_known_to_have_failed(group, clerk):
+    tx = await clerk.transaction().__aenter__()
+    tx["a"] = "1"
+    with ThreadPoolExecutor(1) as pool, pytest.raises(TransactionMisused, match="another event loop"):
+        pool.submit(asyncio.run, tx.__aexit__(None, None, None)).result()
+    assert not await tx.settle()
+
+
+@against_one_group
+async def test_a_read_that_has_timed_out_leaves_the_transaction_usable(group, clerk):
+    async with clerk.transaction() as tx:
+        group.gate.clear()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(tx.get("a"), 0.1)
+        group.gate.set()
+        assert await tx.incr("a") == 1
+    assert group.value(b"a") == b"1"
+
+
+def test_a_block_that_fails_after_another_caller_has_committed_keeps_the_outcome(clerk, in_pool):
+    with pytest.raises(ZeroDivisionError), clerk.transaction() as tx:
+        tx["a"] = "1"
+        in_pool(tx.__exit__, None, None, None)
+        raise ZeroDivisionError
+    assert tx.settle() and clerk.get("a") == b"1"
+
+
+def test_an_interrupted_read_leaves_the_transaction_usable(clerk):
+    """Python runs signal handlers when a function begins, so each of a read's functions is interrupted."""
+    errors = []  # The program keeps them, and with them the frames of the reads.
+
+    def interrupt(frame, event, argument):
+        # Python ignores an exception in a generator that it closes.
+        if event == "call" and frame.f_code.co_name != "<genexpr>" and next(calls) == attempt:
+            raise TimeoutError
+
+    with clerk.transaction() as tx:
+        tx["a"] = "1"
+        for attempt in range(100):
+            calls = count()
+            sys.setprofile(interrupt)
+            try:
+                tx.get("a")
+            except TimeoutError as error:
+                errors.append(error)
+            finally:
+                sys.setprofile(None)
+            assert tx.get("a") == b"1", attempt
+    assert 5 < len(errors) == next(calls)
+
+
+def test_a_child_that_is_forked_during_a_write_of_another_thread_gets_an_error(clerk, monkeypatch):
+    in_step = threading.Barrier(2)
+
+    def pause(key, limits):
+        in_step.wait(30)
+        in_step.wait(30)
+        return key
+
+    monkeypatch.setattr("shardkv.client.txn.buffer.check_key", pause)
+    with clerk.transaction() as tx, ThreadPoolExecutor(1) as pool:
+        pool.submit(tx.put, b"a", "1")
+        in_step.wait(30)
+        if (child := os.fork()) == 0:
+            try:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(10)
+                tx.put("b", "1")
+            finally:
+                os._exit(0 if isinstance(sys.exception(), ForkedClerk) else 1)
+        in_step.wait(30)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
