@@ -13,6 +13,8 @@ STUCK = "the advice does not lead to a healthy cluster"
 
 def ailment(cluster):
     """Why the cluster is not healthy, or an empty string."""
+    if not cluster.groups:
+        return ""  # Only a new group could help, which the search cannot create.
     if not cluster.controllers.is_intact:
         return "the map is in doubt"
     config = cluster.controllers.machine.config

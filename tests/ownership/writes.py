@@ -10,8 +10,8 @@ in every state.
 A write is protected from its acknowledgement on. That ends in only two ways:
 
 - A disaster destroys the last complete copy that has the write.
-- A group deletes the last such copy, but that copy is *outdated*: a later owner had received or written the
-  key, and only a disaster has taken that owner's copy. A source cannot know that when it releases a shard.
+- A group deletes the last such copy, but that copy is *outdated*: another group has received or written the
+  key since, and only a disaster has taken that group's copy. A source cannot know that when it releases a shard.
 
 Two writes that the same copies have will always share their fate. So a write is represented by the set of its
 *holders*, as a bit mask. A holder is a group, a group's survivor, or the chunk in a delayed reply.
@@ -66,12 +66,18 @@ class KeyWrites(NamedTuple):
 
     writes: frozenset = frozenset()
     last_owner: int = 0  # The group that has last received the key, or written to it.
-    current: int = 0  # The holders whose copies descend from that owner's. All other copies are outdated.
+    current: int = 0  # The holders that have that owner's copy. All other copies are outdated.
     may_lose: bool = False  # The step that is being taken may end the protection of writes.
     has_consent: bool = False  # A command with `--data-is-lost` has changed the map.
 
     def owned_by(self, gid):
         return self._replace(last_owner=gid, current=1 << gid)
+
+    def written_by(self, gid):
+        """A survivor of the owner lacks this write too. But once it is recovered, its copy is the owner's."""
+        is_same_owner = gid == self.last_owner and self.current & (1 << gid)
+        survivor = self.current & (1 << survivor_of(gid)) if is_same_owner else 0
+        return self._replace(writes=self.writes | {1 << gid}, last_owner=gid, current=(1 << gid) | survivor)
 
 
 NO_WRITES = (KeyWrites(),) * len(KEYS)
@@ -162,9 +168,7 @@ class Checked(NamedTuple):
         (owner,) = owners
         if not all(write & (1 << owner.gid) for write in writes):
             raise Unsafe(LOST_WRITE, f"group {owner.gid} serves {key} without a write that another group has")
-        if owner.gid != after.last_owner or not after.current & (1 << owner.gid):
-            after = after.owned_by(owner.gid)
-        return after._replace(writes=writes | {1 << owner.gid})
+        return after.written_by(owner.gid)
 
 
 class Effect:
@@ -206,7 +210,7 @@ def check(states, is_disaster=False):
 
 @memoized
 def _by_key(by_group):
-    return tuple(tuple(filter(None, copies)) for copies in zip(*by_group, strict=True))
+    return tuple(tuple(each[position] for each in by_group if each[position]) for position in range(len(KEYS)))
 
 
 @memoized
