@@ -98,6 +98,8 @@ def test_a_move_that_waits_for_a_silent_departed_group_names_the_last_resort(sta
     ("second", "is_reported"),
     [
         pytest.param(leader({}, joined=2), True, id="missing"),
+        pytest.param(leader({2: row("LENDING", peer=1)}, joined=2), True, id="leaving"),
+        pytest.param(leader({2: row("LENDING", peer=1, waiting=1)}, joined=2), False, id="returning"),
         pytest.param(leader({2: row("ABSENT", waiting=1)}, joined=2), False, id="expected"),
         pytest.param(leader({}, joined=2, config_num=1), False, id="not learned yet"),
         pytest.param(leader({}, joined=2, config_num=3), False, id="the map has changed since"),
@@ -106,9 +108,9 @@ def test_a_move_that_waits_for_a_silent_departed_group_names_the_last_resort(sta
         pytest.param(leader({}), False, id="on empty disks"),
     ],
 )
-def test_a_shard_that_its_group_in_the_map_does_not_expect_needs_a_rebuild(second, is_reported):
+def test_a_shard_that_its_group_in_the_map_has_given_away_needs_a_rebuild(second, is_reported):
     found = ownership_problems(cluster(leader({1: row("SERVING", b"", b"m")}, joined=2), second))
-    assert any("group 2 does not expect shard 2" in problem for problem in found) == is_reported
+    assert any("map gives group 2 shard 2" in problem for problem in found) == is_reported
 
 
 @pytest.mark.parametrize(("start", "can_undo"), [(b"m", True), (b"f", False)])

@@ -34,7 +34,7 @@ def ownership_problems(overview: Overview) -> list[Problem]:
 
 
 def _missing_shard_problems(overview: Overview, leaders: Mapping[Gid, ReplicaStatus]) -> list[Problem]:
-    """A map that was rebuilt without a silent group may give it shards that it neither has nor expects."""
+    """A map that was rebuilt without a silent group may give it shards that it has given away."""
     informed = {
         gid: leader
         for gid, leader in leaders.items()
@@ -43,18 +43,22 @@ def _missing_shard_problems(overview: Overview, leaders: Mapping[Gid, ReplicaSta
     }
     missing = defaultdict[Gid, list[ShardId]](list)
     for shard in overview.config.in_order:
-        if shard.gid in informed and shard.id not in informed[shard.gid].shards:
+        if shard.gid in informed and _is_given_away(informed[shard.gid].shards.get(shard.id)):
             missing[shard.gid].append(shard.id)
     return [
         Problem(
             ProblemKind.STUCK,
-            f"group {gid} does not expect {_name_shards(shards)}, which a rebuilt map has given it. "
+            f"the rebuilt map gives group {gid} {_name_shards(shards)}, which that group has given away. "
             "`shardkv admin rebuild-map` gives the keys to the group that has them",
             facts=["missing"],
         )
         for gid, shards in sorted(missing.items())
         if not overview.has_lost_disks(gid)
     ]
+
+
+def _is_given_away(row: ShardStatus | None) -> bool:
+    return row is None or (row.state in ("LENDING", "FROZEN") and not row.waiting)
 
 
 def orphaned_pulls(overview: Overview) -> Iterator[tuple[Gid, ShardId, ShardStatus]]:
