@@ -73,6 +73,7 @@ CI = {
     "repeated-repairs": Scope(kinds="lose", silent=1, repairs=2),
     # The controllers are recovered, or lose all disks.
     "lost-map": Scope(groups=2, operations=ALL_OPERATIONS, kinds=MAP_DISASTERS, tails=True),
+    "hasty-rebuilds": Scope(groups=2, kinds=MAP_DISASTERS, silent=1, repairs=1),
     "repeated-rebuilds": Scope(groups=2, changes=1, kinds=MAP_DISASTERS, repairs=2),
     # Any disaster.
     "new-group": Scope(

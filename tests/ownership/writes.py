@@ -10,8 +10,9 @@ in every state.
 A write is protected from its acknowledgement on. That ends in only two ways:
 
 - A disaster destroys the last complete copy that has the write.
-- A group deletes the last such copy, but that copy is *outdated*: another group has received or written the
-  key since, and only a disaster has taken that group's copy. A source cannot know that when it releases a shard.
+- The last such copy is deleted, but it is *outdated*: another group has received or written the key since, and
+  only a disaster has taken that group's copy. A source cannot know that when it releases a shard. An outdated
+  copy that a reassignment has already halted when the disaster strikes counts as deleted.
 
 Two writes that the same copies have will always share their fate. So a write is represented by the set of its
 *holders*, as a bit mask. A holder is a group, a group's survivor, or the chunk in a delayed reply.
@@ -48,6 +49,7 @@ class Copy(NamedTuple):
 
     gid: int
     is_owned: bool
+    is_halted: bool
 
 
 @memoized
@@ -57,7 +59,8 @@ def copies_at(state):
     copies = []
     for key in KEYS:
         held = [each for each in view.ownership.descriptors.values() if each.is_complete and each.contains(key)]
-        copies.append(Copy(state.gid, held[0].serves and not view.is_closed) if held else None)
+        is_owned = bool(held) and held[0].serves and not view.is_closed
+        copies.append(Copy(state.gid, is_owned, held[0].halted_for > 0) if held else None)
     return tuple(copies)
 
 
@@ -159,6 +162,9 @@ class Checked(NamedTuple):
         if len(owners) > 1:
             raise Unsafe(TWO_OWNERS, f"groups {owners[0].gid} and {owners[1].gid} serve {key}")
         complete = sum(1 << copy.gid for copy in copies)
+        if self.is_disaster:
+            halted = sum(1 << copy.gid for copy in copies if copy.is_halted)
+            complete &= before.current | ~halted
         writes = frozenset(write for write in before.writes if write & complete)
         if writes != before.writes and not (self.is_disaster or before.may_lose):
             raise Unsafe(LOST_WRITE, f"the last copy of a write to {key} is deleted")
