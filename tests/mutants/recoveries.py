@@ -1,10 +1,11 @@
-"""The bugs that version 0.11 has in the recovery of groups."""
+"""The bugs that versions 0.11 and 0.12 have in the recovery of groups."""
 
 from __future__ import annotations
 
 import pytest
 
 from shardkv.server.migration.service import MigrationService
+from shardkv.server.recovery.gate import RecoveryGate
 from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler.recovery import loss, reassignment
 
@@ -21,6 +22,10 @@ def a_recovered_group_checks_nothing(patch: pytest.MonkeyPatch) -> None:
         self.replica.node.change_membership(self.replica.membership, ends_recovery=True)
 
     patch.setattr(Reconciler, "run", run)
+
+
+def a_recovery_trusts_its_last_chunk(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RecoveryGate, "may_be_outdated", False)
 
 
 def a_target_waits_for_a_deleted_shard(patch: pytest.MonkeyPatch) -> None:

@@ -403,6 +403,17 @@ def test_an_uncommitted_move_of_the_controllers_gives_no_second_owner(late):
 # ---- Partial copies
 
 
+@simulated
+async def test_a_partial_copy_goes_once_its_source_is_declared_lost(site):
+    await site.begin_slow_move()
+    site.world.wipe_group(1)
+    await site.recover(Survivor(site.world, 2))
+    await asyncio.sleep(10)
+    await site.admin("leave 1 --data-is-lost --yes")
+    await until(lambda: site.shard_at(2).serves)
+    assert await site.read() == {}
+
+
 @pytest.mark.parametrize("missed", cases(["move 1 2", "move 1 1", "move 1 3"], fast=1))
 def test_the_only_partial_copy_stays_until_an_operator_agrees(missed):
     """The last target has the partial copy, or the first one does. No group has a complete copy."""

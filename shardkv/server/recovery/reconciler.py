@@ -139,7 +139,7 @@ class Reconciler:
             await self._confirm_takeovers(config)
         if self.gate.may_be_outdated:
             return
-        self._found.uncopied_keys = self._find_uncopied_keys(await self._find_copies(config))
+        self._found.uncopied_keys = await self._find_uncopied_keys(config)
         await self._restart_incoming_copies()
         await self._query_targets()
         copies = await self._find_copies(config)  # A target that has served the shard must show its copy.
@@ -197,10 +197,17 @@ class Reconciler:
 
     # ---- Step 1: restart the copies, and confirm outgoing migrations
 
-    def _find_uncopied_keys(self, copies: ForeignCopies) -> KeyRanges:
+    async def _find_uncopied_keys(self, config: Config) -> KeyRanges:
         """The keys of which this group or a target may have a partial copy, and no group a complete one."""
+        copies, lost_joins = await self._find_copies(config), await self.controller.lost_joins(CALL_SECONDS)
         own = [(each.start, each.end) for each in self._held_back() if each.is_complete]
-        complete = KeyRanges.of([*own, *copies.spans])
+        # An operator has agreed to the loss of the keys that were to come from a lost group.
+        lost = [
+            each.move
+            for each in self._project().incoming
+            if (each.source.gid, each.source.joined) in lost_joins
+        ]
+        complete = KeyRanges.of([*own, *copies.spans, *((move.start, move.end) for move in lost)])
         partial = [each for each in self._held_back() if each.state is State.PULLING and each.cursor != START]
         outgoing = [each.move for each in self._unconfirmed(self._project())]
         at_risk: list[ShardDescriptor | Move] = [*partial, *outgoing]
