@@ -182,6 +182,17 @@ class Scenario:
             await asyncio.sleep(rng.uniform(0, 3.0))
         for gid in silent:
             await self._start(gid)
+        if wiped and CONTROLLER not in struck and rng.random() < 0.5:
+            await self._declare_lost_in_haste(wiped[0])
+
+    async def _declare_lost_in_haste(self, gid: int) -> None:
+        """Force a plain leave first, which chains the moves, and then repeat the right command too soon."""
+        await self.operator.type("admin", "leave", str(gid), "--force", "--timeout", "5")
+        await asyncio.sleep(15.0)
+        for _ in range(5):
+            await self.operator.type("admin", "leave", str(gid), "--data-is-lost", "--yes", "--timeout", "5")
+            await asyncio.sleep(self.rng.uniform(0, 0.3))
+        self.counts["repeated losses"] += 1
 
     async def _are_known(self, silent: list[int], struck: list[int]) -> bool:
         """Whether the controllers know that these groups take part.
