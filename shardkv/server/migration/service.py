@@ -170,12 +170,17 @@ class MigrationService(Service):
         shard, epoch, ownership = request.shard, request.epoch, self._machine.ownership
         if not ownership.is_us(request.gid, request.joined):
             return reject(Code.BUSY, "this group is not the peer of that migration")
+        if self._tasks.gate.is_recovering and self._tasks.reconciler.status().awaits_map:
+            # A reassignment that this group has forgotten may have deleted the peer's copy.
+            return reject(Code.BUSY, "this group was recovered too, and is still learning the map")
         copy = ownership.descriptors.get(shard)
         if copy is None or not copy.is_complete:
             is_ended = await self._delete_partial_copy(shard, epoch)
         elif copy.served_epoch == epoch or (copy.epoch == epoch and self._has_thawed(copy, request.attempt)):
             return ok_reply(pb.ServesReply(newer_copy=(copy.start, copy.end)).SerializeToString())
-        elif copy.epoch == epoch and copy.state is State.FROZEN:
+        elif copy.epoch == epoch:
+            if copy.state is State.LENDING:  # A recovery has lost the freeze.
+                await self._replica.propose(commands.freeze(shard, epoch, copy.attempt))
             is_ended = bool(await self._replica.propose(commands.release(shard, epoch)))
         else:
             is_ended = True
