@@ -162,10 +162,7 @@ class Group(Process):
         holdings = HoldingsService(self, machine, SimpleNamespace(users_copy=bytes), tasks)
         self.handlers = migration.handlers() | holdings.handlers() | {"kv.status": self._on_status}
         tasks._tracker.stalls.update(state.stalls)
-        if state.memory:
-            self.membership = state.memory.membership
-            gate, tasks.reconciler._found = pickle.loads(state.memory.pickled)
-            vars(tasks.gate).update(gate)
+        self._load_memory(state.memory)
 
     def claim(self):
         return ctl.Claim(
@@ -243,8 +240,15 @@ class Group(Process):
             _memories[key] = Memory(self.membership, pickle.dumps(parts))
         return _memories[key]
 
+    def _load_memory(self, memory):
+        self.membership = memory.membership if memory else Membership.of(self.membership.addresses)
+        if memory:
+            gate, found = pickle.loads(memory.pickled)
+            vars(self.tasks.gate).update(gate)
+            vars(self.tasks.reconciler._found).update(vars(found))
+
     def adopt(self, state):
-        """Take over the entries that other tasks have committed while this one was waiting.
+        """Take over what other tasks have done while this one was waiting.
 
         The state machine changes its descriptors in place, and a task may hold one.
         """
@@ -259,6 +263,7 @@ class Group(Process):
             if shard in loaded.descriptors:
                 loaded.descriptors[shard] = descriptor
         held.__dict__ = loaded.__dict__
+        self._load_memory(state.memory)
         self.state = state
 
 

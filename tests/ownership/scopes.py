@@ -71,18 +71,33 @@ CI = {
     # A group loses all disks.
     "lost-groups": Scope(operations="move,leave", kinds="lose"),
     "repeated-repairs": Scope(kinds="lose", silent=1, repairs=2),
+    "broken-chains": Scope(changes=3, kinds="lose", repairs=2),
     # The controllers are recovered, or lose all disks.
     "lost-map": Scope(groups=2, operations=ALL_OPERATIONS, kinds=MAP_DISASTERS, tails=True),
     "hasty-rebuilds": Scope(groups=2, kinds=MAP_DISASTERS, silent=1, repairs=1),
     "repeated-rebuilds": Scope(groups=2, changes=1, kinds=MAP_DISASTERS, repairs=2),
-    # Any disaster.
+    # Any one disaster.
     "new-group": Scope(
         groups=2, spare=1, shards=2, operations="join", changes=1, kinds=ALL_DISASTERS, tails=True
     ),
     "delayed-repairs": Scope(groups=2, changes=1, kinds=ALL_DISASTERS, repairs=1, delays=1),
-    "two-disasters": Scope(groups=2, changes=1, disasters=2, kinds="recover,lose,recover-map", tails=True),
+    # Two disasters.
+    "two-disasters": Scope(
+        groups=2, changes=1, disasters=2, kinds="recover,lose,recover-map", tails=True, abandons=1
+    ),
+    "two-delayed-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1),
 }
 
-RELEASE = {}
+RELEASE = {
+    # One disaster, after more changes.
+    "three-moves": Scope(changes=3),
+    "two-shards-all-changes": Scope(
+        groups=2, shards=2, operations="move,merge,split,leave", kinds="recover,lose", tails=True
+    ),
+    "all-hasty-rebuilds": Scope(groups=2, operations=ALL_OPERATIONS, kinds="recover-map", silent=1, repairs=1),
+    # Two disasters.
+    "two-lost-groups": Scope(operations="move,leave", disasters=2, kinds="lose"),
+    "two-silent-disasters": Scope(changes=1, disasters=2, kinds="recover,lose", tails=True, silent=1),
+}
 
 SCOPES = QUICK | CI | RELEASE
