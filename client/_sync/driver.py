@@ -533,7 +533,6 @@ class _StopAtExit:
         if os.getpid() != self._pid or (frame is not None and frame.f_back is not None):
             return
         global _is_stopped
-        _is_stopped = True
         stopped, forever = self._stopped, self._forever
         keeps_locks = _has_other_threads()
 
@@ -548,6 +547,7 @@ class _StopAtExit:
         forever.acquire()
         LoopCall(self._loop, block).start()
         stopped.acquire(timeout=STOP_SECONDS)
+        _is_stopped = True  # Any earlier, a daemon thread would print a traceback during the releases.
 
 
 def _has_other_threads() -> bool:

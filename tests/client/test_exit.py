@@ -97,14 +97,21 @@ def last_call():
         assert clerk.atomic().require(lock).put("last", "1").commit()
         print("last call", flush=True)
         sys.stdin.read()
+        is_exiting.set()
 
 from shardkv import ShardClerk
-parent, clerk = os.getpid(), ShardClerk([controller])
+parent, clerk, is_exiting = os.getpid(), ShardClerk([controller]), threading.Event()
 (lock := clerk.lock(f"{mode}/lock", ttl=120)).acquire()
 clerk.semaphore(f"{mode}/slot", 2, ttl=120).acquire()
 clerk.register(f"{mode}/registration", "here", ttl=120).acquire()
 if mode == "daemon thread":
     threading.Thread(target=time.sleep, args=(100,), daemon=True).start()
+if mode == "silent":
+    def call_during_the_release():
+        is_exiting.wait()
+        time.sleep(0.2)
+        clerk.get("a")
+    threading.Thread(target=call_during_the_release, daemon=True).start()
 if mode == "slow lookup":
     from shardkv.wire.util.daemon_calls import DaemonCalls
     async def look_up():
@@ -139,7 +146,7 @@ def test_an_exit_releases_what_no_other_thread_may_rely_on(cluster, controller, 
     assert left == ([b"lock", b"slot"] if mode == "daemon thread" else [])
 
 
-def test_a_silent_cluster_delays_the_exit_only_briefly(cluster, controller):
+def test_a_silent_cluster_delays_the_exit_only_briefly_and_fails_no_daemon_thread(cluster, controller):
     pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
     with subprocess.Popen(holder(controller, "silent"), text=True, **pipes) as program:
         assert program.stdout.readline() == "last call\n"
