@@ -50,6 +50,7 @@ class Acquisition:
     caller: CallSite
     keep_alive: LeaseKeepAlive
     lost: Any  # An event of `threading` or of `asyncio`.
+    is_block: bool  # Whether `__enter__` or `__aenter__` has made it.
     lease: Lease | None = None  # It is set from the end of `acquire` until the release.
     task: asyncio.Task[object] | None = None  # The task that is inside the `async with` block.
     cancelling: int = 0  # That task's pending cancellations at the start of the block.
@@ -58,6 +59,8 @@ class Acquisition:
 
 class LockBase:
     """The common base of the blocking and the async lock."""
+
+    _last_lost: Any  # The event of the latest acquisition.
 
     def __init__(
         self, find_keep_alive: Callable[[], LeaseKeepAlive], check: Callable[[], None], request: LockRequest
@@ -69,7 +72,9 @@ class LockBase:
         # The callers that hold the lock, the oldest first. Only a semaphore has more than one.
         self._holders: list[Acquisition] = []
         self._blocks: list[Acquisition] = []  # The open `with` blocks, even if they have released the lock.
-        self._slot: Acquisition | None = None  # See `_begin_block`.
+        # Only a view has these two: the acquisition of its block, and the semaphore, which it keeps alive.
+        self._slot: Acquisition | None = None
+        self._origin: LockBase | None = None
         self._was_used = False
 
     def _runner(self) -> object:
@@ -97,7 +102,7 @@ class LockBase:
             )
         return replace(self._request, wait=timeout)
 
-    def _begin(self, request: LockRequest, frame: FrameType | None, lost: Any) -> Acquisition:
+    def _begin(self, request: LockRequest, frame: FrameType | None, lost: Any, is_block: bool) -> Acquisition:
         """Return a new acquisition. Raises an error if the caller would wait for itself."""
         self._was_used = True
         self._check()
@@ -107,11 +112,12 @@ class LockBase:
             if is_inherited and caller.affinity(holder.caller):
                 raise self._forked_error()
             if is_inherited or holder.keep_alive.loop.is_closed():  # Its caller no longer exists here.
-                self._leave(holder)
+                _try_remove(self._holders, holder)
         waits_for = caller.is_inside if request.slots else caller.repeats
         if sum(waits_for(holder.caller) for holder in self._holders[:] if holder.lease) >= request.capacity:
             raise reentry_error(request, caller)
-        return Acquisition(caller, self._find_keep_alive(), lost)
+        self._slot = None  # A view that is acquired again works like its semaphore from then on.
+        return Acquisition(caller, self._find_keep_alive(), lost, is_block)
 
     async def _acquire_lease(self, acquisition: Acquisition, request: LockRequest, on_lost: OnLost) -> Lease:
         """Acquire a lease, and join the holders. This runs on the core's event loop.
@@ -143,61 +149,54 @@ class LockBase:
                 raise LockTimeout(f"{self._request.name}: another caller of this object has not released it")
             await asyncio.sleep(min(remaining, OPTIONS.free_slot_seconds))
 
-    def _leave(self, acquisition: Acquisition) -> bool:
-        """Remove a holder in one atomic step. Return False if another thread was faster."""
-        try:
-            self._holders.remove(acquisition)
-        except ValueError:
-            return False
-        return True
-
     def _callers_own(self, acquisitions: list[Acquisition]) -> Acquisition | None:
-        """Return the caller's newest acquisition, or else the oldest one, preferably outside a block."""
+        """Return the caller's newest acquisition, or else the oldest of those that may have been passed on."""
         if len(acquisitions) < 2:
             return next(iter(acquisitions), None)
         caller = CallSite(currentframe(), self._runner())
         newest = max(reversed(acquisitions), key=lambda each: caller.affinity(each.caller))
-        return newest if caller.affinity(newest.caller) else min(acquisitions, key=self._blocks.__contains__)
+        if caller.affinity(newest.caller):
+            return newest
+        return min(acquisitions, key=lambda each: (each.is_block, each.caller.is_with_statement))
 
-    def _holder(self) -> Acquisition | None:
-        """Return the acquisition to which a call refers."""
+    def _holder(self, block: Acquisition | None) -> Acquisition | None:
+        """Return the acquisition that `block` has now. Without a block, return that of the caller."""
         holders = [holder for holder in self._holders[:] if holder.lease]
-        return self._slot if self._slot in holders else self._callers_own(holders)
+        if block in holders:
+            return block
+        if block is not None:  # It has released the lock, but may have called `acquire` since.
+            holders = [each for each in holders if not each.is_block and each.caller.may_act_for(block.caller)]
+        return self._callers_own(holders)
 
     def _current(self) -> tuple[Acquisition, Lease]:
         """Return the current acquisition and its lease. Raises ForkedClerk or RuntimeError."""
-        while (holder := self._holder()) is not None:
+        while (holder := self._holder(self._slot)) is not None:
             if holder.keep_alive.is_forked:
                 raise self._forked_error()
             if lease := holder.lease:  # Otherwise another thread has just released it.
                 return holder, lease
         raise RuntimeError(f"{self._request.name} is not held: use `with` or `acquire()`")
 
-    def _begin_block(self, acquisition: Acquisition) -> Self:
-        """Return the target of `with … as`, which refers to the block's own slot on any thread or task.
-
-        Calls from elsewhere refer to the oldest holder, so each later one gets a view of this object.
-        """
-        self._blocks.append(acquisition)
-        if self._holders[:1] == [acquisition]:
+    def _begin_block(self, block: Acquisition) -> Self:
+        """Return the target of `with … as`. For a semaphore, that is a view of the block's own slot."""
+        self._blocks.append(block)
+        if self._request.capacity == 1:
             return self
-        view = copy(self)
-        view._slot = acquisition
+        view = copy(self)  # It shares the lists of holders and blocks.
+        view._slot, view._origin = block, self._origin or self
+        view._last_lost = block.lost
         return view
 
-    def _end_block(self, block: Acquisition | None) -> None:
+    def _end_block(self) -> Acquisition | None:
+        """End the caller's block, and return the acquisition to release, if there is one."""
+        block = self._callers_own(self._blocks[:])
+        while block is not None and not _try_remove(self._blocks, block):
+            block = self._callers_own(self._blocks[:])
+        holder = self._holder(block)
         if block is not None:
-            self._blocks.remove(block)
             block.caller.forget_frames()
-
-    def _holder_of_block(self, block: Acquisition | None) -> Acquisition | None:
-        """Return what the end of a block releases. The block may have released and acquired the lock again."""
-        holder = block if block is not None and block.lease else self._holder()
-        if holder is None or holder.keep_alive.is_forked:
-            return None
-        if block is None or holder is block:
-            return holder
-        return holder if holder not in self._blocks and holder.caller.may_act_for(block.caller) else None
+        is_inherited = any(each.keep_alive.is_forked for each in (block, holder) if each is not None)
+        return None if is_inherited else holder
 
     def _prepare_update(self, text: str | bytes) -> tuple[LeaseKeepAlive, Lease]:
         """Validate an update, make it part of this object's request, and return the lease to update."""
@@ -207,6 +206,17 @@ class LockBase:
         self._check()
         self._request = replace(self._request, text=check_value(text, self._request.limits))
         return holder.keep_alive, lease
+
+    @property
+    def lost(self) -> Any:
+        holder = self._holder(self._slot)
+        return self._last_lost if holder is None else holder.lost
+
+    @lost.setter
+    def lost(self, event: Any) -> None:
+        self._last_lost = event
+        if holder := self._holder(self._slot):
+            holder.lost = event
 
     @property
     def fence(self) -> int:
@@ -222,7 +232,7 @@ class LockBase:
         """Whether the lock is acquired and its lease is still valid, as far as this process can determine. The
         lease may end at any moment.
         """
-        holder = self._holder()
+        holder = self._holder(self._slot)
         if holder is not None and holder.keep_alive.is_forked:
             raise self._forked_error()
         lease = None if holder is None else holder.lease
@@ -243,6 +253,15 @@ class LockBase:
 
     def _forked_error(self) -> ForkedClerk:
         return ForkedClerk(f"{self._request.name} is held by the parent process")
+
+
+def _try_remove(acquisitions: list[Acquisition], acquisition: Acquisition) -> bool:
+    """Remove an acquisition in one atomic step. Return False if another thread was faster."""
+    try:
+        acquisitions.remove(acquisition)
+    except ValueError:
+        return False
+    return True
 
 
 def lease_end(lock: LockBase) -> float:
@@ -268,17 +287,14 @@ class AsyncLock(LockBase):
     `semaphore` or `register`.
     """
 
+    lost: asyncio.Event
+    """The event that is set if the lock is lost before it is released. Each acquisition has a new one."""
+
     def __init__(
         self, find_keep_alive: Callable[[], LeaseKeepAlive], check: Callable[[], None], request: LockRequest
     ) -> None:
         super().__init__(find_keep_alive, check, request)
         self._last_lost = asyncio.Event()
-
-    @property
-    def lost(self) -> asyncio.Event:
-        """The event that is set if the lock is lost before it is released. Each acquisition has a new one."""
-        holder = self._slot or self._holder()
-        return self._last_lost if holder is None else holder.lost
 
     def __del__(self) -> None:
         self._warn_if_unused()
@@ -294,20 +310,20 @@ class AsyncLock(LockBase):
         lost.
         """
         try:
-            await self._acquire(self._request_for(blocking, timeout), currentframe())
+            await self._acquire(self._request_for(blocking, timeout), currentframe(), is_block=False)
         except LockTimeout:
             if blocking:
                 raise
             return False
         return True
 
-    async def _acquire(self, request: LockRequest, frame: FrameType | None) -> Acquisition:
-        acquisition = self._begin(request, frame, asyncio.Event())
+    async def _acquire(self, request: LockRequest, frame: FrameType | None, is_block: bool) -> Acquisition:
+        acquisition = self._begin(request, frame, asyncio.Event(), is_block)
         on_lost = partial(self._on_lost, acquisition)
         try:
             acquisition.lease = await self._acquire_lease(acquisition, request, on_lost)
         except BaseException:
-            self._leave(acquisition)
+            _try_remove(self._holders, acquisition)
             raise
         self._last_lost = acquisition.lost
         return acquisition
@@ -330,14 +346,14 @@ class AsyncLock(LockBase):
     async def _release(self, holder: Acquisition, lease: Lease) -> bool:
         """Return whether the lock had been lost."""
         self._check_loop(holder.keep_alive)
-        self._leave(holder)
+        _try_remove(self._holders, holder)
         holder.lease, holder.task = None, None
         if holder not in self._blocks:
             holder.caller.forget_frames()
         return await holder.keep_alive.release(lease)
 
     async def __aenter__(self) -> Self:
-        block = await self._acquire(self._request, currentframe())
+        block = await self._acquire(self._request, currentframe(), is_block=True)
         block.task = asyncio.current_task()
         block.cancelling = block.task.cancelling() if block.task is not None else 0
         return self._begin_block(block)
@@ -349,9 +365,7 @@ class AsyncLock(LockBase):
             holder.task.cancel()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        block = self._callers_own(self._blocks[:])
-        holder = self._holder_of_block(block)
-        self._end_block(block)
+        holder = self._end_block()
         if holder is None or holder.lease is None:
             return
         if holder.task is not None and holder.has_cancelled:
@@ -366,17 +380,14 @@ class Lock(LockBase):
     `semaphore` or `register`.
     """
 
+    lost: threading.Event
+    """The event that is set if the lock is lost before it is released. Each acquisition has a new one."""
+
     def __init__(
         self, find_keep_alive: Callable[[], LeaseKeepAlive], check: Callable[[], None], request: LockRequest
     ) -> None:
         super().__init__(find_keep_alive, check, request)
-        self._last_lost: threading.Event = Event()
-
-    @property
-    def lost(self) -> threading.Event:
-        """The event that is set if the lock is lost before it is released. Each acquisition has a new one."""
-        holder = self._slot or self._holder()
-        return self._last_lost if holder is None else holder.lost
+        self._last_lost = Event()
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Wait for the lock, and hold it until `release` is called or the clerk is closed.
@@ -385,7 +396,7 @@ class Lock(LockBase):
         once, and returns False if the lock is taken.
         """
         try:
-            self._acquire(self._request_for(blocking, timeout), currentframe())
+            self._acquire(self._request_for(blocking, timeout), currentframe(), is_block=False)
         except LockTimeout:
             if blocking:
                 raise
@@ -395,7 +406,7 @@ class Lock(LockBase):
     def release(self) -> None:
         """Release the lock. Raises LockLost if it was lost, or RuntimeError if it is not held."""
         holder, lease = self._current()
-        while not self._leave(holder):  # Another thread has released that slot of a semaphore.
+        while not _try_remove(self._holders, holder):  # Another thread has released that slot.
             holder, lease = self._current()
         if self._release(holder, lease):
             raise self._lost_error()
@@ -405,9 +416,9 @@ class Lock(LockBase):
         keep_alive, lease = self._prepare_update(text)
         LoopCall(keep_alive.loop, partial(keep_alive.update, lease, self._request)).start().result()
 
-    def _acquire(self, request: LockRequest, frame: FrameType | None, is_block: bool = False) -> Self:
+    def _acquire(self, request: LockRequest, frame: FrameType | None, is_block: bool) -> Self:
         lost = Event()
-        acquisition = self._begin(request, frame, lost)
+        acquisition = self._begin(request, frame, lost, is_block)
         keep_alive = acquisition.keep_alive
         work = partial(self._acquire_lease, acquisition, request, lambda _: lost.set())
         attempt = LoopCall(keep_alive.loop, work)
@@ -419,20 +430,20 @@ class Lock(LockBase):
             acquisition.lease = None
             attempt.cancel(undo=keep_alive.release_in_background)
             # Only the loop can tell that the attempt will not join the holders any more.
-            keep_alive.loop.call_soon_threadsafe(self._leave, acquisition)
+            keep_alive.loop.call_soon_threadsafe(_try_remove, self._holders, acquisition)
             raise
 
     def _release(self, holder: Acquisition, lease: Lease) -> bool:
         """Return whether the lock had been lost."""
         keep_alive, was_lost = holder.keep_alive, lease.is_lost
         try:
-            self._leave(holder)
+            _try_remove(self._holders, holder)
             self._check()
             was_lost = LoopCall(keep_alive.loop, partial(keep_alive.release, lease)).start().result()
         except ClerkClosed:
             pass  # Closing the clerk has released the lock.
         except BaseException:  # A signal has interrupted the wait.
-            self._leave(holder)
+            _try_remove(self._holders, holder)
             keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, lease)
             raise
         finally:
@@ -445,25 +456,18 @@ class Lock(LockBase):
         return self._acquire(self._request, currentframe(), is_block=True)
 
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        block = self._callers_own(self._blocks[:])
-        holder = self._holder_of_block(block)
+        holder = self._end_block()
         if holder is None or (lease := holder.lease) is None:
-            self._end_block(block)
             return
-        try:
-            was_lost = self._release(holder, lease)
-        finally:
-            if holder.lease is None:  # Otherwise a signal has left the release to `__del__`.
-                self._end_block(block)
-        if was_lost and kind is None:
+        if self._release(holder, lease) and kind is None:
             raise self._lost_error()
 
     def __del__(self) -> None:
         """A signal may interrupt any step of `with`, so a block's lock is also released on collection."""
         self._warn_if_unused()
         # The attribute is missing if the constructor has failed, and a view does not own the blocks.
-        if getattr(self, "_slot", True) is None and not is_finalizing():
-            for block in self._blocks:
-                keep_alive = block.keep_alive
-                if block.lease and not keep_alive.is_forked:
-                    keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, block.lease)
+        if getattr(self, "_origin", True) is None and not is_finalizing():
+            for holder in self._holders:
+                keep_alive = holder.keep_alive
+                if holder.is_block and holder.lease and not keep_alive.is_forked:
+                    keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, holder.lease)

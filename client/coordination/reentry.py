@@ -15,14 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR, currentframe
+from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opname
-from traceback import walk_stack
 from types import FrameType
 
 ENTER_METHODS = ("__enter__", "__aenter__")
 ACQUIRE_METHODS = ("acquire", "enter_context", "enter_async_context")
-POOL_MODULES = ("concurrent.futures.", "multiprocessing.pool", "anyio.")
 
 
 class CallSite:
@@ -55,6 +53,11 @@ class CallSite:
             self._stack.add(id(frame))
             frame = frame.f_back
 
+    @property
+    def is_with_statement(self) -> bool:
+        """Whether a `with` statement has made the request. Its frame is then on the stack of the release."""
+        return bool(self._blocks)
+
     def would_deadlock(self, holder: CallSite) -> bool:
         """Return whether the lock that `holder` has acquired cannot be released while this request waits."""
         if self.runner is not holder.runner:  # A task that starts eagerly has its creator's frames below it.
@@ -66,15 +69,8 @@ class CallSite:
         return self.runner is holder.runner and bool(holder._blocks & self._stack)
 
     def repeats(self, holder: CallSite) -> bool:
-        """Return whether this request has the same caller as `holder`, who has used the same lock object.
-
-        A task or a thread is one caller, unless the thread may have left the lock to another request: it
-        belongs to a pool, or has acquired the lock in a generator or as a callback. Call this on the caller's
-        thread.
-        """
-        if self.runner is not holder.runner:
-            return False
-        return self.continues(holder) or (bool(holder._acquirers) and not holder._blocks and not _is_in_pool())
+        """Return whether this request has the same caller as `holder`, who has used the same lock object."""
+        return self.runner is holder.runner and self.continues(holder)
 
     def continues(self, holder: CallSite) -> bool:
         """Return whether the thread or task of `holder`, which makes this call, serves the same request."""
@@ -85,9 +81,9 @@ class CallSite:
     def affinity(self, holder: CallSite) -> int:
         """Rank how clearly this call belongs to `holder`. It is 0 if nothing connects them."""
         is_same_runner = self.runner is holder.runner
-        if holder._blocks:  # A block in a generator may move from thread to thread.
-            return 2 + is_same_runner if holder._blocks & self._stack else 0
-        return int(is_same_runner)
+        if (holder._blocks | holder._acquirers) & self._stack:  # A generator may move from thread to thread.
+            return 2 + is_same_runner
+        return int(is_same_runner and not holder.is_with_statement)
 
     def may_act_for(self, other: CallSite) -> bool:
         """Return whether `other` has made this request, or may have had a pool or `wait_for` make it."""
@@ -96,11 +92,6 @@ class CallSite:
     def forget_frames(self) -> None:
         """Free the local variables of the frames, once the lock is released."""
         self._blocks, self._acquirers, self._frames = set(), set(), []
-
-
-def _is_in_pool() -> bool:
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(currentframe()))
-    return any(module.startswith(POOL_MODULES) for module in modules)
 
 
 def _acts_for_caller(frame: FrameType) -> bool:

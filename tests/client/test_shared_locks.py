@@ -5,6 +5,7 @@ import os
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 
 import pytest
 
@@ -81,6 +82,47 @@ async def test_the_target_of_a_block_refers_to_its_slot_in_any_task(group, clerk
 
     await asyncio.gather(*(work() for _ in range(7)))
     assert await clerk.count(prefix="a/") == 0
+
+
+@against_one_group
+async def test_the_target_of_a_block_never_refers_to_another_slot(group, clerk):
+    semaphore = clerk.semaphore("a", 3)
+    async with semaphore as outer:
+        fence = outer.fence
+        async with semaphore as inner:
+            assert outer.fence == fence != inner.fence
+        await asyncio.create_task(hold(inner, 1))  # A target can be used again, like the semaphore itself.
+        await semaphore.acquire()
+        assert outer.fence == fence != semaphore.fence
+        await semaphore.release()
+        async with semaphore as early:
+            await early.release()
+            assert not early.held
+            with pytest.raises(RuntimeError, match="not held"):
+                await early.release()
+        assert outer.fence == fence and not early.held
+
+
+@against_one_group
+async def test_an_exit_stack_that_another_task_closes_leaves_a_with_statement_alone(group, clerk):
+    semaphore, stack = clerk.semaphore("a", 2), AsyncExitStack()
+    async with semaphore as slot:
+        fence = slot.fence
+        await asyncio.create_task(stack.enter_async_context(semaphore))
+        await asyncio.create_task(stack.aclose())
+        assert slot.fence == fence
+    assert await clerk.count(prefix="a/") == 0
+
+
+@against_one_group
+async def test_a_program_may_replace_the_event_for_a_loss(group, clerk):
+    lock = clerk.lock("a", ttl=2)
+    lock.lost = stop = asyncio.Event()
+    assert lock.lost is stop
+    await lock.acquire()
+    lock.lost = stop
+    await clerk.delete("a")
+    await asyncio.wait_for(stop.wait(), 5)
 
 
 @against_one_group
@@ -176,23 +218,59 @@ def test_blocks_may_move_between_the_threads_of_pools(shardkv_clerk):
 
 
 @pytest.mark.processes
-def test_a_thread_is_one_caller_unless_it_belongs_to_a_pool(shardkv_clerk):
+def test_blocks_that_end_at_the_same_time_on_other_threads_release_a_slot_each(shardkv_clerk):
+    semaphore, stacks = shardkv_clerk.semaphore("a", 4), [ExitStack() for _ in range(4)]
+    barrier = threading.Barrier(len(stacks))
+    for stack in stacks:
+        stack.enter_context(semaphore)
+    with ThreadPoolExecutor(len(stacks)) as pool:
+        list(pool.map(lambda stack: (barrier.wait(30), stack.close()), stacks))
+    assert shardkv_clerk.count(prefix="a/") == 0
+
+
+@pytest.mark.processes
+def test_a_dependency_that_calls_acquire_releases_its_own_slot(shardkv_clerk):
+    semaphore = shardkv_clerk.semaphore("a", 2)
+
+    @contextmanager
+    def dependency():
+        semaphore.acquire()
+        key, _ = semaphore.pair
+        yield key
+        semaphore.release()
+
+    older, newer = dependency(), dependency()
+    with ThreadPoolExecutor(1) as pool:
+        _, kept = (pool.submit(block.__enter__).result() for block in (older, newer))
+        pool.submit(older.__exit__, None, None, None).result()
+    assert list(shardkv_clerk.scan(keys_only=True)) == [kept]
+    newer.__exit__(None, None, None)
+
+
+@pytest.mark.processes
+def test_the_target_of_a_block_keeps_its_semaphore_from_being_collected(shardkv_clerk):
+    slot = shardkv_clerk.semaphore("a", 2).__enter__()
+    assert shardkv_clerk.count(prefix="a/") == 1 and slot.held
+    slot.__exit__(None, None, None)
+    assert shardkv_clerk.count(prefix="a/") == 0
+
+
+@pytest.mark.processes
+def test_the_next_job_of_any_worker_thread_waits_for_a_lock_that_was_passed_on(shardkv_clerk):
     lock, errors = shardkv_clerk.lock("a", wait=0.01), []
 
-    def take():
+    def take(then=lambda: None):
         try:
             lock.acquire()
         except LockTimeout as error:
             errors.append(str(error))
+        then()
 
-    (thread := threading.Thread(target=lambda: [take(), take()])).start()
+    (thread := threading.Thread(target=lambda: [take(then=take), take()])).start()
     thread.join()
     lock.release()
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(take)
-        pool.submit(take)
-    in_thread, in_pool = errors
-    assert "already holds" in in_thread and "others held" in in_pool
+    nested, next_job = errors
+    assert "already holds" in nested and "others held" in next_job
 
 
 @pytest.mark.processes
