@@ -16,6 +16,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from hashlib import blake2b
+from itertools import count
 
 from google.protobuf.message import DecodeError
 
@@ -189,7 +190,7 @@ class ForeignGroups:
             if reassignment.shards or any(holdings.is_recovering for holdings in reports):
                 self._check_all_replied(message, request.data_is_lost)
             if not request.data_is_lost:
-                _check_sources_replied(reports)
+                _check_sources_replied(reports, self._machine.config.num if self._machine.in_doubt else 1)
             await check_replicas(self._dialer, reassignment)
         except AdminRejection as rejected:
             lines = [f"{addresses} {reason}" for addresses, reason in sorted(missing.items())]
@@ -287,15 +288,19 @@ class ForeignGroups:
         )
 
 
-def _check_sources_replied(reports: Sequence[pb.Holdings]) -> None:
-    """Raises AdminRejection if the source of an unfinished migration is silent.
+def _check_sources_replied(reports: Sequence[pb.Holdings], kept: int) -> None:
+    """Raises AdminRejection if a migration's source is silent, and may have missed a split or merge before it.
 
-    It may have missed a split or merge, which the rebuilt history lacks. It would then hand over other keys
-    than its target expects.
+    The rebuilt history has neither of these after configuration `kept`. The source would then hand over other
+    keys than its target expects.
     """
     replied = {holdings.group.gid for holdings in reports if holdings.group.joined}
-    for migration in pending_migrations(reports):
-        if migration.source.gid not in replied:
+    pending = pending_migrations(reports)
+    # A configuration that is known as a move or a join is no split or merge.
+    known = {num for each in pending for num in (each.epoch, each.source.joined, each.target.joined)}
+    first_unknown = next(num for num in count(kept + 1) if num not in known)
+    for migration in pending:
+        if migration.source.gid not in replied and migration.epoch > first_unknown:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
                 f"group {migration.source.gid} has yet to hand over shard {migration.move.shard}, so it must "

@@ -146,7 +146,7 @@ class StallTracker:
 
         The change that goes with a loss may cancel a migration from the lost group, because an earlier owner
         still serves the shard. The target must not begin with an empty shard then. So a loss counts only once
-        this group has learned that change, and never for an incoming migration that is cancelled.
+        this group has learned that change.
         """
         assert descriptor.peer is not None
         now = asyncio.get_running_loop().time()
@@ -156,8 +156,7 @@ class StallTracker:
             self._next_lost_poll_at = now + self._options.lost_poll_seconds
             with suppress(ControllerUnavailable):
                 await self._poll_lost_joins()
-        is_cancelled = descriptor.state is State.PULLING and descriptor.is_returning
-        return join in self._lost_joins and not is_cancelled
+        return join in self._lost_joins
 
     async def _poll_lost_joins(self) -> None:
         lost = await self._controller.lost_joins(CALL_SECONDS)
