@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+from unittest import mock
 
 import pytest
 
 from shardkv.cli.map_rebuild import READY_SECONDS
+from shardkv.shardctrler.client import ControllerClient
 from tests.cluster.sharded_data import all_there, fill, shards_of
 from tests.sim.faults.disasters import Operator, Survivor
 from tests.sim.loop import world_time
@@ -117,3 +119,57 @@ async def test_status_advises_a_repair_if_a_silent_group_had_learned_a_move_that
     await operator.repair()
     assert not any("LOST" in text for text in operator.transcript), operator.transcript
     await all_there(world, values)
+
+
+@two_groups
+async def test_a_confirmed_loss_does_not_wait_for_the_first_group_to_give_up_the_others(world):
+    values = await fill(world)
+    for gid in (1, 2):
+        world.kill(world.of(gid)[0])
+    await Survivor(world, CONTROLLER).recover()
+
+    async def start_one_by_one():
+        for gid in (1, 2):
+            await asyncio.sleep(15)
+            await world.start(world.of(gid)[0])
+
+    done, _ = await asyncio.gather(rebuild(world, "--yes", "--data-is-lost"), start_one_by_one())
+    assert done.exit_code == 1, done.output
+    assert not (await rebuild(world, "--yes")).exit_code
+    await all_there(world, values)
+
+
+@pytest.mark.parametrize("loses_more", [False, True])
+def test_a_plan_that_has_changed_is_written_only_if_it_loses_no_more(loses_more):
+    @in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
+    async def scenario(world):
+        world.wipe_group(3)
+        await Survivor(world, CONTROLLER).recover()
+        await asyncio.sleep(5)
+        original, interruptions = ControllerClient.rebuild, [world.of(2)[0]]
+
+        async def interrupted(self, addresses, data_is_lost, confirmed, *arguments):
+            if confirmed and interruptions:
+                replica = interruptions.pop()
+                confirmed = "the digest of an earlier plan"
+                if loses_more:
+                    world.kill(replica)
+            return await original(self, addresses, data_is_lost, confirmed, *arguments)
+
+        with mock.patch.object(ControllerClient, "rebuild", interrupted):
+            done = await rebuild(world, "--yes", "--data-is-lost")
+        assert done.exit_code == int(loses_more), done.output
+        assert ("the plan has changed" in done.stderr.splitlines()[-1]) or not loses_more
+        assert world.of(CONTROLLER)[0].controller.machine.in_doubt == loses_more
+
+    scenario()
+
+
+@two_groups
+async def test_a_preview_does_not_wait_for_a_group_that_is_down(world):
+    world.kill(world.of(2)[0])
+    await Survivor(world, CONTROLLER).recover()
+    began = world_time()
+    done = await rebuild(world)
+    assert done.exit_code == 1 and "no group that replies has the keys" in done.stderr
+    assert world_time() - began < 10
