@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from shardkv import ChangesLost, Synced
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -24,6 +25,7 @@ from shardkv.wire.kv.features import Feature
 from tests.cases import cases
 from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
 from tests.server.migrations import freeze, state_at
+from tests.server.retained_changes import listed, passed_time, retain
 from tests.sim.environment.network import SimDialer
 from tests.sim.faults.lost_data import give_up
 from tests.sim.nodes.machine import older_release
@@ -426,3 +428,30 @@ async def test_a_check_that_loses_the_controllers_leader_is_retried(world):
     with pytest.raises(AdminRefused, match="With --force"):
         await world.controller.admin(pb.AdminRequest(merge=pb.MergeShard(shard=1)), 30)
     assert fetch.await_count == 2
+
+
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
+async def test_a_loss_ends_retained_changes_from_the_first_to_the_last_reassigned_shard(world: World) -> None:
+    for boundary in (b"2", b"3", b"4"):
+        await world.split((await world.config()).lookup(boundary).id, boundary)
+        await world.settle()
+    await retain(world, b"")
+    clerk, since = world.clerk(), await passed_time(world)
+    first, between, last, outside = keys = (b"1/", b"2/", b"3/", b"4/")
+    for key in keys:
+        await clerk.put(key, b"0")
+    world.wipe_group(3)
+    for key in (first, last):
+        await world.move((await world.config()).lookup(key).id, 3)
+    await asyncio.sleep(1)
+    async with clerk.watch(between, reset=False, synced=True) as events:
+        while not isinstance(await events.next(60), Synced):
+            pass
+        await give_up(world, 3)
+        with pytest.raises(ChangesLost):
+            await events.next(60)
+    assert [await clerk.get(key) for key in keys] == [b"0"] * 4
+    assert await listed(clerk, outside, since) == [(outside, None, b"0")]
+    for key in (first, between, last):
+        with pytest.raises(ChangesLost):
+            await listed(clerk, key, since)

@@ -102,6 +102,31 @@ def test_a_lost_group_is_replaced_and_an_ordinary_leave_says_that_it_is_not(fixe
     scenario()
 
 
+@with_nodes(slots=(2, 2, 2))
+async def test_the_nodes_restart_for_an_upgrade_without_can_stop_while_a_group_is_lost(world):
+    command = Console(world).type
+
+    async def are_other_groups_back():
+        status = json.loads((await command("status", "-o", "json")).stdout)
+        groups = [status["controllers"], status["groups"]["2"]]
+        return all(replica for replicas in groups for replica in replicas.values())
+
+    for replica in world.running(1):
+        world.lose_directory(world.node_of(replica), replica.replica)
+    world.invariants.forget(1)
+    await asyncio.sleep(15)
+    assert "cannot stop now: group 1" in await refusal(world, can_stop="n1")
+    for node in world.nodes:
+        world.crash_node(node)
+        await asyncio.sleep(5)
+        assert not await are_other_groups_back()
+        world.start_node(node)
+        while not await are_other_groups_back():
+            await asyncio.sleep(1)
+    done = await command("admin", "leave", "1", "--data-is-lost", "--yes")
+    assert not done.exit_code, done.output
+
+
 @with_nodes(slots=(1, 1, 1, 1))
 async def test_a_decommission_outlasts_the_wait_of_a_new_leader_for_the_dead_node(world):
     hosts = ("n1", "n2", "n3", "n4")
