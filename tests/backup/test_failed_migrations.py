@@ -58,6 +58,33 @@ def test_moves_after_the_repair_do_not_hide_the_lost_keys(words):
     simulate(words, check)
 
 
+def test_a_source_does_not_stand_in_for_a_target_whose_archive_has_a_gap():
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        store = scenario.store
+        await store.delete(min([item.name async for item in store.list("archive/") if "/3-" in item.name]))
+        done = await scenario.operator.type("backup", "put-back", "URL", "--before-loss")
+        assert done.exit_code == 1 and re.search("archive of group 3 .* has a gap", done.stderr), done.output
+        assert not any(await scenario.values())
+
+    simulate("write join:3 move:3 write round write round move:2 write lose:2", check)
+
+
+def test_a_backup_after_a_repair_separates_it_from_the_next_incident():
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        await scenario.put_back()
+        scenario.lost.clear()
+        scenario.operator.transcript.clear()
+        for word in ("backup", "write", "round", "write", "lag:3", "move:3", "write"):
+            await scenario.step(word)
+        await scenario.fail_and_repair()
+        await scenario.put_back()
+        assert await scenario.values() == [5] * len(KEYS)
+
+    simulate("join:3 write round write move:2 write lose:2", check)
+
+
 def test_a_backup_that_is_ahead_of_the_survivor_and_the_archive_is_used_despite_a_later_move():
     async def check(scenario):
         await scenario.survivors.pop(1).recover()

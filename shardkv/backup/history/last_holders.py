@@ -135,9 +135,12 @@ def _target_may_have_served(
             if group.ownership.serves_epoch(descriptor.shard, descriptor.epoch):
                 return f"{named}, has served it and no longer has it, and its writes are not in the archive"
             return group.failure
-    # A target whose clock is ahead may not even have joined at its cutoff. Its later install identifies it.
+    # A target's clock may be ahead, or its log unreadable, so that it has not even joined at its cutoff.
     install = Handover(descriptor.shard, descriptor.epoch, Phase.INSTALL)
     for group in groups:
         if install in group.later_handovers:
+            return group.failure
+    for group in groups:
+        if group.name.gid == descriptor.peer.gid and group.failure and not needs_log:
             return group.failure
     return f"the archive has no log of {named}" if needs_log else ""
