@@ -139,7 +139,7 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.balance_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 
 # Explores every order of the moves, recoveries and repairs of small clusters, in the scopes for which CI has no
-# time. A violation prints its shortest trace. It takes about ten minutes.
+# time. A violation prints its shortest trace. It takes about four minutes.
 ownership-search: $(VENV)/.quick
 	$(BIN)/python -m tests.ownership release
 

@@ -97,7 +97,15 @@ RELEASE = {
     "all-hasty-rebuilds": Scope(groups=2, operations=ALL_OPERATIONS, kinds="recover-map", silent=1, repairs=1),
     # Two disasters.
     "two-lost-groups": Scope(operations="move,leave", disasters=2, kinds="lose"),
+    "two-moves-two-disasters": Scope(disasters=2, kinds="recover,lose"),
     "two-silent-disasters": Scope(changes=1, disasters=2, kinds="recover,lose", tails=True, silent=1),
 }
 
-SCOPES = QUICK | CI | RELEASE
+# The protocol violates a property in these scopes. Each moves to RELEASE with its fix.
+FAILING = {
+    "two-tails": Scope(groups=2, disasters=2, tails=True),
+    "recovery-after-rebuild": Scope(groups=2, disasters=2, kinds="recover,recover-map"),
+    "thaw-across-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1, abandons=1),
+}
+
+SCOPES = QUICK | CI | RELEASE | FAILING
