@@ -118,12 +118,15 @@ def _recovery_problems(
         text = f"group {gid} was recovered, and holds back {shards} until group {peer} confirms what it has"
         is_running = peer in leaders and bool(leaders[peer].joined)
         is_older = is_running and leaders[peer].knows_level < Feature.REASSIGNMENTS.level
+        last_resort = lost_group_advice(peer, overview.awaits_rebuild)
         if is_older:
             advice = f"If this lasts, upgrade group {peer} to version {Feature.REASSIGNMENTS.release} or later"
         elif is_running:
-            advice = "If this lasts, see that group's problems, and check the network between the two"
+            advice = (
+                "If this lasts, see that group's problems, and check the network between the two. "
+                f"If an earlier group had that number, and its disks are gone, {last_resort}"
+            )
         else:
-            last_resort = lost_group_advice(peer, overview.awaits_rebuild)
             advice = f"Start group {peer}, or recover it. If its disks are gone, {last_resort}"
         yield Problem(
             ProblemKind.RECOVERING,
