@@ -358,6 +358,23 @@ def test_writes_survive_after_a_last_chunk_whose_commit_is_unproven(source):
     simulate(scenario)
 
 
+@simulated
+async def test_status_names_the_remedy_if_another_group_has_the_number_of_the_awaited_peer(site):
+    world = site.world
+    site.group(2).leader_tasks._prove_takeover = mock.AsyncMock()
+    await site.change("move 1 2", "leave 1")
+    world.wipe_group(1)
+    await world.start_all()
+    await world.join(1)
+    await world.settle()
+    await site.recover(Survivor(world, 2))
+    await asyncio.sleep(10)
+    assert "`shardkv admin leave 1 --data-is-lost`" in (await site.operator.type("status")).output
+    await site.admin("leave 1 --data-is-lost --yes")
+    assert await site.read() == dict.fromkeys(KEYS, OLD)
+    assert 1 in (await world.config()).groups
+
+
 @pytest.mark.parametrize("owner", cases([2, 1], fast=1))
 def test_a_finished_or_cancelled_move_does_not_need_its_peer(owner):
     async def scenario(site):
@@ -455,6 +472,31 @@ def test_a_partial_copy_stays_until_its_source_replies(change):
         await world.start_all()
         await world.settle()
         assert await site.read() == dict.fromkeys(KEYS, OLD)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("source", cases(["is lost", "is replaced", "starts"], fast=1))
+def test_a_cancelled_move_keeps_its_partial_copy_until_the_source_replies(source):
+    async def scenario(site):
+        world = site.world
+        await site.begin_slow_move()
+        if source == "starts":
+            world.kill(world.of(1)[0])
+        else:
+            world.wipe_group(1)
+        if source == "is replaced":
+            await world.start_all()
+        await world.move(1, 1)
+        await asyncio.sleep(20)
+        assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
+        if source == "starts":
+            await world.start_all()
+        else:
+            await site.admin("leave 1 --data-is-lost --yes")
+        await world.settle()
+        assert await site.read() == (dict.fromkeys(KEYS, OLD) if source == "starts" else {})
+        assert not list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
 
     simulate(scenario)
 
