@@ -63,7 +63,7 @@ def test_status_names_the_silent_group_that_keeps_a_recovered_one_closed(is_lost
         else:
             await world.start(world.of(2)[0])
             await asyncio.sleep(3)
-            assert (await problems(world))["recovering"].endswith("rebuild-map` has completed the map")
+            assert (await problems(world))["recovering"].endswith("until the map is rebuilt")
             await admin(world, "rebuild-map --yes")
         assert await world.clerk().get(KEY) == b"old"
 

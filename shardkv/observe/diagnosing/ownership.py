@@ -160,7 +160,7 @@ def _describe_wait_for_map(overview: Overview) -> str:
             "it has compared its shards with the map. That takes seconds once the controllers have a leader "
             "and a complete map"
         )
-    rebuilt = "`shardkv admin rebuild-map` has completed the map"
+    rebuilt = "the map is rebuilt"  # The problem of the controllers has the command, with its login.
     # With a recovered group, the rebuild needs the leader of every group that holds data.
     down = [gid for gid in sorted(overview.groups) if _is_down(overview, gid)]
     if not down:
