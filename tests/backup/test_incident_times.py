@@ -86,6 +86,28 @@ def test_a_recovery_counts_from_its_first_entry():
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("kept", [3, 7, 15])
+def test_the_old_series_is_used_to_its_end_if_the_survivor_has_compacted_its_log(tmp_path, kept):
+    async def scenario():
+        store, log, survivor = InMemory(), single_group_log(), single_group_log()
+        manifest = await made(store, log)
+        puts(log, "a", 20)
+        await log.archive(store)
+        survivor.name = replace(log.name, series=1)
+        puts(survivor, "a", kept)
+        survivor.now_ms += HOUR
+        puts(survivor, "b", 3, term=RECOVERED)
+        *compacted, _, _ = await survivor.archive(store, size=1)
+        for name in compacted:
+            await store.delete(name)
+        (dated,) = await Timeline(store, await cluster_of(store, manifest)).incidents()
+        assert (dated.before_ms, dated.is_cut_short) == (log.now_ms, False)
+        assert (await choose_restore_point(store, "", LATEST)).time_ms == log.now_ms
+        assert len(await restored(store, tmp_path, dated.before_ms)) == 20
+
+    asyncio.run(scenario())
+
+
 def test_a_gap_ends_the_time_before_a_recovery(tmp_path):
     async def scenario():
         store, one, _, point, names = await two_groups()

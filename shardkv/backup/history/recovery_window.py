@@ -275,6 +275,8 @@ class RecoveryWindows:
             if history.first_gap is None:
                 return watermark.time_ms
             first_missing = history.first_gap.first
+            if number > 0 and series.segments and first_missing < series.segments[0].first:
+                continue  # The survivor may have compacted its log, so the previous series reaches further.
             before_gap = [segment for segment in history.segments if segment.last < first_missing]
             entries = await before_gap[-1].entries(self._store) if before_gap else ()
             # A restore needs an entry that is later than its time, as proof that the gap is later too. So the
