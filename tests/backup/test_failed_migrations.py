@@ -58,6 +58,18 @@ def test_moves_after_the_repair_do_not_hide_the_lost_keys(words):
     simulate(words, check)
 
 
+def test_a_move_after_a_recovery_that_needs_no_repair_does_not_hide_the_lost_keys():
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        for word in ("move:2", "move:1", "round"):
+            await scenario.step(word)
+        assert not any(await scenario.values())
+        await scenario.put_back()
+        assert await scenario.values() == [1] * len(KEYS)
+
+    simulate("lag:1 write round", check)
+
+
 def test_a_source_does_not_stand_in_for_a_target_whose_archive_has_a_gap():
     async def check(scenario):
         await scenario.fail_and_repair()

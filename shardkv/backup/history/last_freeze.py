@@ -7,6 +7,8 @@ before the failure is repaired, because the repair replaces lost shards with emp
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.history.archive import list_group, log_at, wall_ms_of
 from shardkv.backup.history.consistent_cut import is_command, is_freeze
@@ -20,15 +22,17 @@ from shardkv.state import commands
 from shardkv.wire.util.text import MAX_TIME_MS
 
 
-async def last_freeze_ms(store: Store, manifest: Manifest, failed_ms: int) -> int:
+async def last_freeze_ms(store: Store, manifest: Manifest, failed_ms: int, recovered_ms: Iterable[int]) -> int:
     """The time of the last freeze between `failed_ms` and the next repair. Raises BackupError.
 
-    The result is `failed_ms` if there is none, or if a later time might need a missing part of the archive.
+    `recovered_ms` has the times of the recoveries that have lost archived entries. Each counts as a repair.
+    The result is `failed_ms` without a freeze, or if a later time might need a missing part of the archive.
     """
     groups = await RecoveryWindows(store).groups_after(manifest)
     if not groups_in(manifest) <= groups.keys():
         return failed_ms
-    freezes_ms, repaired_ms = [], MAX_TIME_MS
+    freezes_ms = []
+    repaired_ms = min((each for each in recovered_ms if each > failed_ms), default=MAX_TIME_MS)
     for group, ends in groups.items():
         part = manifest.find_group(group.gid, group.incarnation)
         after = part.last if part else 0
@@ -36,7 +40,6 @@ async def last_freeze_ms(store: Store, manifest: Manifest, failed_ms: int) -> in
         history = History(group, after, log)
         if history.first_gap or log.watermark is None:
             return failed_ms
-        repaired_ms = min(repaired_ms, log.recovered_ms or MAX_TIME_MS)  # Later times use another series.
         try:
             for segment in history.segments:
                 entries = await segment.entries(store)

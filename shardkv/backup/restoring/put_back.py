@@ -142,7 +142,8 @@ async def before_loss(
         failed_ms = max(ends) if ends else min(each.before_ms for each in recovered)
         if any(each.is_behind_backup for each in recovered):
             return manifest, failed_ms
-        return manifest, await last_freeze_ms(store, manifest, failed_ms)
+        recovered_ms = [each.after_ms for each in recoveries if each.after_ms and not each.has_kept_all]
+        return manifest, await last_freeze_ms(store, manifest, failed_ms, recovered_ms)
     raise BackupError(
         f"{store.url} has no backup from before the loss of a group of this cluster, or before a recovery: run "
         "`shardkv admin leave GID --data-is-lost` or `shardkv recover` first, or leave out --before-loss"
