@@ -189,7 +189,7 @@ def test_the_local_secret_is_only_for_the_local_cluster(tmp_path, monkeypatch, g
     named = [] if is_exported else ["--controllers", given]
     CliRunner().invoke(main, ["admin", "user", "add", "app", "--role", "admin", *named])
     assert [login is not None for login in logins] == [is_local]
-    assert (options.find_local_cluster(given) is not None) == is_local
+    assert (options.find_local_cluster() is not None) == is_local
 
 
 @pytest.fixture
