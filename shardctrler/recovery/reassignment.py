@@ -131,7 +131,12 @@ class Reassignment:
 
     def _involved(self) -> list[pb.Holdings]:
         owners = {shard.gid for shard in self.shards}
-        return [each for each in self._found if each.group.gid in owners or self._affected(each)]
+        ids = {shard.id for shard in self.shards}
+        return [
+            each
+            for each in self._found
+            if each.group.gid in owners or self._affected(each) or ids.intersection(each.stuck_shards)
+        ]
 
     def _assign(self, span: Span, copies: Sequence[_Copy]) -> None:
         """Make the new shards of a range from the copies within it. No copy crosses its ends."""
@@ -244,6 +249,8 @@ def disputed_keys(config: Config, found: Sequence[pb.Holdings]) -> Iterator[Span
     held = [each for holdings in found for each in holdings.held]
     yield from overlapping((each.start, each.end) for each in held if each.is_served)
     yield from ((each.start, each.extent_end) for each in held if each.is_blocked)
+    stuck = {shard for holdings in found for shard in holdings.stuck_shards}
+    yield from ((each.start, each.end) for each in config.in_order if each.id in stuck)
     reported = {
         holdings.group.gid: {(each.move.shard, each.epoch) for each in holdings.hand_overs}
         for holdings in found

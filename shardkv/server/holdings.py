@@ -78,6 +78,7 @@ def holdings(ownership: Ownership, incarnation: int, addresses: Sequence[str]) -
         knows_level=LEVEL,
         first_join=ownership.joins[0],
         held=_held_shards(ownership, projection),
+        stuck_shards=sorted(projection.stuck),
     )
     for shard, (start, end, epoch) in sorted(projection.assigned.items()):
         reply.shards.add(id=shard, start=start, end=end, gid=gid, epoch=epoch, holder=gid)

@@ -137,9 +137,12 @@ def give_up(shard: int, epoch: int) -> bytes:
     return bytes([GIVE_UP]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
 
 
-def take_back(shard: int, epoch: int) -> bytes:
-    """The source takes a shard back, after the target has confirmed that it cancelled the migration."""
-    return bytes([TAKE_BACK]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
+def take_back(shard: int, epoch: int, attempt: int = 0) -> bytes:
+    """The source takes a shard back, after the target has confirmed that it cancelled the migration.
+
+    Only a recovery reads the source's `attempt` (`server/recovery/tail.py`).
+    """
+    return bytes([TAKE_BACK]) + pb.Step(shard=shard, epoch=epoch, attempt=attempt).SerializeToString()
 
 
 def ended(shard: int, epoch: int) -> bytes:
@@ -150,9 +153,9 @@ def ended(shard: int, epoch: int) -> bytes:
     return bytes([ENDED]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
 
 
-def take_back_unfrozen(shard: int, epoch: int) -> bytes:
+def take_back_unfrozen(shard: int, epoch: int, attempt: int = 0) -> bytes:
     """The source takes back a shard that it has not frozen, without consulting the target."""
-    return bytes([TAKE_BACK_UNFROZEN]) + pb.Step(shard=shard, epoch=epoch).SerializeToString()
+    return bytes([TAKE_BACK_UNFROZEN]) + pb.Step(shard=shard, epoch=epoch, attempt=attempt).SerializeToString()
 
 
 def empty(shard: int, epoch: int) -> bytes:

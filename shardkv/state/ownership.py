@@ -731,12 +731,11 @@ class Ownership:
         )
 
     def has_ended(self, shard: ShardId, epoch: int) -> bool:
-        """Whether the shard has a later epoch here, so that migration from this group has ended.
+        """Whether we have served a later epoch, so that nobody needs a copy from that migration.
 
-        Either the target has installed the shard, or we took it back.
+        Either the target has installed the shard and it has come back, or we took it back.
         """
-        descriptor = self.find(shard)
-        return descriptor is not None and descriptor.epoch > epoch
+        return self.serves_epoch(shard, epoch + 1)
 
     def has_given_up(self, shard: ShardId, epoch: int) -> bool:
         """Whether this group gave up that migration, and will never install the shard for it."""

@@ -27,6 +27,9 @@ class Projection:
         self.outgoing: list[PendingMigration] = []
         # All keys that each shard has on the way. They are one range, because a shard's start never changes.
         self.extents: dict[ShardId, Span] = {}
+        # The shards with an event that can never fire: the group is to gain a shard that it has, or to change
+        # one that it lacks. Only a recovered group has any, if a rebuilt map lacks changes that it has lost.
+        self.stuck: set[ShardId] = set()
         for descriptor in ownership.descriptors.values():
             if descriptor.state is not State.ABSENT:
                 self._add_present_state(descriptor)
@@ -50,11 +53,13 @@ class Projection:
                 event = queues[shard].pop(0)
                 if self._has_shards_for(shard, event):
                     self._apply(shard, event)
+                else:
+                    self.stuck.add(shard)
                 if event.event in (Event.SPLIT, Event.MERGE):
                     queues[event.other].pop(0)  # This is the partner's half of the same event.
 
     def _has_shards_for(self, shard: ShardId, event: QueuedEvent) -> bool:
-        """False only in a recovered group, if a rebuilt map lacks the changes that gave it those shards."""
+        """Whether the group will have the shards that the event changes."""
         if event.event in GAINS:
             return True
         return shard in self.assigned and (event.event is not Event.MERGE or event.other in self.assigned)
@@ -62,6 +67,8 @@ class Projection:
     def _apply(self, shard: ShardId, event: QueuedEvent) -> None:
         match event.event:
             case Event.CREATED | Event.GAINED:
+                if shard in self.assigned:
+                    self.stuck.add(shard)
                 self._assign(shard, event.start, event.end, event.epoch)
                 if event.peer is not None:
                     self._add_incoming(shard, event.peer, event.foreign_change)

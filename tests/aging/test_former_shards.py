@@ -34,7 +34,7 @@ def group(request):
 def test_peers_and_controllers_still_learn_of_a_former_shard(group):
     ownership = group.machine.ownership
     assert ownership.serves_epoch(2, 1) and not ownership.serves_epoch(2, 2)
-    assert ownership.has_ended(2, 1) and not ownership.has_ended(2, 2)
+    assert ownership.has_ended(2, 0) and not ownership.has_ended(2, 1)
     assert ownership.find(3) is None
     assert holdings(ownership, 1, ()).last_shard == 2
     assert list(ownership.descriptors) == [1]

@@ -85,7 +85,8 @@ CI = {
     "two-disasters": Scope(
         groups=2, changes=1, disasters=2, kinds="recover,lose,recover-map", tails=True, abandons=1
     ),
-    "two-delayed-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1),
+    "thaw-across-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1, abandons=1),
+    "two-tails": Scope(groups=2, disasters=2, tails=True),
 }
 
 RELEASE = {
@@ -99,13 +100,8 @@ RELEASE = {
     "two-lost-groups": Scope(operations="move,leave", disasters=2, kinds="lose"),
     "two-moves-two-disasters": Scope(disasters=2, kinds="recover,lose"),
     "two-silent-disasters": Scope(changes=1, disasters=2, kinds="recover,lose", tails=True, silent=1),
-}
-
-# The protocol violates a property in these scopes. Each moves to RELEASE with its fix.
-FAILING = {
-    "two-tails": Scope(groups=2, disasters=2, tails=True),
+    "two-abandoned-tails": Scope(groups=2, disasters=2, tails=True, abandons=1),
     "recovery-after-rebuild": Scope(groups=2, disasters=2, kinds="recover,recover-map"),
-    "thaw-across-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1, abandons=1),
 }
 
-SCOPES = QUICK | CI | RELEASE | FAILING
+SCOPES = QUICK | CI | RELEASE

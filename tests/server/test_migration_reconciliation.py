@@ -27,6 +27,7 @@ from tests.state.one_machine import ONE, TWO, learn
 
 OPTIONS = MigrationOptions(stuck_seconds=0.001, lost_poll_seconds=0.1)  # A stall shows in the status at once.
 EPOCH = 3  # The configuration in which the shard moves out.
+TAKEN_BACK = [commands.take_back(1, EPOCH), commands.ended(1, EPOCH)]  # The second proves the first's commit.
 MAX_RETRIES = 15  # The backoff allows at most this many in the first second.
 
 # ---- Outgoing shards
@@ -55,7 +56,7 @@ async def source_leader(reply, is_frozen=True):
     [
         pytest.param(pb.ServesReply(yes=True), False, [commands.release(1, EPOCH)], id="it serves"),
         pytest.param(pb.ServesReply(attempt=1), False, [commands.thaw(1, EPOCH, 1)], id="it starts over"),
-        pytest.param(pb.ServesReply(given_up=True), True, [commands.take_back(1, EPOCH)], id="it gave up"),
+        pytest.param(pb.ServesReply(given_up=True), True, TAKEN_BACK, id="it gave up"),
         pytest.param(pb.ServesReply(given_up=True), False, [], id="it has a newer map"),
         pytest.param(pb.ServesReply(), True, [], id="it may still install the shard"),
         pytest.param(None, True, [], id="it is down"),
@@ -87,7 +88,7 @@ async def test_a_shard_is_taken_back_from_a_lost_target_only_if_the_map_returns_
         if is_returning:
             leader.move(1, ONE, TWO)
         await asyncio.sleep(1.0)
-        assert leader.other_commands() == [commands.take_back(1, EPOCH)] * is_returning
+        assert leader.other_commands() == TAKEN_BACK * is_returning
 
 
 @pytest.mark.parametrize(

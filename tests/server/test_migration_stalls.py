@@ -125,9 +125,27 @@ async def test_a_target_shows_the_reason_for_a_stall_until_a_chunk_arrives(field
         await target.copy(not_ready(**fields))
         assert target.status()["reason"] == reason
         assert target.source.replica_changes and not target.proposals
-        target.source.scripts[1] = [changes(1, frozen=True)]
+        target.source.scripts[1] = [changes(1)]
         await asyncio.sleep(1.0)
         assert "reason" not in target.status()
+
+
+@in_virtual_time
+async def test_a_target_abandons_an_attempt_for_which_the_source_is_frozen_before_the_first_chunk():
+    async with Target() as target:
+        await target.copy(changes(1, frozen=True, final=True), seconds=0.1)
+        assert [each.command for each in target.proposals] == [commands.abandon(1, 2, 0)]
+
+
+@pytest.mark.parametrize(("joined", "gives_up"), [(2, True), (3, False), (4, False)])
+@in_virtual_time
+async def test_a_target_that_has_joined_again_leaves_the_cancellation_to_the_source(joined, gives_up):
+    async with Target() as target:
+        await target.copy(not_ready())
+        target.machine.ownership.record_claim(joined)
+        target.move(1, TWO, ONE)
+        await asyncio.sleep(2.0)
+        assert target.other_commands() == [commands.give_up(1, 2)] * gives_up
 
 
 @pytest.mark.parametrize("has_ended", [False, True])

@@ -215,7 +215,7 @@ async def test_the_shard_of_a_lost_group_begins_empty_only_after_a_pending_upgra
     ("script", "is_paced"),
     [
         pytest.param(pages(0, 3), True, id="data"),
-        pytest.param(pages(0, 3, frozen=True), False, id="frozen"),
+        pytest.param([page(0), *pages(1, 3, frozen=True)], False, id="frozen"),
         pytest.param([changes(1), changes(2), changes(3)], False, id="journal"),
     ],
 )

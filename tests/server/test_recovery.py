@@ -14,6 +14,7 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.client import ShardKVError
 from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.migration.target import ShardFetcher
 from shardkv.server.recovery.gate import GATED_CALLS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, REASSIGNMENT_LEVEL
@@ -726,6 +727,38 @@ async def test_a_group_that_missed_the_departure_of_a_returning_shard_loses_its_
     await asyncio.sleep(11)
     assert "Group 1 deletes its older copy" in await site.admin("rebuild-map --yes")
     assert await site.read() == dict.fromkeys(KEYS, NEW)
+
+
+@pytest.mark.parametrize("gid", cases([1, 2], fast=1))
+def test_a_group_is_recovered_from_before_a_move_that_a_rebuilt_map_lacks(gid):
+    """The rebuilt history has only the shard's return, which fits neither group's survivor."""
+
+    async def scenario(site):
+        world = site.world
+        controllers, survivor = Survivor(world, CONTROLLER), Survivor(world, gid)
+        await site.change("move 1 2")
+        await site.write(NEW)
+        with mock.patch.object(ShardFetcher, "_fetch_chunk", return_value=False):
+            await world.move(1, 1)
+            await asyncio.sleep(1)
+            await site.recover(controllers)
+            await asyncio.sleep(11)
+            await site.admin("rebuild-map --yes")
+        if gid == 2:
+            await world.settle()
+        else:
+            world.kill(world.of(2)[0])
+        await site.recover(survivor)
+        await asyncio.sleep(10)
+        assert site.group(gid).gate.is_closed == (gid == 1)
+        assert "disagree on who owns" in (await site.operator.type("status")).output
+        await world.start_all()
+        await site.operator.repair()
+        assert await site.read() == dict.fromkeys(KEYS, NEW)
+        await site.change("move 1 3", f"move 1 {gid}")
+        await site.assert_one_owner()
+
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("is_join_lost", [True, False])

@@ -21,6 +21,7 @@ from shardkv.state.ownership import (
     ShardDescriptor,
     State,
 )
+from shardkv.state.projection import Projection
 from tests.state.one_machine import ONE, TWO
 
 THREE = Group(3, ("c:1",), 1)
@@ -221,6 +222,23 @@ def test_a_shard_that_is_taken_back_is_served_in_the_epoch_of_its_return() -> No
     assert source.descriptors[1] == serving(3)
     assert source.has_ended(1, 2)
     assert not source.has_ended(9, 2)
+
+
+def test_a_source_that_waits_for_the_shard_to_return_does_not_report_an_end() -> None:
+    source = after(CREATE, LOSE, GAIN)
+    source.freeze(1, 2, attempt=0)
+    source.release(1, 2)
+    assert not source.has_ended(1, 2)
+    source.finish_install(1, 3)
+    assert source.has_ended(1, 2)
+
+
+@pytest.mark.parametrize(
+    ("steps", "stuck"),
+    [((CREATE, LOSE, GAIN), set()), ((GAIN, SPLIT, LOSE), set()), ((CREATE, GAIN), {1}), ((LOSE,), {1})],
+)
+def test_a_shard_is_stuck_if_its_history_has_a_gap(steps, stuck) -> None:
+    assert Projection(after(*steps)).stuck == stuck
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from shardkv.server.migration.copy_cost import cost_in_flight
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.server.peers import CALL_SECONDS
+from shardkv.server.recovery.tail import Takeover
 from shardkv.server.service import CallHandler, Service
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
@@ -176,7 +177,7 @@ class MigrationService(Service):
         copy = ownership.descriptors.get(shard)
         if copy is None or not copy.is_complete:
             is_ended = await self._delete_partial_copy(shard, epoch)
-        elif copy.served_epoch == epoch or (copy.epoch == epoch and self._has_thawed(copy, request.attempt)):
+        elif self._is_newer(copy, epoch, request.attempt):
             return ok_reply(pb.ServesReply(newer_copy=(copy.start, copy.end)).SerializeToString())
         elif copy.epoch == epoch:
             if copy.state is State.LENDING:  # A recovery has lost the freeze.
@@ -186,9 +187,19 @@ class MigrationService(Service):
             is_ended = True
         return ok_reply(b"") if is_ended else reject(Code.BUSY, "the migration has changed meanwhile")
 
-    def _has_thawed(self, copy: ShardDescriptor, attempt: int) -> bool:
-        """Whether an outgoing shard was served after that attempt. A recovery may also have lost its freeze."""
-        return copy.attempt > attempt or (copy.serves and not self._tasks.gate.holds_back(copy))
+    def _is_newer(self, copy: ShardDescriptor, epoch: int, attempt: int) -> bool:
+        """Whether this group may have served its copy since the peer's takeover in that epoch and attempt."""
+        gate = self._tasks.gate
+        notes = (Takeover(*note) for note in self._replica.membership.unproven)
+        rivals = [own.attempt for own in notes if (own.shard, own.epoch) == (copy.shard, epoch)]
+        # If both groups were recovered with a takeover in this migration, the later attempt wins.
+        if rivals and max(rivals) > attempt:
+            return True
+        if rivals and max(rivals) < attempt and gate.may_be_outdated:
+            return False
+        # An outgoing shard may have been thawed. A recovery may also have lost its freeze.
+        has_thawed = copy.attempt > attempt or (copy.serves and not gate.holds_back(copy))
+        return copy.served_epoch == epoch or (copy.epoch == epoch and has_thawed)
 
     async def _delete_partial_copy(self, shard: int, epoch: int) -> bool:
         """Make sure that no chunk which was pulled so far has any effect. Returns False if that has failed."""

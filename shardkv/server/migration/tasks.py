@@ -309,8 +309,7 @@ class LeaderTasks:
             assert target is not None
             if descriptor.state is State.LENDING:
                 # The shard is not frozen, and the map returns it to this group.
-                await self._replica.propose(commands.take_back_unfrozen(shard, epoch))
-                await self._prove_takeover(shard, epoch)
+                await self._take_back(descriptor, epoch, is_confirmed=False)
                 continue
             request = pb.ServesRequest(
                 shard=shard,
@@ -329,7 +328,7 @@ class LeaderTasks:
             if reply.yes:
                 await self._replica.propose(commands.release(shard, epoch))
             elif reply.given_up and descriptor.is_returning:
-                await self._replica.propose(commands.take_back(shard, epoch))
+                await self._take_back(descriptor, epoch, is_confirmed=True)
             elif reply.attempt > request.attempt:
                 log.warning(
                     "shard %d (configuration %d): group %d at %s cannot take the shard now, "
@@ -346,11 +345,16 @@ class LeaderTasks:
                     descriptor, StallReason.UNREACHABLE if body is None else reason, reply.incarnation
                 )
                 if descriptor.is_returning and await self._tracker.is_peer_lost(descriptor):
-                    await self._replica.propose(commands.take_back(shard, epoch))
+                    await self._take_back(descriptor, epoch, is_confirmed=True)
                     continue
                 if body is not None:  # Perhaps only the replica that replied lags behind.
                     self._peers.try_another(target.gid, target.addresses)
                 backoff = await self._back_off(backoff)
+
+    async def _take_back(self, descriptor: ShardDescriptor, epoch: int, is_confirmed: bool) -> None:
+        command = commands.take_back if is_confirmed else commands.take_back_unfrozen
+        await self._replica.propose(command(descriptor.shard, epoch, descriptor.attempt))
+        await self._prove_takeover(descriptor.shard, epoch)
 
     def _releasable(self, shard: int, epoch: int) -> ShardDescriptor | None:
         """The descriptor of an outgoing shard, if it is frozen or a later configuration cancelled the move."""

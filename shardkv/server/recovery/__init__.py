@@ -32,14 +32,15 @@ The source of a migration, about its target:
   shard again. If a later owner has the keys, the target skips the migration. Otherwise they are reassigned:
   to the newest copy that is left, or to an empty shard.
 - "It has abandoned this attempt, or given up." The target deletes its partial copy once it knows of a complete
-  one, and continues with an attempt that the source accepts. It reports neither to a source while it may have
-  passed the shard on.
+  one, and continues with an attempt that the source accepts, and for which it is not frozen yet. It reports
+  neither to a source while it may have passed the shard on.
 
 Any group, about another one:
 
 - "It has not installed the shard", or "it has not taken the shard back". The survivor's log may end with such a
   takeover that was never committed, and now is. The group serves nothing, and nobody relies on its copies,
   until the peer has confirmed the takeover. If the peer has a newer copy, the keys are reassigned to that.
+  If both groups have such a takeover, the one of the later attempt wins.
 - "It has prepared, committed or aborted its part of a transaction." The parts that are left are resolved as
   usual, so no key stays locked. The transaction may be half applied, like any other set of lost writes.
 - Its addresses. The group registers its new members with the controllers.
@@ -51,6 +52,7 @@ The controllers:
 - "It has learned this change, and has these shards." The group learns the changes again. If the controllers
   have lost them too, `rebuild-map` reassigns the keys on which the groups disagree. It waits for every group
   that a survivor knows of. A group that none knows of must be running, because nothing else reveals it.
+  If an earlier rebuild has dropped them, later changes may not fit the group's shards, which are reassigned.
 - "It has halted these shards for a reassignment." The group halts them again, for another reassignment.
 - "It has this feature level." The group raises its level again before it learns a change that needs it.
 - "It no longer needs that departed group." The recovered group may wait for that one again, until an operator

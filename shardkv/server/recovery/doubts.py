@@ -67,13 +67,15 @@ class ForeignCopies:
 
 
 def differences_from_map(projection: Projection, gid: Gid, config: Config) -> list[Span]:
-    """The shards that only one of the two assigns to the group. Both must be of the same configuration.
+    """The shards that the group will never have as the map says. Both must be of the same configuration.
 
     There are none unless the map was rebuilt, and no longer has the changes that the group has lost.
     """
     own = {(id, start, end) for id, (start, end, _) in projection.assigned.items()}
     mapped = {(shard.id, shard.start, shard.end) for shard in config.in_order if shard.holder == gid}
-    return [(start, end) for _, start, end in own ^ mapped]
+    stuck = [projection.extents[id] for id in projection.stuck if id in projection.extents]
+    stuck += [(shard.start, shard.end) for shard in config.in_order if shard.id in projection.stuck]
+    return [(start, end) for _, start, end in own ^ mapped] + stuck
 
 
 def arrivals_before(

@@ -1,9 +1,9 @@
 """Finds the takeovers in the tail of a survivor's log that may never have been committed. Pure.
 
 A leader proposes a step only on the basis of committed entries, so most steps are as right after a recovery as
-they were then. The exception is a *takeover*, which makes the group an owner without its peer's final word: the
-last chunk of a copy, or taking back a shard that is not frozen. The lost majority may have logged the opposite
-in its place, and the peer may have served the shard since.
+they were then. The exception is a *takeover*, which makes the group an owner: the last chunk of a copy, or
+taking a shard back. The lost majority may have logged the opposite in its place, and the peer may have served
+the shard since.
 
 A takeover cannot be dropped either, because it may have been committed, and acknowledged writes may follow it.
 So it is applied, and the recovery's entry lists it for the reconciler, which asks the peer. A leader logs ENDED
@@ -29,7 +29,7 @@ from shardkv.state.projection import Projection
 class Takeover(NamedTuple):
     shard: ShardId
     epoch: int
-    attempt: int  # The attempt of the last chunk.
+    attempt: int  # The attempt of the last chunk, or the first one that taking back has not ruled out.
     gid: Gid  # The peer's id and join.
     joined: int
 
@@ -55,9 +55,10 @@ def unproven_takeovers(ownership: Ownership, tail: Sequence[Entry]) -> list[Take
             id = chunk.shard, chunk.epoch
             if id in moves and (source := moves[id].source):
                 found[id] = Takeover(*id, chunk.attempt, source.gid, source.joined)
-        elif kind == commands.TAKE_BACK_UNFROZEN:
+        elif kind in (commands.TAKE_BACK, commands.TAKE_BACK_UNFROZEN):
             step = pb.Step.FromString(body)
             id = step.shard, step.epoch
             if id in moves and (target := moves[id].target):
-                found[id] = Takeover(*id, 0, target.gid, target.joined)
+                is_given_up = kind == commands.TAKE_BACK  # The target has then ended this attempt too.
+                found[id] = Takeover(*id, step.attempt + is_given_up, target.gid, target.joined)
     return list(found.values())
