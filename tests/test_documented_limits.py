@@ -12,7 +12,7 @@ from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
 from shardkv.server.snapshots.options import SnapshotOptions
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
-from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PARTS, MAX_RANGES_BYTES
+from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PART_KEYS, MAX_PARTS, MAX_RANGES_BYTES
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 from tests.check.sources import ROOT
 
@@ -45,7 +45,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Key": [1, key.default, key.type.max],
         "Value": [value.default, value.type.max],
         "TTL": [MIN_TTL_MS, MAX_TTL_MS],
-        "Transaction's reads and writes": [MAX_KEYS],
+        "Transaction's reads and writes": [MAX_KEYS, MAX_PART_KEYS],
         "Transaction's size": [MAX_SIZE_IN_VALUES, MAX_RANGES_BYTES],
         "Transaction's groups": [MAX_PARTS],
         "Clerk's batch": [MAX_OUTSTANDING_PER_CALL],
