@@ -75,9 +75,9 @@ test: $(VENV)/.quick
 # Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
 # It also runs most simulations, the other costly tests, and all examples of the property tests.
 # It uses more workers than a small machine has cores, because some of these tests wait for timers.
-# PART=1/4 runs only the first of four parts.
+# It prints its 30 slowest tests. PART=1/4 runs only the first of four parts.
 test-slow: venv
-	$(BIN)/python -m pytest -n 3 --dist worksteal --tier slow $(if $(PART),--part $(PART))
+	$(BIN)/python -m pytest -n 3 --dist worksteal --tier slow --durations 30 $(if $(PART),--part $(PART))
 
 # Runs the further cases of slow tests for which `.ci/run` has no time. tests/release_tier.py lists them.
 test-release: venv

@@ -8,21 +8,17 @@ import re
 
 PATTERNS = (
     # The releases between the oldest one and the latest ones.
-    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|10)",
+    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.[3-9]",
     r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.[78]",
     # Further variants of a procedure with real processes.
     r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
-    r"majority/test_table.py::test_each_cell_holds\[(tls-no_controllers|nodes-narrow|for_clerks-slow_dns)\]",
     r"node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
     r"node/test_guide.py::test_a_grpc_client_outlives_the_first_machines",
     r"node/test_lost_majority.py::test_a_schedule_with_keep_1_holds_the_backup",
     r"celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",
     # Further seeds and loads.
     r"server/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(markers|small|sorted|transac)",
-    r"server/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(batches|large|queues)",
-    r"majority/liveness/test_liveness.py::test_a_seed\[[4-7]\]",
     r"majority/liveness/test_liveness.py::test_the_rows_hold_for_longer_than_the_timers\[default",
-    r"observe/test_check.py::test_replicas_agree_while_shards_move\w+\[[23]\]",
     r"server/test_slow_syncs.py::test_a_sudden_overload_of_a_slow_group\w+\[0\.5-3-10",
     r"server/test_moves_under_load.py::test_every_acknowledged_write_arrives_although_leaders_change\[[12]\]",
     r"shardctrler/test_lost_map.py::test_the_map_is_rebuilt_from_the_groups\[[3-5]\]",
