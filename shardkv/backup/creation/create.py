@@ -245,9 +245,8 @@ class Backup:
         config = await query_complete_map(self._controller, self._dialer, QUERY_TIMEOUT_SECONDS)
         if not config.groups:
             raise BackupError("the cluster has no group, so there is nothing to back up")
-        # This call fetches the cluster's id.
-        await self._controller.changes(config.num, 0.0, QUERY_TIMEOUT_SECONDS)
-        joins = await self._controller.joins(QUERY_TIMEOUT_SECONDS)
+        fetch_cluster_id = self._controller.changes(config.num, 0.0, QUERY_TIMEOUT_SECONDS)
+        _, joins = await asyncio.gather(fetch_cluster_id, self._controller.joins(QUERY_TIMEOUT_SECONDS))
         tails = await copy_set.gather(config, joins, self._controller)
         return config, await choose_cut(self._dialer, tails)
 
