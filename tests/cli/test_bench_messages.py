@@ -40,7 +40,7 @@ def test_each_idle_group_gets_its_reason(shape, busy, errors, beginnings):
 
 
 def run_with_plot(path, monkeypatch):
-    monkeypatch.setattr(bench, "find_controllers", lambda given: pytest.fail("the run has begun"))
+    monkeypatch.setattr(bench, "find_controllers", lambda: pytest.fail("the run has begun"))
     return CliRunner().invoke(main, ["bench", "--plot", str(path)])
 
 
