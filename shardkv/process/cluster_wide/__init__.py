@@ -6,7 +6,7 @@ the reply waits until the processes enforce it. Begin with `preflight.py`:
     preflight.py            the checks before a request is proposed
     revocation_checks.py    the check of a revocation
     users_wait.py           the wait after a change of the users
-    process_list.py         lists the processes for that check and that wait
+    process_list.py         lists the processes, and asks them all for their status
     secret_renewal.py       rotates the cluster's secret at all processes
     problem_metrics.py      exports the problems that `shardkv status` lists
 """
