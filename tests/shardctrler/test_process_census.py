@@ -1,12 +1,15 @@
 """The census that precedes a change that could lock a process out covers the members that the map lacks."""
 
+import asyncio
+
 import pytest
 
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.cluster_wide.process_list import take_census
+from shardkv.process.cluster_wide.secret_renewal import UNREACHABLE_SECONDS, _all_process_addresses
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.rejections import AdminRejection
-from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.status import Members, ReplicaStatus
 from tests.doubles import dialer_double
 from tests.sim.processes import CONTROLLER
@@ -45,3 +48,20 @@ async def test_a_member_that_only_a_learner_or_a_controller_names_does_not_count
     census = await take_census(server, dialer_with(ReplicaStatus(members=Members(voters={"1": GONE}))), 1.0)
     assert census.members == {LEARNER}
     assert LEARNER in census.statuses and GONE not in census.statuses
+
+
+@in_world(groups=(1,), controllers=1, replicas=1)
+async def test_a_renewal_repeats_a_rejected_call_even_if_the_census_is_slow(world):
+    """Right after a rotation, a process rejects the first call on an old connection."""
+    (replica,) = world.of(1)
+    rejections = [reject(Code.DENIED, "the secret has changed")]
+
+    async def call(address, method, *_):
+        if method == "ctl.status":
+            await asyncio.sleep(UNREACHABLE_SECONDS + 1)
+        elif rejections:
+            return rejections.pop()
+        return ok_reply(ReplicaStatus().encode())
+
+    server = (await world.leader(CONTROLLER)).controller
+    assert replica.address in await _all_process_addresses(server, dialer_double(call))
