@@ -23,14 +23,13 @@ from statistics import median
 from typing import Any
 
 from bench.command import ROOT, Command, positive, some_of
-from bench.hostile_side import KINDS, PLAIN_KINDS, RAMP_SECONDS, TLS_KINDS
+from bench.hostile_side import KINDS, PLAIN_KINDS, RAMP_SECONDS, TLS_KINDS, anonymous_hello
 from bench.live import SHARDKV, LiveCluster, attempt
 from shardkv.client import AsyncShardClerk, Login, Tls
 from shardkv.process.local_cluster import Process
 from shardkv.raft.protocol.messages import Envelope, RequestVote
 from shardkv.raft.transport import encode_batch
 from shardkv.wire.rpc.dialer import Connection
-from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.stream import MESSAGE, RECORD
 from shardkv.wire.security.auth import Member, NodeLogin
 from shardkv.wire.security.secrets import Secrets

@@ -26,7 +26,7 @@ import ssl
 import time
 
 from bench.command import Command, one_of, positive
-from shardkv.wire.rpc.handshake import NONCE_BYTES, Hello, anonymous_hello
+from shardkv.wire.rpc.handshake import NONCE_BYTES, Hello
 from shardkv.wire.rpc.stream import CALL, PROTOCOL_VERSION, RECORD, pack_hello
 from shardkv.wire.security.auth import LOGIN, LoginKind
 from shardkv.wire.util.address import split_address
@@ -47,6 +47,11 @@ def client_hello() -> bytes:
     with contextlib.suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()
     return outgoing.read()
+
+
+def anonymous_hello(cluster: str = "") -> bytes:
+    """The complete hello of a client without a login."""
+    return pack_hello(PROTOCOL_VERSION, Hello(bytes(NONCE_BYTES), cluster=cluster).encode())
 
 
 def opening(kind: str, address: str) -> bytes:

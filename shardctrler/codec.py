@@ -100,12 +100,7 @@ def config_to_pb(config: Config, without_shards: bool = False) -> pb.Config:
     return message
 
 
-def config_from_pb(message: pb.Config) -> Config:
-    return run_at_once(decode_config(message))
-
-
 def decode_config(message: pb.Config) -> Steps[Config]:
-    """Like `config_from_pb`, but in steps."""
     shards: list[Shard] = []
     yield from map_batches(lambda batch: shards.extend(map(shard_from_pb, batch)), message.shards)
     config = Config(message.num, {group.gid: group_from_pb(group) for group in message.groups})
@@ -119,7 +114,7 @@ def decode_config(message: pb.Config) -> Steps[Config]:
 
 
 def groups_from_pb(message: pb.Config) -> Config:
-    """Like `config_from_pb`, but with only the number, the groups and their claims."""
+    """Like `decode_config`, but at once, and with only the number, the groups and their claims."""
     groups = {group.gid: group_from_pb(group) for group in message.groups}
     return Config(message.num, groups, claims=_claims_in(message))
 

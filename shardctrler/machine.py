@@ -1019,10 +1019,6 @@ def _operation_from_pb(done: pb.Done) -> OperationRecord:
     )
 
 
-def balancer_state_from_pb(state: pb.AutoState) -> BalancerState:
-    return run_at_once(_decode_balancer_state(state))
-
-
 def _decode_balancer_state(state: pb.AutoState) -> Steps[BalancerState]:
     done: list[OperationRecord] = []
     yield from map_batches(lambda batch: done.extend(map(_operation_from_pb, batch)), state.done)

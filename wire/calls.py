@@ -425,17 +425,6 @@ GRPC_PERMISSIONS: dict[str, Permission | None] = {
 # For a read-only request, these methods need only `Permission.READ`.
 GRPC_MAY_ONLY_READ = frozenset(("/shardkv.shardkv.KV/Txn", "/shardkv.shardkv.KV/Batch"))
 
-# The permissions of HTTP pages, by listener and path.
-PAGES: dict[tuple[str, str], Permission | None] = {
-    ("page", "/"): Permission.USER,
-    ("page", "/api/cluster"): Permission.USER,
-    ("page", "/heat"): Permission.USER,
-    ("page", "/api/summary"): Permission.USER,
-    ("page", "/api/heat"): Permission.USER,
-    ("metrics", "/metrics"): None,
-    ("metrics", "/serving"): None,  # Only a node has it, for load balancers.
-}
-
 
 # ---- Latency histograms
 

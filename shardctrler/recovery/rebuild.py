@@ -80,12 +80,6 @@ class PendingMigration:
         )
 
 
-def plan(found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: bool = False) -> pb.Rebuild:
-    """Like `plan_with_reassignment`, but returns only the log command."""
-    message, _ = plan_with_reassignment(found, num, next_shard, data_is_lost)
-    return message
-
-
 def plan_with_reassignment(
     found: Sequence[pb.Holdings], num: int, next_shard: int, data_is_lost: bool, known: Iterable[Group] = ()
 ) -> tuple[pb.Rebuild, Reassignment]:

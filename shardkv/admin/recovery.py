@@ -60,11 +60,6 @@ class _Survivor:
     has_running_node: bool  # Its node runs, and stops it on request.
 
 
-async def recover_replica(data: Path, address: str, force: bool) -> str:
-    """`recover_replicas` for one directory."""
-    return await recover_replicas([data], address, force)
-
-
 async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> str:
     """Make the replica in each directory the only voter of its group. Returns instructions for the operator.
 

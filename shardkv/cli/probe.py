@@ -69,11 +69,6 @@ def check(address: str, timeout: float, tls: SSLContext | None = None) -> str:
     return _with_timeout(lambda: _request_status(address, timeout, tls), address, timeout)
 
 
-def check_ready(address: str, timeout: float, tls: SSLContext | None = None) -> str:
-    """Return why the node or replica is not ready, or an empty string if it is. Raises as `check` does."""
-    return _with_timeout(lambda: _request_readiness(address, timeout, tls), address, timeout)
-
-
 def judge(address: str, timeout: float, load_tls: TlsLoader, alive: bool, ready: bool) -> tuple[str, str]:
     """Return the command's status, and its error, which is empty on success.
 

@@ -11,7 +11,7 @@ from shardkv.http.errors import invalid
 SCHEME_AND_HOST = re.compile("https?://[^/?]*")
 INCOMPLETE_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2})")
 NUMBER = re.compile("[0-9]{1,20}")
-MAX_UINT32, MAX_UINT64 = (1 << 32) - 1, (1 << 64) - 1
+MAX_UINT32 = (1 << 32) - 1
 FLAGS = {b"": True, b"true": True, b"1": True, b"false": False, b"0": False}
 
 

@@ -10,10 +10,23 @@ from random import Random
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.archiving.archiver import Archiver
-from shardkv.backup.history.archive import ArchivedGroup, Segment, Watermark, watermark_name
+from shardkv.backup.history.archive import (
+    ArchivedGroup,
+    ArchivedLog,
+    Segment,
+    Watermark,
+    list_group,
+    list_series,
+    log_at,
+    read_all_ends,
+    read_ends,
+    segments_of,
+    watermark_name,
+)
+from shardkv.backup.history.entry_times import EntryTimes
 from shardkv.backup.manifest import Chunker, GroupBackup, Manifest, ShardDigest, manifest_name
 from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.stores.store import ZLIB_LEVEL, chunk_name
+from shardkv.backup.stores.store import ZLIB_LEVEL, Store, chunk_name
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler.codec import change_to_pb
@@ -191,3 +204,25 @@ class Cluster:
 def puts(log: Log, name: str, count: int, term: int = 1) -> int:
     """Returns the time of the last one."""
     return [log.put(f"{name}{n}", term=term) for n in range(count)][-1]
+
+
+async def list_segments(
+    store: Store, cluster: str, only: ArchivedGroup | None = None
+) -> dict[ArchivedGroup, list[Segment]]:
+    """List the segments of each series of each group, or `only` of one, in log order. Raises BackupError."""
+    groups = [[only]] if only else list((await list_series(store, cluster)).values())
+    ends = [end for all_series in groups for end in await read_ends(store, cluster, all_series)]
+    return {end.group: await segments_of(store, cluster, end.group) for end in ends}
+
+
+async def logs_at(store: Store, cluster: str, at_ms: int) -> dict[ArchivedGroup, ArchivedLog]:
+    """Apply `log_at` to every group. Raises BackupError."""
+    return {
+        group: await log_at(store, await list_group(store, cluster, ends), at_ms)
+        for group, ends in (await read_all_ends(store, cluster)).items()
+    }
+
+
+def time_of(times: EntryTimes, index: int) -> int:
+    """The estimated wall time of the entry at `index`."""
+    return times._times()[times._index.index(index)]

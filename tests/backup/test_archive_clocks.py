@@ -12,11 +12,11 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.archive import ArchivedGroup, Watermark, list_segments, read_watermark
+from shardkv.backup.history.archive import ArchivedGroup, Watermark, read_watermark
 from shardkv.backup.manifest import Damaged
 from shardkv.backup.source import Compacted, read_log
 from shardkv.wire.calls import ok_reply
-from tests.backup.archived_logs import HOUR, START, restored
+from tests.backup.archived_logs import HOUR, START, list_segments, restored
 from tests.backup.in_memory import InMemory
 from tests.dialling import Scripted
 from tests.sim.backups.writers import true_ms

@@ -8,10 +8,19 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.history.archive import list_segments, watermark_name
+from shardkv.backup.history.archive import watermark_name
 from shardkv.backup.manifest import BackupError
 from shardkv.wire.util.text import format_time
-from tests.backup.archived_logs import CLUSTER, HOUR, Cluster, made, puts, restored, single_group_log
+from tests.backup.archived_logs import (
+    CLUSTER,
+    HOUR,
+    Cluster,
+    list_segments,
+    made,
+    puts,
+    restored,
+    single_group_log,
+)
 from tests.backup.in_memory import InMemory
 
 

@@ -19,7 +19,6 @@ from shardkv.backup.history.archive import (
     Watermark,
     list_group,
     list_series,
-    logs_at,
     read_all_ends,
     segments_of,
     watermark_name,
@@ -37,7 +36,7 @@ from shardkv.backup.stores.object_store import ObjectStore
 from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import DirectoryStore
 from shardkv.wire.calls import ok_reply
-from tests.backup.archived_logs import CLUSTER, HOUR, START, Cluster, Log, made, puts, single_group_log
+from tests.backup.archived_logs import CLUSTER, HOUR, START, Cluster, Log, logs_at, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server
 

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, Segment, list_segments, logs_at, watermark_name
+from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, Segment, watermark_name
 from shardkv.backup.history.entry_times import JITTER_MS, TOLERANCE_MS
 from shardkv.backup.history.log_reader import read_history
 from shardkv.backup.history.log_samples import CONTEXT_SAMPLES, LogSamples, Sample
@@ -21,6 +21,8 @@ from tests.backup.archived_logs import (
     START,
     Cluster,
     Log,
+    list_segments,
+    logs_at,
     made,
     puts,
     restored,

@@ -12,6 +12,7 @@ from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes, Reading
 from shardkv.backup.history.log_samples import LogSamples, Sample
 from shardkv.backup.source import ClockReply
 from shardkv.raft.protocol.clock import ReplicatedClock
+from tests.backup.archived_logs import time_of
 
 START = 1_700_000_000_000
 HOUR = 3_600_000
@@ -64,7 +65,7 @@ class Group:
         """Add the watermark, and return how much too late each entry is dated."""
         self.wait(ROUND_MS)
         self.times.anchor(self.clock.now_ms(self.applied_ms), self.now_ms + self.common_error_ms)
-        return [self.times.time_of(index) - true_ms for index, true_ms in enumerate(self.truth, 1)]
+        return [time_of(self.times, index) - true_ms for index, true_ms in enumerate(self.truth, 1)]
 
     def max_error_ms(self):
         return max(map(abs, self.errors_ms()))

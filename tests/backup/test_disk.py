@@ -13,13 +13,14 @@ from typing import Any
 import pytest
 
 from shardkv.backup.creation.create import Backup
-from shardkv.backup.history.archive import ArchivedGroup, Segment, list_segments, watermark_name
+from shardkv.backup.history.archive import ArchivedGroup, Segment, watermark_name
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.retention import catalog
 from shardkv.backup.retention.corrupt_backups import CorruptBackups
 from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv.backup.stores.store import DirectoryStore, Store, chunk_name
 from shardkv.shardctrler.client import ControllerUnavailable
+from tests.backup.archived_logs import list_segments
 from tests.cases import cases
 from tests.power import Killed, Power
 from tests.sim.world import World, in_world

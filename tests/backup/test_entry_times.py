@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes
 from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
+from tests.backup.archived_logs import time_of
 from tests.cases import examples
 
 START = 1_700_000_000_000
@@ -37,15 +38,15 @@ def log(*terms: tuple[int, int, int], step: int = 1000, clock: int = START) -> t
 
 def assert_close(moments: EntryTimes, truth: list[int], tolerance: int = TOLERANCE_MS) -> None:
     for index, true in enumerate(truth, 1):
-        assert abs(moments.time_of(index) - true) <= tolerance, index
+        assert abs(time_of(moments, index) - true) <= tolerance, index
 
 
 def test_correct_clocks_are_used_unchanged() -> None:
     moments, truth = log((50, 0, 0), (50, 3, 700), (50, -4, 9000))
-    assert [moments.time_of(1), moments.time_of(60)] == [truth[0], truth[59] + 3]
+    assert [time_of(moments, 1), time_of(moments, 60)] == [truth[0], truth[59] + 3]
     for index in (1, 49, 50, 51, 100, 101, 150):
-        assert moments.last_entry_at(moments.time_of(index)) == index
-        assert moments.last_entry_at(moments.time_of(index) - 1) == index - 1
+        assert moments.last_entry_at(time_of(moments, index)) == index
+        assert moments.last_entry_at(time_of(moments, index) - 1) == index - 1
 
 
 @pytest.mark.parametrize("wrong", [2 * HOUR, -2 * HOUR, 365 * 24 * HOUR])
@@ -140,7 +141,7 @@ def test_a_few_wrong_timestamps_do_not_change_those_of_other_entries(data: st.Da
         moments.add(n, 1, START + 100 * n, START + 100 * n + wrong.get(n, 0))
     for n in range(1, count + 1):
         if n not in wrong:
-            assert moments.time_of(n) == START + 100 * n
+            assert time_of(moments, n) == START + 100 * n
 
 
 # ---- After an outage, the group's time lags behind the wall clock until it catches up
@@ -245,4 +246,4 @@ def test_a_leader_that_is_ahead_loses_no_write_if_the_group_lagged_at_the_backup
     times.anchor(START - HOUR, START)
     times.add(1, 1, START + 1000, START + 1000 + QUARTER)
     times.anchor(START + 2000, START + 2000)
-    assert times.time_of(1) == START + 1000
+    assert time_of(times, 1) == START + 1000

@@ -15,7 +15,8 @@ import sys
 from collections.abc import Callable, Iterator
 
 import shardkv
-from shardkv.wire.calls import METHODS, PAGES
+from shardkv.wire.calls import METHODS
+from tests.check.pages import PAGES
 from tests.check.sources import MOUNTED, PACKAGES, Import, Source, dotted
 
 # The layers of `shardkv/`, lowest first, each with the lower ones that it may import.
@@ -457,7 +458,7 @@ def calls_are_in_the_table(source: Source) -> Iterator[str]:
             case _:
                 continue
         if unknown:
-            yield f"{name!r} is in no table of wire/calls.py"
+            yield f"{name!r} is in no table of wire/calls.py or tests/check/pages.py"
 
 
 def errors_travel_as_codes(source: Source) -> Iterator[str]:

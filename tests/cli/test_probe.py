@@ -55,7 +55,7 @@ def test_every_status_of_a_grpc_server_is_understood(
 def test_a_server_that_cannot_report_its_readiness_is_not_ready(
     servicer: tuple[health.HealthServicer, str],
 ) -> None:
-    assert probe.check_ready(servicer[1], 5.0) == probe.NO_READINESS
+    assert probe._request_readiness(servicer[1], 5.0, None) == probe.NO_READINESS
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,11 @@ import pytest
 
 from bench.live import LiveCluster, attempt, free_port_base
 from shardkv.client import Login, Tls
-from shardkv.wire.calls import GRPC_PERMISSIONS, PAGES, TABLE, Permission, ServerKind, Unreachable
+from shardkv.wire.calls import GRPC_PERMISSIONS, TABLE, Permission, ServerKind, Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import AssertedLogin, Credentials, Member, NodeLogin
 from shardkv.wire.security.secrets import Secrets
+from tests.check.pages import PAGES
 from tests.cluster.call_matrix import (
     ADMIN,
     ALLOWED,

@@ -48,17 +48,26 @@ FORMER_PATHS = {
     "wire.frames": "Limits",
     "wire.tls": "BadCertificate Tls",
 }
-# These internal functions and classes have not moved, but were removed with their mechanisms.
+# These internal functions and classes have not moved, but were removed with their mechanisms,
+# or because only tests used them.
 REMOVED = {
+    "shardkv.admin.recovery": {"recover_replica"},
+    "shardkv.backup.archive": {"list_segments", "logs_at", "read_series"},
+    "shardkv.backup.history.archive": {"list_segments", "logs_at", "read_series"},
     "shardkv.celery.attempts": {"Isolation"},
     "shardkv.celery.pools": {"execute", "keep_tracking", "slots_of"},
+    "shardkv.cli.probe": {"check_ready"},
     "shardkv.load.workload": {"small_range_around"},
     "shardkv.observe.replica_problems": {"format_local_time"},
     "shardkv.raft.idle_sessions": {"expire_idle_sessions"},
     "shardkv.raft.log_aging": {"last_index_an_interval_ago"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
     "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
+    "shardkv.shardctrler.codec": {"config_from_pb"},
+    "shardkv.shardctrler.machine": {"balancer_state_from_pb"},
     "shardkv.shardctrler.recovery.loss": {"plan"},
+    "shardkv.shardctrler.recovery.rebuild": {"plan"},
+    "shardkv.wire.rpc.handshake": {"anonymous_hello"},
 }
 # The search for a release's names must find at least these.
 SAMPLE_IMPORTS = {

@@ -12,11 +12,11 @@ from shardkv.server.writes.reservations import Waiters
 from shardkv.server.writes.turn_guards import Guards
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc import held_calls
-from shardkv.wire.rpc.handshake import Authenticator, anonymous_hello
+from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import MAX_CONCURRENT_CALLS, ServerStream
 from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
-from tests.wire.raw_records import call
+from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
 
 HOLD_SECONDS = 1.0

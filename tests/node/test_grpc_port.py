@@ -27,13 +27,13 @@ from shardkv.shardctrler.shardctrler_pb2_grpc import ControllerStub
 from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
 from shardkv.wire.rpc.handoff import HandoffReceiver
-from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.listener import is_grpc
 from shardkv.wire.util.platform import raise_open_file_limit
 from tests.cluster.grpc_example import counted, install_node_client
 from tests.node.command_line import run
 from tests.node.processes import PORTS
 from tests.waiting import until
+from tests.wire.raw_records import anonymous_hello
 
 RETRY = {"maxAttempts": 5, "initialBackoff": "0.1s", "maxBackoff": "1s", "backoffMultiplier": 2}
 CONFIG = {
@@ -145,7 +145,7 @@ def test_callers_see_no_error_during_a_decommission_and_a_rolling_restart(tmp_pa
         nodes.append(start(3))
         until(lambda: [status(n) for n in range(4)] == ["SERVING"] * 3 + ["NO_REPLICAS"])
         assert run(f"health {addresses[3]}").exit_code == 0
-        until(lambda: not any(probe.check_ready(address, 10) for address in addresses))
+        until(lambda: not any(probe._request_readiness(address, 10, None) for address in addresses))
 
         channel = stack.enter_context(grpc.insecure_channel(f"ipv4:{','.join(addresses)}", OPTIONS))
         kv, controller = KVStub(channel), ControllerStub(channel)

@@ -1,8 +1,9 @@
-"""Builds the groups and revocations that tests send to the controllers."""
+"""Builds the groups, revocations and rebuilt maps that tests send to the controllers."""
 
 from __future__ import annotations
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.recovery.rebuild import plan_with_reassignment
 
 LONG_ADDRESSES = [f"{'a' * 240}-{n}.example:7400" for n in range(8)]
 
@@ -13,3 +14,9 @@ def far_group(gid: int) -> pb.Group:
 
 def request(*numbers, user="", **fields):
     return pb.Revoke(certificates=[pb.Revocation(id=n.to_bytes(16), user=user) for n in numbers], **fields)
+
+
+def plan(found, num, next_shard) -> pb.Rebuild:
+    """The log command that rebuilds the map from what the groups hold."""
+    message, _ = plan_with_reassignment(found, num, next_shard, data_is_lost=False)
+    return message

@@ -30,7 +30,7 @@ from shardkv.shardctrler.balance.rules import (
 from shardkv.shardctrler.balance.state import DRY_RUN, OFF, ON, BalancerState, OperationRecord
 from shardkv.shardctrler.machine import (
     ControllerMachine,
-    balancer_state_from_pb,
+    _decode_balancer_state,
     balancer_state_to_pb,
     plan_operation,
 )
@@ -50,6 +50,7 @@ from shardkv.wire.kv.frames import (
     pack_range,
     pack_tally,
 )
+from shardkv.wire.util.steps import run_at_once
 from tests.shardctrler.load_reports import MB, Leader, statistics_of, two_groups, windows_of
 from tests.sim.environment.disk import SimDisk
 from tests.sim.models.balance_model import START_MS, BalanceModel, Load
@@ -224,8 +225,8 @@ def test_neighbours_on_two_groups_come_together_and_merge() -> None:
 
 def test_the_operation_history_survives_a_snapshot() -> None:
     auto = BalancerState(ON, {1, 5}, {3}, [OperationRecord(7, 8, "split", 1, 2, 3, "why", 9)], 4)
-    assert balancer_state_from_pb(balancer_state_to_pb(auto)) == auto
-    assert balancer_state_from_pb(pb.AutoState()) == BalancerState()
+    assert run_at_once(_decode_balancer_state(balancer_state_to_pb(auto))) == auto
+    assert run_at_once(_decode_balancer_state(pb.AutoState())) == BalancerState()
 
 
 # ---- Measuring load

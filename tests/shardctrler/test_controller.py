@@ -14,13 +14,14 @@ from shardkv.raft.sessions import DEFAULT_TTL_MS, SessionEntry
 from shardkv.shardctrler import history, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.codec import change_from_pb, change_to_pb, config_from_pb, config_to_pb
+from shardkv.shardctrler.codec import change_from_pb, change_to_pb, config_to_pb, decode_config
 from shardkv.shardctrler.history import PAGE_BYTES
 from shardkv.shardctrler.planner import plan
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.util.steps import run_at_once
 from tests.cases import examples
 from tests.dialling import Scripted, gone
 from tests.doubles import dialer_double
@@ -250,7 +251,8 @@ def test_ranges_cover_all_keys_after_any_history(steps: list[tuple[str, int, byt
     again = config_with([1], shards=4)
     for change in changes:
         again.apply(change)
-    assert again == config == config_from_pb(config_to_pb(config)), "the changes are the whole history"
+    decoded = run_at_once(decode_config(config_to_pb(config)))
+    assert again == config == decoded, "the changes are the whole history"
 
 
 # ---- Changes of any size

@@ -6,13 +6,13 @@ from random import Random
 
 from shardkv.server.holdings import holdings
 from shardkv.shardctrler.codec import change_from_pb, retention_to_pb
-from shardkv.shardctrler.recovery.rebuild import plan
 from shardkv.state import change_log, change_rows, commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.read_sets import WriteSampler
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import DELETE, PUT
 from shardkv.wire.kv.ttl import pack_with_ttl
+from tests.shardctrler.sample_messages import plan
 from tests.state.logged_writes import BEGINNING, RULE, entries, frame, new_machine, rows, writes
 from tests.state.versioned_groups import Groups
 

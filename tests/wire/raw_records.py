@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
-from shardkv.wire.rpc.stream import CALL, RECORD
+from shardkv.wire.rpc.handshake import NONCE_BYTES, Hello
+from shardkv.wire.rpc.stream import CALL, PROTOCOL_VERSION, RECORD, pack_hello
 
 
 def damage(sound: bytes, rng: Random) -> bytes:
@@ -28,3 +29,8 @@ def damage(sound: bytes, rng: Random) -> bytes:
 
 def call(number: int) -> bytes:
     return RECORD.pack(CALL, number, 3, 4) + b"ask" + number.to_bytes(4)
+
+
+def anonymous_hello(cluster: str = "", version: int = PROTOCOL_VERSION) -> bytes:
+    """Return the complete hello of a client without a login."""
+    return pack_hello(version, Hello(bytes(NONCE_BYTES), cluster=cluster).encode())

@@ -14,8 +14,8 @@ import pytest
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.process.local_cluster import Process
-from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.stream import CALL, HELLO, RECORD
+from tests.wire.raw_records import anonymous_hello
 
 pytestmark = pytest.mark.processes
 

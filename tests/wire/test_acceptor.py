@@ -16,7 +16,6 @@ import pytest
 from bench.hostile_side import client_hello
 from shardkv.wire.rpc import acceptor
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
-from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.stream import (
     CALL,
     RECORD,
@@ -32,6 +31,7 @@ from tests.wire.acceptor_scene import (
     run_scenario,
 )
 from tests.wire.certificates import certify
+from tests.wire.raw_records import anonymous_hello
 
 # ---- One process
 

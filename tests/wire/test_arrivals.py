@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.wire.rpc.handshake import Authenticator, anonymous_hello
+from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
@@ -20,6 +20,7 @@ from shardkv.wire.rpc.stream import (
 )
 from tests.sim.loop import run
 from tests.wire.acceptor_scene import LoginAuthorizer
+from tests.wire.raw_records import anonymous_hello
 from tests.wire.streams import A, Memory
 
 ONE_PONG = RECORD.pack(PONG, 0, 0, 0)

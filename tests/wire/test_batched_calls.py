@@ -8,13 +8,13 @@ import asyncio
 from collections.abc import Callable
 
 from shardkv.wire.rpc.acceptor import Inbound
-from shardkv.wire.rpc.handshake import Authenticator, anonymous_hello
+from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import MAX_CONCURRENT_CALLS, ServerStream
 from shardkv.wire.rpc.stream import RECORD, REPLY
 from shardkv.wire.security.auth import AllowAll, Caller
 from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
-from tests.wire.raw_records import call
+from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.wire.rpc.fairness import CONNECTION
-from shardkv.wire.rpc.handshake import Authenticator, anonymous_hello
+from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerStream
 from tests.sim.loop import run
-from tests.wire.raw_records import call
+from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
 
 

@@ -19,7 +19,7 @@ import pytest
 from shardkv.wire.rpc import acceptor
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
 from shardkv.wire.rpc.acceptor import Inbound, UserRules
-from shardkv.wire.rpc.handshake import Hello, anonymous_hello
+from shardkv.wire.rpc.handshake import Hello
 from shardkv.wire.rpc.stream import (
     CALL,
     HELLO,
@@ -35,6 +35,7 @@ from shardkv.wire.security.auth import LOGIN, LoginKind
 from tests.waiting import eventually
 from tests.wire.acceptor_scene import Scene, run_scenario
 from tests.wire.certificates import certify
+from tests.wire.raw_records import anonymous_hello
 
 
 def test_half_a_hello_costs_as_little_as_silence() -> None:

@@ -33,13 +33,13 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, GET, PUT, SCAN_OP, Limits, MalformedFrame
-from shardkv.wire.rpc.handshake import Hello, Welcome, anonymous_hello
+from shardkv.wire.rpc.handshake import Hello, Welcome
 from shardkv.wire.rpc.stream import CALL, RECORD, MalformedStream, Parser
 from shardkv.wire.security.auth import Member
 from tests.cases import examples
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
-from tests.wire.raw_records import damage
+from tests.wire.raw_records import anonymous_hello, damage
 
 LIMITS = Limits()
 brief = settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))

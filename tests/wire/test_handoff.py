@@ -11,11 +11,11 @@ import pytest
 
 from shardkv.wire.rpc import handoff
 from shardkv.wire.rpc.handoff import HandoffReceiver, HandoffSender
-from shardkv.wire.rpc.handshake import anonymous_hello
 from shardkv.wire.rpc.stream import MAGIC
 from tests.waiting import eventually
 from tests.wire import streams
 from tests.wire.acceptor_scene import Scene, run_scenario
+from tests.wire.raw_records import anonymous_hello
 
 HELLO = anonymous_hello("c")
 

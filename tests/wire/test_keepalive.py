@@ -20,7 +20,7 @@ import pytest
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc import server_stream, stream
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS, Connection
-from shardkv.wire.rpc.handshake import Authenticator, anonymous_hello
+from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import (
     BACKGROUND_PING_SECONDS,
@@ -38,6 +38,7 @@ from shardkv.wire.security.auth import Member
 from shardkv.wire.util.address import split_address
 from tests.sim.loop import run
 from tests.wire.cable import Cable, End
+from tests.wire.raw_records import anonymous_hello
 from tests.wire.streams import Memory, Server, run_scenario
 
 

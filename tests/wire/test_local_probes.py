@@ -15,7 +15,7 @@ from shardkv.node.grpc_port import GrpcPort
 from shardkv.wire.calls import ok_reply
 from shardkv.wire.rpc import acceptor
 from shardkv.wire.rpc.handoff import HandoffReceiver
-from shardkv.wire.rpc.handshake import Authenticator, anonymous_hello
+from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util import ready_probe
@@ -23,6 +23,7 @@ from tests.cli.commands import forget
 from tests.node.command_line import run
 from tests.refusals import assert_refused
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, write_files
+from tests.wire.raw_records import anonymous_hello
 
 CA = new_ca("ca")
 MISSING = "--tls-cert no.pem --tls-key no.key --tls-ca no-ca.pem"

@@ -15,20 +15,14 @@ from hypothesis import strategies as st
 
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.rpc.dialer import Connection, _ClientStream
-from shardkv.wire.rpc.handshake import (
-    Authenticator,
-    Channel,
-    ClientHandshake,
-    HandshakeRejected,
-    anonymous_hello,
-)
+from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake, HandshakeRejected
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import CALL, MESSAGE, PING, RECORD, SMALL_PAYLOAD_BYTES, Parser
 from shardkv.wire.security.auth import LOGIN, AllowAll, AuthState, Caller, Credentials, Login
 from shardkv.wire.security.secrets import Secrets
 from tests.cases import examples
 from tests.sim.loop import logging_disabled, run
-from tests.wire.raw_records import damage
+from tests.wire.raw_records import anonymous_hello, damage
 from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, Memory, node
 
 ADDRESS = "127.0.0.1:1"

@@ -1,6 +1,7 @@
 """A readiness probe against a real listener without TLS. `tests/node/test_readiness.py` has one with TLS."""
 
 import asyncio
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -26,7 +27,8 @@ def test_a_listener_passes_a_probe_to_its_handler_and_bounds_the_reason():
         listener, port = Listener(Authenticator(Member("c", 1, 1)), handle, None, None), free_port_base(1)
         await listener.open("127.0.0.1", port)
         try:
-            return [await asyncio.to_thread(probe.check_ready, f"127.0.0.1:{port}", 10.0) for _ in range(3)]
+            request = partial(probe._request_readiness, f"127.0.0.1:{port}", 10.0, None)
+            return [await asyncio.to_thread(request) for _ in range(3)]
         finally:
             await listener.close()
 

@@ -9,7 +9,7 @@ from collections import Counter
 
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.rpc.acceptor import Inbound, Untracked
-from shardkv.wire.rpc.handshake import NONCE_BYTES, RELOAD_USERS, Authenticator, Hello, anonymous_hello
+from shardkv.wire.rpc.handshake import NONCE_BYTES, RELOAD_USERS, Authenticator, Hello
 from shardkv.wire.rpc.server_stream import (
     MAX_CALLS_PER_ITERATION,
     MAX_CONCURRENT_CALLS,
@@ -29,7 +29,7 @@ from shardkv.wire.rpc.stream import (
 from shardkv.wire.security.auth import AllowAll, AuthState, Caller, LoginKind
 from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
-from tests.wire.raw_records import call
+from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
 
 CALLS = 3_000

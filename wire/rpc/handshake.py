@@ -218,11 +218,6 @@ class Welcome:
         return cls(nonce, Member(_decode_name(cluster), group, replica), proof)
 
 
-def anonymous_hello(cluster: str = "", version: int = PROTOCOL_VERSION) -> bytes:
-    """Return the complete hello of a client without a login."""
-    return pack_hello(version, Hello(bytes(NONCE_BYTES), cluster=cluster).encode())
-
-
 def transcript(hello: Hello, welcome: Welcome) -> bytes:
     """Return all that both ends have sent before the first proof. Each proof covers exactly these bytes."""
     return pack_fields(b"shardkv stream 3", hello.encode(), replace(welcome, proof=b"").encode())

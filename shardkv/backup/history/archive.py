@@ -468,31 +468,3 @@ async def _join_series(store: Store, before: ArchivedLog, after: ArchivedLog) ->
         return replace(after, fork_corruption=error)
     shared = [segment for segment in before.segments if segment.last < first.first]
     return replace(after, segments=[*shared, *after.segments], fork_corruption=before.fork_corruption)
-
-
-# ---- The whole archive at once
-#
-# These keep every name in memory. They suit scripts and tests with small archives, and no command uses them.
-
-
-async def list_segments(
-    store: Store, cluster: str, only: ArchivedGroup | None = None
-) -> dict[ArchivedGroup, list[Segment]]:
-    """List the segments of each series of each group, or `only` of one, in log order. Raises BackupError."""
-    groups = [[only]] if only else list((await list_series(store, cluster)).values())
-    ends = [end for all_series in groups for end in await read_ends(store, cluster, all_series)]
-    return {end.group: await segments_of(store, cluster, end.group) for end in ends}
-
-
-async def read_series(store: Store, cluster: str) -> list[Series]:
-    """Apply `list_group` to every group. Raises BackupError."""
-    archived = await read_all_ends(store, cluster)
-    return [series for ends in archived.values() for series in await list_group(store, cluster, ends)]
-
-
-async def logs_at(store: Store, cluster: str, at_ms: int) -> dict[ArchivedGroup, ArchivedLog]:
-    """Apply `log_at` to every group. Raises BackupError."""
-    return {
-        group: await log_at(store, await list_group(store, cluster, ends), at_ms)
-        for group, ends in (await read_all_ends(store, cluster)).items()
-    }

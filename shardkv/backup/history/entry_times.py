@@ -191,10 +191,6 @@ class EntryTimes:
         samples = zip(self._index, self._times(), strict=True)
         return max((at_ms for index, at_ms in samples if index != NO_INDEX), default=0)
 
-    def time_of(self, index: Index) -> int:
-        position = self._index.index(index)
-        return self._times()[position]
-
     def _times(self) -> array[int]:
         """The estimated wall time of every sample. It is cached until the next one is added."""
         if self._cached_times is None:
