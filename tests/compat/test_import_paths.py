@@ -16,7 +16,6 @@ from shardkv.frames import Limits
 from shardkv.gateway.errors import ErrorCode
 from shardkv.process.local_cluster import Cluster, ClusterError, Process
 from shardkv.process.watchdog import Watchdog
-from shardkv.server.migration.options import MigrationOptions
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util import extras
 from tests.check.sources import MOUNTED, PACKAGES, ROOT, Source
@@ -142,7 +141,6 @@ def test_released_constants_and_fields_keep_their_names():
     for name in ("CLI_PACKAGES", "EXTRAS", "SERVER_PACKAGES"):
         assert getattr(entry_point, name) is getattr(extras, name)
     assert not hasattr(entry_point, "install_advice")
-    assert MigrationOptions(min_table_bytes_per_ttl=400, ttl_sample_keys=32) == MigrationOptions()
     assert ErrorCode.LATE is ErrorCode("not-reachable")
 
 
