@@ -20,7 +20,7 @@ from tests.ownership.__main__ import main
 from tests.ownership.liveness import STUCK
 from tests.ownership.scopes import Scope
 from tests.ownership.search import CRASH, search
-from tests.ownership.writes import LAST_COPY, LOST_WRITE, TWO_OWNERS
+from tests.ownership.writes import LAST_COPY, LOST_WRITE, TWO_OWNERS, Checked, Deleted, KeyWrites, Unsafe
 
 pytestmark = pytest.mark.costly
 
@@ -129,6 +129,14 @@ def test_a_planted_fault_shows_only_with_the_bound_that_it_needs(monkeypatch, pl
     assert search(scope).has_passed
     result = search(replace(scope, **bound))
     assert [violation.property for violation in result.violations] == [violated], str(result)
+
+
+def test_only_a_release_may_delete_the_last_copy_although_it_is_outdated():
+    at_source_only = KeyWrites(writes=frozenset([1 << 1]), last_owner=2)
+    no_copies = Checked(copies=((),), is_disaster=False)
+    assert not no_copies.apply(0, Deleted(1, is_release=True).apply(0, at_source_only)).writes
+    with pytest.raises(Unsafe, match=LOST_WRITE):
+        no_copies.apply(0, Deleted(1).apply(0, at_source_only))
 
 
 def test_the_command_prints_the_shortest_trace_and_fails(monkeypatch, capsys):

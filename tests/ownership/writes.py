@@ -10,9 +10,9 @@ in every state.
 A write is protected from its acknowledgement on. That ends in only two ways:
 
 - A disaster destroys the last complete copy that has the write.
-- The last such copy is deleted, but it is *outdated*: another group has received or written the key since, and
-  only a disaster has taken that group's copy. A source cannot know that when it releases a shard. An outdated
-  copy that a reassignment has already halted when the disaster strikes counts as deleted.
+- A source releases the last such copy, but it is *outdated*: another group has received or written the key
+  since, and only a disaster has taken that group's copy. The source cannot know that. An outdated copy that a
+  reassignment has already halted when the disaster strikes counts as released.
 
 Two writes that the same copies have will always share their fate. So a write is represented by the set of its
 *holders*, as a bit mask. A holder is a group, a group's survivor, or the chunk in a delayed reply.
@@ -113,12 +113,13 @@ class Deleted(NamedTuple):
 
     gid: int
     keys: tuple = KEYS
+    is_release: bool = False
 
     def apply(self, position, before):
         if KEYS[position] not in self.keys:
             return before
         is_outdated = not before.current & (1 << self.gid)
-        return Copied(None, self.gid).apply(position, before)._replace(may_lose=is_outdated)
+        return Copied(None, self.gid).apply(position, before)._replace(may_lose=self.is_release and is_outdated)
 
 
 class Installed(NamedTuple):
@@ -231,7 +232,8 @@ def data_events(before, change, holder, has_delayed_chunk):
         if chunk.final and holder == before.gid:
             events.append(Installed(holder, keys))
     if keys := _dropped_keys(change):
-        events.append(Deleted(holder, keys) if holder == before.gid else Copied(None, holder, keys))
+        is_release = change.entry[0] == commands.RELEASE
+        events.append(Deleted(holder, keys, is_release) if holder == before.gid else Copied(None, holder, keys))
     return tuple(events)
 
 
