@@ -422,6 +422,7 @@ class BatchBuilder:
     def __init__(self, limits: Limits) -> None:
         self._limits = for_builders(limits)
         self._writes: list[Write] = []
+        self._has_run = False
         self.results: list[Outcome] = []
         """After the batch has run, this has the result or the error of each write, in order."""
 
@@ -429,7 +430,15 @@ class BatchBuilder:
         return f"{type(self).__name__}({len(self._writes)} writes to send, {len(self.results)} results)"
 
     def __del__(self) -> None:
-        if getattr(self, "_writes", None):
+        if not getattr(self, "_writes", None):
+            return
+        if self._has_run:  # The batch has reported success, so Python must show this warning by default.
+            text = (
+                f"a batch never sent {len(self._writes)} of its writes, because they were added after it had "
+                "run: wait for all writers before its block ends, or call `execute()` again"
+            )
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
+        else:
             text = f"a batch of {len(self._writes)} writes was never executed, so none of them was sent"
             warnings.warn(text, ResourceWarning, source=self, stacklevel=2)
 
@@ -481,6 +490,7 @@ class BatchBuilder:
         self, writes: list[Write], replies: list[tuple[int, bytes] | ShardKVError]
     ) -> list[Outcome]:
         """Set `results`, and return them. Raises BatchError unless all writes were applied."""
+        self._has_run = True
         self.results = results = [
             reply if isinstance(reply, ShardKVError) else _outcome(*write, *reply)
             for write, reply in zip(writes, replies, strict=True)

@@ -84,6 +84,24 @@ async def test_calls_are_convenient_and_mistakes_raise_at_once(group: OneGroup, 
         del batch
 
 
+@against_one_group
+async def test_a_batch_warns_of_writes_after_its_block_unless_it_runs_again(group, clerk):
+    async with clerk.batch() as batch:
+        pass
+    batch.put("k", "1")
+    await batch.execute()
+    batch.put("k", "2")
+    async with batch:
+        batch.append("k", "3")
+    assert group.value(b"k") == b"23"
+    async with clerk.batch() as batch:
+        pass
+    batch.put("k", "late")
+    with pytest.warns(RuntimeWarning, match="never sent 1 of its writes, because they were added after"):
+        del batch
+    assert group.value(b"k") == b"23"
+
+
 # ---- Ranges
 
 
