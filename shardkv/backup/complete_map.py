@@ -16,11 +16,15 @@ from shardkv.wire.rpc.status import fetch_status
 async def query_complete_map(controller: ControllerClient, dialer: Dialer, timeout: float) -> Config:
     """The current map. Raises BackupError if it awaits a rebuild, ControllerUnavailable, AccessDenied."""
     config = await controller.query(None, timeout)
-    address = controller.last_address
+    await check_complete_map(controller.last_address, dialer, timeout)
+    return config
+
+
+async def check_complete_map(address: str, dialer: Dialer, timeout: float) -> None:
+    """Raises BackupError if the map of the controller at `address` awaits a rebuild, ControllerUnavailable."""
     status = await fetch_status(dialer, address, "ctl.status", timeout)
     if status is None:
         raise ControllerUnavailable(f"controller {address} has not sent its status")
     for problem in map_problems({address: status}):
         if problem.kind in (ProblemKind.MAP_IN_DOUBT, ProblemKind.LOST_MAP):
             raise BackupError(f"a backup or restore could miss groups now: {problem}")
-    return config

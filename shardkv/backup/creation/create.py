@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from random import Random
 
-from shardkv.backup.complete_map import query_complete_map
+from shardkv.backup.complete_map import check_complete_map, query_complete_map
 from shardkv.backup.creation.backup_point import Cut, NoCut, choose_cut
 from shardkv.backup.creation.chunk_writer import ChunkWriter
 from shardkv.backup.creation.confirmation import Confirmation, SourceDiffers, describe_unconfirmed
@@ -106,7 +106,9 @@ class Backup:
 
         With `rewrite`, existing chunks are written again instead of being reused, which repairs corrupt ones.
         """
-        await query_complete_map(self._controller, self._dialer, QUERY_TIMEOUT_SECONDS)  # Before any write.
+        # Any controller's word suffices for refusing before the first write. The cut asks the leader again.
+        await self._controller.changes(0, 0.0, QUERY_TIMEOUT_SECONDS, limit=1)
+        await check_complete_map(self._controller.last_address, self._dialer, QUERY_TIMEOUT_SECONDS)
         await check_store_key(self._store, writing=True)
         id = f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
         async with gc_lock.pending_backup(self._store, id, self._on_note):
@@ -245,8 +247,9 @@ class Backup:
         config = await query_complete_map(self._controller, self._dialer, QUERY_TIMEOUT_SECONDS)
         if not config.groups:
             raise BackupError("the cluster has no group, so there is nothing to back up")
-        fetch_cluster_id = self._controller.changes(config.num, 0.0, QUERY_TIMEOUT_SECONDS)
-        _, joins = await asyncio.gather(fetch_cluster_id, self._controller.joins(QUERY_TIMEOUT_SECONDS))
+        # This call fetches the cluster's id.
+        await self._controller.changes(config.num, 0.0, QUERY_TIMEOUT_SECONDS)
+        joins = await self._controller.joins(QUERY_TIMEOUT_SECONDS)
         tails = await copy_set.gather(config, joins, self._controller)
         return config, await choose_cut(self._dialer, tails)
 
