@@ -58,6 +58,7 @@ REMOVED = {
     "shardkv.cli.probe": {"check_ready"},
     "shardkv.load.workload": {"small_range_around"},
     "shardkv.observe.replica_problems": {"format_local_time"},
+    "shardkv.process.cluster_wide.process_list": {"every_departed_address"},
     "shardkv.raft.idle_sessions": {"expire_idle_sessions"},
     "shardkv.raft.log_aging": {"last_index_an_interval_ago"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
