@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 
 from shardkv.raft.node import Node
 from shardkv.raft.replica import SPACE_POLL_SECONDS
@@ -34,9 +35,9 @@ async def monitor_certificate(node: Node, seconds_left: Callable[[], float]) -> 
 
 def _set_closed(node: Node, is_closed: bool) -> None:
     core = node.core
-    if is_closed == core.closed_to_clients:
+    if is_closed == core.health.closed_to_clients:
         return
-    core.closed_to_clients = is_closed
+    core.report_health(replace(core.health, closed_to_clients=is_closed))
     if is_closed:
         log.warning(
             "replica %d leads only if no other can: its TLS files are invalid, or are about to expire", core.id

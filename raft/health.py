@@ -88,7 +88,7 @@ async def check_health(replica: Replica) -> GroupHealth:
             slow = frozenset(node for node, peer in role.progress.items() if replica.node.pace.is_slow(peer))
             slow |= role.closed_followers
             closed = frozenset(role.closed_followers)
-            if core.closed_to_clients:
+            if core.health.closed_to_clients:
                 closed |= {core.id}
             return GroupHealth(
                 membership=membership,

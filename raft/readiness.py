@@ -66,7 +66,7 @@ class ReplicaReadiness:
         core = self._replica.core
         if not replica.is_voter:
             return "it does not vote. If this lasts, see `shardkv status`"
-        if core.low_on_space:
+        if core.health.low_on_space:
             return "its disk is nearly full: free some space"
         # A disk that is merely slow only causes lag. It counts as hung once an election would not wait for it.
         if core.disk.stalled_ticks >= core.options.max_awaited_sync_ticks:

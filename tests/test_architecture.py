@@ -130,6 +130,10 @@ PLANTED = [
         "raft_core_stays_private",
     ),
     ("shardctrler/server.py", "term = getattr(replica, 'core').term", "raft_core_stays_private"),
+    ("raft/node.py", "self.core.health = health", "raft_core_changes_only_by_events"),
+    ("raft/replica.py", "core.log.durable_index += 1", "raft_core_changes_only_by_events"),
+    ("raft/health.py", "role.progress[peer].delay = 0", "raft_core_changes_only_by_events"),
+    ("raft/repair.py", "setattr(self._core, 'state_lost', True)", "raft_core_changes_only_by_events"),
     ("shardkv/server/group.py", "replica._applied_index += 1", "private_names_stay_in_their_file"),
     (
         "shardkv/cli/commands/members.py",

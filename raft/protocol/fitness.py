@@ -60,7 +60,9 @@ def fitter_followers(raft: RaftState, leader: Leader, hung: Container[NodeId]) -
     }
     # Unless the others can commit without this replica, an election would only risk a failed write of a vote.
     is_dispensable = has_quorum(raft.membership, {node: not each.full for node, each in candidates.items()})
-    own = Handicaps(raft.closed_to_clients, raft.low_on_space, raft.drops_entries and is_dispensable)
+    own = Handicaps(
+        raft.health.closed_to_clients, raft.health.low_on_space, raft.health.drops_entries and is_dispensable
+    )
     fittest = min(candidates.values(), default=own)
     if fittest >= own:
         return []

@@ -124,7 +124,7 @@ def confirm(raft: RaftState, leader: Leader) -> None:
     echoed_by_quorum = quorum_index(raft.membership, seqs)
     confirmed = reads.take_confirmed(echoed_by_quorum)
     if confirmed:
-        if raft.thrifty_reads:
+        if raft.health.thrifty_reads:
             reads.fastest = [node for node in leader.progress if seqs[node] >= reads.round_seq]
         _release(raft, confirmed, reads.in_flight_index)
 

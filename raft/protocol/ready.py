@@ -60,6 +60,20 @@ class Options:
     earlier_lease_seconds: float = 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class DriverHealth:
+    """What the driver can do at present, which the core cannot observe (`Raft.report_health`)."""
+
+    low_on_space: bool = False  # Our disk is LOW or FULL (`space.py`).
+    drops_entries: bool = False  # Our disk is FULL.
+    closed_to_clients: bool = False  # Clients cannot connect (`fitness.py`).
+    # The driver calls `Raft.hedge_read_round`, so a read round may go to a quorum only.
+    thrifty_reads: bool = False
+    apply_is_paused: bool = False  # While this is set, no `Ready` has committed entries.
+    # This has the same effect. It is set while entries that were delivered still wait to be applied.
+    apply_is_blocked: bool = False
+
+
 @immutable
 class Write:
     """State that must be persisted, and the messages that may be sent only afterwards.

@@ -44,7 +44,7 @@ def receipt(raft: RaftState) -> AppendReply:
         success=True,
         match_index=0,
         read_seq=0,
-        low_on_space=raft.low_on_space,
+        low_on_space=raft.health.low_on_space,
         state_lost=raft.state_lost,
         is_receipt=True,
     )

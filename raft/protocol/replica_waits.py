@@ -40,7 +40,7 @@ class ReplicaWaits:
         raft = self._raft
         self.applied = applied
         # Entries count only while applying is blocked, because a follower also lets them accumulate on purpose.
-        if raft.apply_is_blocked:
+        if raft.health.apply_is_blocked:
             self.apply.follow(applied, min(raft.commit_index, raft.log.durable_index), now)
         elif self.apply.goal:
             self.apply.follow(applied, applied, now)

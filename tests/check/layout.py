@@ -485,6 +485,21 @@ def raft_core_stays_private(source: Source) -> Iterator[str]:
                 yield f"{ast.unparse(node)} is private to raft/"
 
 
+def raft_core_changes_only_by_events(source: Source) -> Iterator[str]:
+    """The driver may read the Raft core, but only `raft/protocol/` may assign to it or to its parts."""
+    if source.package != "raft" or source.name.startswith("raft/protocol/"):
+        return
+    for node in source.nodes:
+        if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+            owner = node.value
+        elif isinstance(node, ast.Call) and dotted(node.func) == "setattr":
+            owner = node.args[0]
+        else:
+            continue
+        if re.search(r"\b_?(core|role)\b", ast.unparse(owner)):
+            yield f"{ast.unparse(node)} changes the Raft core: add an event to raft/protocol/core.py"
+
+
 def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
     if source.name == "client/internal.py":  # It declares which private names of a clerk others may use.
         return
@@ -599,6 +614,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     calls_are_in_the_table,
     errors_travel_as_codes,
     raft_core_stays_private,
+    raft_core_changes_only_by_events,
     private_names_stay_in_their_file,
     statuses_stay_typed,
     nothing_is_silenced,

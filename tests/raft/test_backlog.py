@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.raft import backlog
 from shardkv.raft.node import Node
-from shardkv.raft.protocol.ready import Options
+from shardkv.raft.protocol.ready import DriverHealth, Options
 from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.replica import (
     LAGGING_RETENTION_FACTOR,
@@ -211,10 +211,10 @@ async def test_a_follower_that_applies_slowly_does_not_collect_the_backlog_in_me
     await scene.write(30 * UNIT)
     await world.start([stopped])
     core = world.core(stopped)
-    core.apply_is_paused = True
+    core.report_health(DriverHealth(apply_is_paused=True))
     await asyncio.sleep(5)
     assert 2 * UNIT < core.log.size_bytes < 6 * UNIT
-    core.apply_is_paused = False
+    core.report_health(DriverHealth(apply_is_paused=False))
     await scene.finish()
     assert scene.snapshots == 0
 

@@ -14,6 +14,7 @@ from shardkv.raft.preference import CHECK_SECONDS, HEARTBEAT_REPLY_SECONDS, keep
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import InstallSnapshot, TimeoutNow
 from shardkv.raft.protocol.progress import Mode
+from shardkv.raft.protocol.ready import DriverHealth
 from tests.raft.scripted_replica import MEMBERS, Script, as_follower, as_leader, started
 from tests.sim.environment.virtual_time import in_virtual_time
 
@@ -97,7 +98,7 @@ async def test_a_health_check_reports_a_membership_change_until_it_is_committed(
 @in_virtual_time
 async def test_a_health_check_names_the_members_that_should_not_lead(reports, leader_is_closed, slow, closed):
     async with as_leader() as script:
-        script.core.closed_to_clients = leader_is_closed
+        script.core.report_health(DriverHealth(closed_to_clients=leader_is_closed))
         await script.acknowledge(3, **reports)
         health = (await confirmed_check(script)).result()
         assert (health.slow, health.closed) == (slow, closed)

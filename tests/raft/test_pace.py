@@ -14,6 +14,7 @@ from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.bulk import MIN_BULK_BYTES, BulkTraffic
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, RequestVote, RequestVoteReply, TimeoutNow
+from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.protocol.state import Candidate
 from shardkv.raft.protocol.waits import RoundTrips, Wait
 from tests.raft.bare import TICK, Core
@@ -103,7 +104,7 @@ def test_a_closed_leader_probes_an_open_follower_that_is_idle_and_seems_hung(
     is_closed, closed_followers, delay, match_index, probes
 ):
     leader = Judged().followers(2, delay=delay, match_index=match_index)
-    leader.core.closed_to_clients = is_closed
+    leader.core.report_health(DriverHealth(closed_to_clients=is_closed))
     leader.core.role.closed_followers.update(closed_followers)
     for _ in range(2):
         leader.pace.probe_open_followers()
@@ -166,7 +167,7 @@ def test_a_follower_that_is_low_on_space_but_keeps_up_counts_for_the_quorum_only
 
 def test_a_wait_for_a_quorum_without_space_is_not_blamed_on_the_link():
     leader = Judged().followers(2, low_on_space=True)
-    leader.core.low_on_space = True
+    leader.core.report_health(DriverHealth(low_on_space=True))
     assert leader.run(20, is_unreplicated=True) == inf
 
 
@@ -254,7 +255,8 @@ def test_committed_entries_count_as_waiting_only_while_applying_is_blocked(is_bl
     replica = Judged()
     core = replica.core
     core.work()
-    core.commit_index, core.apply_is_blocked = core.log.durable_index, is_blocked
+    core.commit_index = core.log.durable_index
+    core.report_health(DriverHealth(apply_is_blocked=is_blocked))
     replica.waits.measure(core.commit_index - 1, 10.0)
     assert replica.waits.apply.low(10.5) == seconds
 

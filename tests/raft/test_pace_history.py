@@ -8,6 +8,7 @@ import pytest
 
 from shardkv.raft.protocol.bulk import HEALTHY_BYTES_PER_SECOND
 from shardkv.raft.protocol.handover import Reason
+from shardkv.raft.protocol.ready import DriverHealth
 from tests.raft.bare import TICK
 from tests.raft.judged_leader import Judged, count_probes
 from tests.raft.roles import acknowledge_all
@@ -20,7 +21,7 @@ def impatient(**options):
 
 def test_applying_hangs_only_if_it_is_blocked_without_any_progress():
     leader = Judged(hang_seconds=1.0, only_if_hung=True)
-    leader.core.apply_is_blocked = True
+    leader.core.report_health(DriverHealth(apply_is_blocked=True))
     assert leader.run(1.0) == inf
     leader.core.propose(b"applied at the next tick")
     assert leader.run(2.0) == pytest.approx(TICK + 1.0)
@@ -29,7 +30,7 @@ def test_applying_hangs_only_if_it_is_blocked_without_any_progress():
 
 def test_a_disk_that_hangs_for_both_syncs_and_reads_is_reported_as_a_hung_sync():
     leader = Judged()
-    leader.core.apply_is_blocked = True
+    leader.core.report_health(DriverHealth(apply_is_blocked=True))
     leader.run(TICK)
     leader.run(2.0, hangs=True)
     assert leader.pace.last_handover.reason is Reason.SYNC
@@ -52,7 +53,7 @@ def test_the_time_for_probes_does_not_pass_while_the_followers_are_no_quorum():
 def test_a_follower_that_is_closed_to_clients_appends_no_probe():
     replica = Judged()
     replica.core.step_down()
-    replica.core.closed_to_clients = True
+    replica.core.report_health(DriverHealth(closed_to_clients=True))
     replica.pace.probe_open_followers()
     assert replica.core.log.last_index == 1
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope
+from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.transport import QUIESCENT_FLAG, decode_batch, encode_batch
 from tests.raft.bare import Core
 
@@ -164,10 +165,11 @@ def test_an_empty_heartbeat_gets_a_reply_if_the_follower_has_an_update() -> None
 
     assert replies(log.last_index) == 0
     assert replies(log.last_index + 1) == 1, "it lacks an entry"
-    for state in ("low_on_space", "state_lost"):
-        setattr(follower, state, True)
-        assert replies(log.last_index) == 1
-        setattr(follower, state, False)
+    follower.report_health(DriverHealth(low_on_space=True))
+    assert replies(log.last_index) == 1
+    follower.report_health(DriverHealth())
+    follower.state_lost = True
+    assert replies(log.last_index) == 1
 
 
 def test_a_follower_without_heartbeats_wakes_a_quiescent_leader() -> None:

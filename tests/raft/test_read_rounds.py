@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, ReadIndex, ReadIndexReply
+from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.protocol.state import MAX_TIMED_BROADCASTS, LeaderReads
 from tests.raft.bare import Core
 from tests.raft.roles import (
@@ -137,7 +138,7 @@ def test_a_round_is_piggybacked_on_entries():
 
 def leader_in_a_thrifty_round():
     core = leader(voters=group(learners=[4]))
-    core.thrifty_reads = True
+    core.report_health(DriverHealth(thrifty_reads=True))
     core.read(1, 0.0)
     assert (receivers(core), core.thrifty_round) == ([2, 3, 4], 0)
     core.acknowledge(3, read_seq=1)

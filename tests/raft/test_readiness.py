@@ -19,7 +19,7 @@ HEALTHY = {
     "leader": 2,
     "is_voter": True,
     "core.has_leader_contact": True,
-    "core.low_on_space": False,
+    "core.health.low_on_space": False,
     "core.disk.stalled_ticks": 9,
     "core.options.max_awaited_sync_ticks": 10,
     "node.disk_status": "the disk hangs",
@@ -35,7 +35,7 @@ HEALTHY = {
         # A follower remembers a silent leader until it campaigns.
         ({"core.has_leader_contact": False}, b"no contact with a leader", True),
         ({"is_voter": False}, b"does not vote", False),
-        ({"core.low_on_space": True}, b"nearly full", False),
+        ({"core.health.low_on_space": True}, b"nearly full", False),
         ({"core.disk.stalled_ticks": 10}, b"the disk hangs", False),
     ],
 )

@@ -7,6 +7,7 @@ import pytest
 from shardkv.raft.errors import Transferring
 from shardkv.raft.protocol.fitness import fitter_followers
 from shardkv.raft.protocol.messages import AppendReply, TimeoutNow
+from shardkv.raft.protocol.ready import DriverHealth
 from tests.raft.roles import acknowledge_all, group, leader, receivers
 
 LOW = {"low_on_space": True}
@@ -69,7 +70,7 @@ def test_a_voter_that_is_closed_to_clients_is_the_last_resort(fault, eligible):
 )
 def test_only_the_fittest_followers_replace_a_less_fit_leader(own, second, third, fitter):
     core = leader()
-    vars(core).update(own)
+    core.report_health(DriverHealth(**own))
     report(core, 2, **second)
     report(core, 3, **third)
     assert fitter_followers(core, core.role, hung=()) == fitter
@@ -77,7 +78,7 @@ def test_only_the_fittest_followers_replace_a_less_fit_leader(own, second, third
 
 def test_a_hung_or_inactive_follower_is_not_fitter():
     core = leader()
-    core.low_on_space = True
+    core.report_health(DriverHealth(low_on_space=True))
     assert fitter_followers(core, core.role, hung={2}) == [3]
     core.pass_time(core.options.election_ticks)
     report(core, 2)
@@ -86,7 +87,7 @@ def test_a_hung_or_inactive_follower_is_not_fitter():
 
 def test_a_transfer_is_not_repeated_for_followers_that_still_lack_the_same_entries():
     core = leader()
-    core.low_on_space = True
+    core.report_health(DriverHealth(low_on_space=True))
     core.propose(b"x")
     core.transfer_leadership(2)
     assert fitter_followers(core, core.role, hung=()) == []

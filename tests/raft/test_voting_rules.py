@@ -6,6 +6,7 @@ import pytest
 
 from shardkv.raft.protocol import elections
 from shardkv.raft.protocol.messages import NO_NODE, ReadIndex, RequestVote, RequestVoteReply, TimeoutNow
+from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.protocol.state import Candidate, Follower
 from tests.raft.bare import Core
 from tests.raft.roles import candidate, commands, follower, group, leader, receivers, sent, stall_disk
@@ -166,7 +167,7 @@ def test_a_lease_promise_delays_the_replicas_own_campaign():
 
 def test_a_replica_that_is_closed_to_clients_campaigns_after_all_others():
     core = Core(election_ticks=10)
-    core.closed_to_clients = True
+    core.report_health(DriverHealth(closed_to_clients=True))
     core.pass_time(29)
     assert receivers(core, RequestVote) == []
     core.pass_time(10)

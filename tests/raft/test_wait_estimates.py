@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shardkv.raft.protocol.bulk import HEALTHY_BYTES_PER_SECOND, BulkTraffic
+from shardkv.raft.protocol.ready import DriverHealth
 from shardkv.raft.protocol.replica_waits import ReplicaWaits
 from shardkv.raft.protocol.waits import HOLD_SECONDS, STANDING_INTERVALS, RoundTrips, StandingWait, Wait
 from tests.raft.roles import acknowledge_all, leader
@@ -67,9 +68,9 @@ def test_a_busy_period_ends_as_soon_as_its_bytes_have_crossed():
 def test_the_apply_wait_ends_when_the_blocked_entries_are_applied():
     core = leader()
     waits = ReplicaWaits(core)
-    core.apply_is_blocked = True
+    core.report_health(DriverHealth(apply_is_blocked=True))
     waits.measure(applied=0, now=1)
-    core.apply_is_blocked = False
+    core.report_health(DriverHealth(apply_is_blocked=False))
     waits.measure(applied=1, now=3)
     assert (waits.applied, waits.apply.age(4), waits.apply.high(4)) == (1, 0, 2)
 
