@@ -212,13 +212,13 @@ class Backlog:
             needed = peer.needed_after(self._log.oldest_index)
             if needed is None:
                 continue
-            reason = "" if needed >= end else self._exceeded(peer.catching_up, needed, arriving_bytes)
+            reason = "" if needed >= end else self._exceeded(peer.snapshot.catching_up, needed, arriving_bytes)
             if not reason:
                 kept.append(needed)
-            elif peer.catching_up:
-                if not peer.lag_reason:
+            elif peer.snapshot.catching_up:
+                if not peer.snapshot.lag_reason:
                     log.warning("replica %d cannot catch up: %s", node, reason)
-                peer.lag_reason = reason
+                peer.snapshot.lag_reason = reason
         for after in self.leases.positions().values():
             # A reader may get the entries that this replica lacks from another one, and then need the rest.
             needed = max(after, self._log.oldest_index)

@@ -55,8 +55,8 @@ def _replication(replica: Replica, node: NodeId, peer: Progress) -> Replication:
     if snapshot is not None:
         acknowledged_bytes, total_bytes = snapshot
         bytes_left = total_bytes - acknowledged_bytes
-    match_index = 0 if peer.state_lost else peer.match_index
-    return Replication(match_index, bytes_left, peer.failed_snapshots)
+    match_index = 0 if peer.health.state_lost else peer.match_index
+    return Replication(match_index, bytes_left, peer.snapshot.failures)
 
 
 async def check_health(replica: Replica) -> GroupHealth:
@@ -73,11 +73,12 @@ async def check_health(replica: Replica) -> GroupHealth:
     caught_up = {core.id}
     while core.role is role:
         for node, peer in role.progress.items():
+            health = peer.health
             # A new leader counts every follower as active, so the follower must also have replied once.
-            has_replied = peer.match_index > 0 or peer.catching_up
-            if has_replied and peer.recently_active and not peer.is_disconnected:
+            has_replied = peer.match_index > 0 or peer.snapshot.catching_up
+            if has_replied and health.is_responding:
                 reached.add(node)
-                is_fit = peer.mode is Mode.REPLICATE and not peer.state_lost and not peer.low_on_space
+                is_fit = peer.mode is Mode.REPLICATE and not health.state_lost and not health.low_on_space
                 if is_fit and peer.match_index >= goal:
                     caught_up.add(node)
         membership = core.membership
@@ -86,8 +87,8 @@ async def check_health(replica: Replica) -> GroupHealth:
             is_changing = bool(replica.membership_changes) or not is_committed
             followers = {node: _replication(replica, node, peer) for node, peer in role.progress.items()}
             slow = frozenset(node for node, peer in role.progress.items() if replica.node.pace.is_slow(peer))
-            slow |= role.closed_followers
-            closed = frozenset(role.closed_followers)
+            closed = frozenset(node for node, peer in role.progress.items() if peer.health.closed_to_clients)
+            slow |= closed
             if core.health.closed_to_clients:
                 closed |= {core.id}
             return GroupHealth(

@@ -12,8 +12,8 @@ def follower_delay(replica: Replica) -> float:
     core = replica.core
     if not isinstance(core.role, Leader):
         return 0.0
-    peers = core.role.progress
-    delays = sorted((peer.measured_delay, node) for node, peer in peers.items() if not peer.is_silent)
+    followers = {node: peer.health for node, peer in core.role.progress.items()}
+    delays = sorted((health.measured_delay, node) for node, health in followers.items() if not health.is_silent)
     # Add the followers from the fastest on, until they form a quorum with the leader.
     fastest = {core.id: True}
     for delay, node in delays:

@@ -10,7 +10,7 @@ store, messages to send and entries to apply. The driver takes that work as a `R
 - `messages.py` defines the messages, `state.py` the state of a replica, and `log.py` its log.
 - `elections.py` implements leader election and pre-vote.
 - `replication.py` implements log replication, CheckQuorum, leadership transfer and quiescence. `progress.py`
-  adds flow control.
+  adds flow control, and `peer_health.py` explains how a dead or slow follower is noticed.
 - `reads.py` implements ReadIndex and leader leases.
 - `membership.py` implements quorums, learners and joint consensus.
 

@@ -33,9 +33,9 @@ class Handicaps(NamedTuple):
 
 def handicaps_of(leader: Leader, follower: NodeId) -> Handicaps:
     """Return the handicaps that a follower has last reported."""
-    peer = leader.progress[follower]
-    may_be_full = peer.low_on_space and not peer.is_only_low
-    return Handicaps(follower in leader.closed_followers, peer.low_on_space, may_be_full)
+    health = leader.progress[follower].health
+    may_be_full = health.low_on_space and not health.is_only_low
+    return Handicaps(health.closed_to_clients, health.low_on_space, may_be_full)
 
 
 def is_fit(leader: Leader, follower: NodeId) -> bool:
@@ -55,7 +55,7 @@ def fitter_followers(raft: RaftState, leader: Leader, hung: Container[NodeId]) -
         node: handicaps_of(leader, node)
         for node in leader.eligible_transferees(raft.membership)
         if node not in hung
-        and leader.progress[node].recently_active
+        and leader.progress[node].health.recently_active
         and leader.progress[node].match_index >= required_index
     }
     # Unless the others can commit without this replica, an election would only risk a failed write of a vote.

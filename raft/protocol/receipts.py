@@ -56,8 +56,8 @@ def on_receipt(raft: RaftState, envelope: Envelope) -> None:
     if not isinstance(leader, Leader) or envelope.sender not in leader.progress:
         return
     peer = leader.progress[envelope.sender]
-    peer.on_reply()
-    peer.rtt.on_receipt(raft.now)
+    peer.health.on_contact()
+    peer.health.rtt.on_receipt(raft.now)
     # This heartbeat matches every log. One that named the entry in flight would overtake it and be rejected,
     # and the entry would be sent again.
     heartbeat = AppendEntries(
@@ -68,5 +68,5 @@ def on_receipt(raft: RaftState, envelope: Envelope) -> None:
         read_seq=leader.reads.seq,
     )
     raft.send(envelope.sender, heartbeat)
-    if peer.snapshot_in_flight:
+    if peer.snapshot.in_flight:
         raft.outbox.forward_to_driver(envelope)  # The driver postpones the retransmission of its chunk.

@@ -70,7 +70,7 @@ def quorum_has_space(core: RaftState) -> bool:
     """Return whether a quorum has enough disk space, according to the followers' last reports."""
     has_space = {core.id: not core.health.low_on_space}
     if isinstance(core.role, Leader):
-        has_space |= {node: not peer.low_on_space for node, peer in core.role.progress.items()}
+        has_space |= {node: not peer.health.low_on_space for node, peer in core.role.progress.items()}
     return has_quorum(core.membership, has_space)
 
 

@@ -93,7 +93,8 @@ async def test_between_three_sites_the_latency_of_each_call_matches_the_distance
     world.network.distance = three_sites(round_trip / 2)
     leader = await world.leader(1)
     for peer in leader.raft.core.role.progress.values():
-        peer.rtt = RoundTrips()  # To a leader that has seen the sites side by side, its uplink has become slow.
+        # To a leader that has seen the sites side by side, its uplink has become slow.
+        peer.health.rtt = RoundTrips()
     at = leader.replica % 3
     for site, clerk in enumerate([world.clerk() for _ in range(3)]):
         # With each kind of read, the clerk discovers the leader and measures the RTTs.

@@ -433,7 +433,8 @@ def test_a_slow_link_of_the_nearer_follower_causes_no_election():
         for process in group.first, near:
             group.world.network.slow[process.address, far.address] = 0.05
             group.world.network.slow[far.address, process.address] = 0.05
-        group.first.raft.core.role.progress[far.replica].rtt.min_seconds = 0.1  # It has always been that far.
+        rtt = group.first.raft.core.role.progress[far.replica].health.rtt
+        rtt.min_seconds = 0.1  # It has always been that far.
         group.load()
         await asyncio.sleep(6)
         group.spawn(parts.delayed_uplink(0.3, group.world, near))
@@ -458,7 +459,7 @@ def test_a_lease_outlasts_slow_syncs_of_the_followers():
         group.inject("syncs of 0.1 s", *group.replicas)
         await asyncio.sleep(2)
         role = group.first.raft.core.role
-        assert all(peer.delay > transport.MIN_DELAY_SECONDS for peer in role.progress.values())
+        assert all(peer.health.delay > transport.MIN_DELAY_SECONDS for peer in role.progress.values())
         rounds = role.reads.round_seq
         assert await group.clerk.get("cold0") == b"x"
         assert role.reads.round_seq == rounds

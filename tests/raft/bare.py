@@ -115,3 +115,11 @@ class Core(Raft):
                 if isinstance(envelope.message, RequestVote):
                     self.deliver(2, RequestVoteReply(envelope.message.pre, True), envelope.term)
                     self.work()
+
+
+def set_progress(peer, **fields):
+    """Set fields of a `Progress`, of its health or of its snapshot transfer. An unknown name is an error."""
+    for name, value in fields.items():
+        # The transfer comes first, so `in_flight` means its stream, and not the window of appends.
+        owner = next(part for part in (peer.snapshot, peer.health, peer) if hasattr(part, name))
+        setattr(owner, name, value)

@@ -6,7 +6,7 @@ from math import inf
 
 from shardkv.raft.protocol.pace import Pace, PaceOptions
 from shardkv.raft.protocol.replica_waits import ReplicaWaits
-from tests.raft.bare import TICK, Core
+from tests.raft.bare import TICK, Core, set_progress
 
 
 def record(wait, seconds, now):
@@ -28,12 +28,11 @@ class Judged:
         self.core.win()
         self.peers = self.core.role.progress
         for peer in self.peers.values():
-            peer.read_seq, peer.rtt.min_seconds = 1, rtt
+            peer.read_seq, peer.health.rtt.min_seconds = 1, rtt
 
     def followers(self, *nodes, **state):
         for node in nodes or self.peers:
-            for name, value in state.items():
-                setattr(self.peers[node], name, value)
+            set_progress(self.peers[node], **state)
         return self
 
     def run(self, seconds=60.0, sync=0.0, apply=0.0, late=0.0, cpu=0.0, hangs=False, is_unreplicated=False):

@@ -62,10 +62,9 @@ def test_the_log_after_a_snapshot_is_needed_until_its_receiver_has_caught_up() -
     peer.on_disconnect()
     assert compact_to(90, log, UNIT, [peer]) == 60, "a broken connection does not void the snapshot"
     peer.update_match(80)
-    peer.update_catching_up(commit_index=95)
     assert compact_to(90, log, UNIT, [peer]) == 80
     peer.update_match(95)
-    peer.update_catching_up(commit_index=95)
+    peer.snapshot.on_caught_up()
     assert compact_to(99, log, UNIT, [peer]) == 99, "the follower has caught up, and gets no special treatment"
 
 

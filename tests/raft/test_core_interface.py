@@ -227,7 +227,7 @@ def test_a_chunk_reply_counts_as_activity_and_goes_to_the_driver():
     core = leader()
     core.report_unreachable(2)
     core.deliver(2, CHUNK_REPLY)
-    assert not core.role.progress[2].is_disconnected
+    assert not core.role.progress[2].health.is_disconnected
     assert core.ready(0.0).snapshot_messages == (Envelope(2, 1, 1, CHUNK_REPLY),)
 
 

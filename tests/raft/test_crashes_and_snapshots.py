@@ -125,7 +125,9 @@ async def _leader_of_equals(world: RaftWorld) -> int:
         while True:
             leader = await world.leader()
             role = world.core(leader).role
-            if isinstance(role, Leader) and not any(peer.catching_up for peer in role.progress.values()):
+            if isinstance(role, Leader) and not any(
+                peer.snapshot.catching_up for peer in role.progress.values()
+            ):
                 return leader
             await asyncio.sleep(0.01)
 

@@ -109,7 +109,7 @@ async def test_a_follower_gets_a_new_snapshot_in_a_later_leadership():
         await script.win()
         await request_snapshot(script)
         assert [chunk.last_index for chunk in script.take(InstallSnapshot, 3)] == [1, 2]
-        assert script.progress(3).snapshot_index == 2
+        assert script.progress(3).awaited_index == 2
 
 
 # ---- Receiving

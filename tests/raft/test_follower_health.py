@@ -15,13 +15,9 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import InstallSnapshot, TimeoutNow
 from shardkv.raft.protocol.progress import Mode
 from shardkv.raft.protocol.ready import DriverHealth
+from tests.raft.bare import set_progress
 from tests.raft.scripted_replica import MEMBERS, Script, as_follower, as_leader, started
 from tests.sim.environment.virtual_time import in_virtual_time
-
-
-def set_progress(script: Script, peer: int, **fields) -> None:
-    script.core.role.progress[peer] = replace(script.progress(peer), **fields)
-
 
 # ---- Health checks
 
@@ -54,7 +50,7 @@ async def test_a_health_check_waits_briefly_for_a_follower_that_could_not_lead(
 ):
     async with as_leader() as script:
         await script.commit(peers=(2, 3))
-        set_progress(script, 3, **progress)
+        set_progress(script.progress(3), **progress)
         check = await confirmed_check(script)
         assert check.done() == is_caught_up
         health = await asyncio.wait_for(check, REPLY_SECONDS + 2 * POLL_SECONDS)
@@ -122,7 +118,7 @@ async def test_the_progress_of_a_repair_is_that_of_its_snapshot():
 async def test_the_follower_delay_is_that_of_the_fastest_quorum_that_replies(unreachable, delay):
     async with as_leader(members=Membership(frozenset(range(1, 6)))) as script:
         for peer, seconds in {2: 0.4, 3: 0.3, 4: 0.2, 5: 0.1}.items():
-            set_progress(script, peer, delay=seconds, is_silent=peer in unreachable)
+            set_progress(script.progress(peer), delay=seconds, is_silent=peer in unreachable)
         assert follower_delay(script.replica) == delay
         await script.depose()
         assert follower_delay(script.replica) == 0.0
@@ -169,7 +165,7 @@ async def test_a_preferred_replica_that_fails_its_second_check_does_not_take_ove
     async with as_leader() as script:
         times = await transfer_times(script)
         await asyncio.sleep(CHECK_SECONDS)
-        set_progress(script, 3, **progress)
+        set_progress(script.progress(3), **progress)
         await asyncio.sleep(4 * CHECK_SECONDS)
         assert not times
 
@@ -195,7 +191,7 @@ async def test_the_preference_does_not_interrupt_another_transfer():
 @in_virtual_time
 async def test_a_check_waits_for_the_reply_to_the_next_heartbeat():
     async with as_leader() as script:
-        set_progress(script, 3, recently_active=False)
+        set_progress(script.progress(3), recently_active=False)
         times = await transfer_times(script)
         await asyncio.sleep(CHECK_SECONDS)
         await script.acknowledge(3)

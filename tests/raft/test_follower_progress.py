@@ -12,6 +12,7 @@ from shardkv.raft.protocol.progress import (
     STALE_REPLY_HEARTBEATS,
     Mode,
     Progress,
+    SnapshotTransfer,
     back_up,
     entries_for,
     heartbeat_for,
@@ -78,17 +79,6 @@ def test_a_broken_connection_restarts_with_one_probe_after_the_match():
     assert heartbeat_index(peer, log_of()) == 4
 
 
-def test_any_reply_makes_a_follower_reachable_again():
-    peer = Progress(1, recently_active=False, is_silent=True, is_disconnected=True)
-    peer.on_reply()
-    assert peer == Progress(1)
-
-
-def test_a_remembered_delay_is_not_a_measured_one():
-    assert Progress(1, delay=2.0).measured_delay == 2.0
-    assert Progress(1, delay=2.0, delay_is_remembered=True).measured_delay == 0
-
-
 # ---- Rejections
 
 
@@ -112,7 +102,7 @@ def test_a_follower_that_keeps_rejecting_its_last_acknowledged_entry_gets_the_lo
     reject_at_each_heartbeat(peer, 5, STALE_REPLY_HEARTBEATS)
     assert peer.match_index == 5
     reject_at_each_heartbeat(peer, 5, 1)
-    assert (peer.match_index, peer.lost_index) == (0, 5)
+    assert (peer.match_index, peer.health.lost_index) == (0, 5)
     assert send(peer, log_of()) == [3]
 
 
@@ -191,22 +181,36 @@ def test_a_heartbeat_during_a_snapshot_matches_every_log():
 def test_a_follower_catches_up_until_its_snapshot_has_ended_and_it_has_all_committed_entries():
     peer = replicating(5)
     peer.begin_snapshot()
-    peer.lag_reason = "the disk is full"
-    peer.update_catching_up(commit_index=5)
-    assert peer.catching_up
+    peer.snapshot.lag_reason = "the disk is full"
+    peer.snapshot.on_caught_up()
+    assert peer.snapshot.catching_up
     peer.snapshot_ended(5)
-    peer.update_catching_up(commit_index=6)
-    assert peer.catching_up
-    peer.update_catching_up(commit_index=5)
-    assert (peer.catching_up, peer.lag_reason) == (False, "")
+    assert peer.snapshot.catching_up
+    peer.snapshot.on_caught_up()
+    assert (peer.snapshot.catching_up, peer.snapshot.lag_reason) == (False, "")
 
 
 def test_the_snapshot_backoff_doubles_with_each_failure_and_ends_with_a_success():
-    peer = Progress(1)
-    for index, heartbeats in [(0, 2), (0, 4), (0, 8), (5, 0), (0, 2)]:
-        peer.snapshot_ended(index)
-        assert peer.snapshot_backoff == heartbeats
-        assert peer.catching_up == (index > 0)
+    transfer = SnapshotTransfer()
+    for succeeded, heartbeats in [(False, 2), (False, 4), (False, 8), (True, 0), (False, 2)]:
+        transfer.on_ended(succeeded)
+        transfer.check()
+        assert (transfer.cooldown if transfer.is_in_backoff else 0) == heartbeats
+        assert transfer.catching_up == succeeded
+
+
+@pytest.mark.parametrize("fields", [{}, {"catching_up": True, "failures": 1, "cooldown": 1}])
+def test_a_stream_without_catching_up_or_during_the_backoff_breaks_an_invariant(fields):
+    with pytest.raises(AssertionError):
+        Progress(1, snapshot=SnapshotTransfer(in_flight=True, **fields)).check()
+
+
+def test_the_snapshot_of_a_repair_does_not_prolong_a_probe():
+    peer = Progress(next_index=4)
+    assert send(peer, log_of()) == [4]
+    assert peer.begin_repair()
+    peer.snapshot_opened(8)
+    assert peer.awaited_index == 4
 
 
 def test_a_repair_after_a_failed_snapshot_waits_only_for_the_backoff():

@@ -97,7 +97,7 @@ async def test_a_leader_retains_its_log_for_followers_only_for_a_limited_time(wo
     for n in range(200):
         await world.propose(f"{n:08}", [node for node in world.ids if node != away])
     assert world.core(leader).log.size_bytes <= 16 * 100, "a snapshot may be on its way to it"
-    while world.core(leader).role.progress[away].catching_up:
+    while world.core(leader).role.progress[away].snapshot.catching_up:
         await asyncio.sleep(0.1)
     for n in range(20):
         await world.propose(f"{n:08}", [node for node in world.ids if node != away])

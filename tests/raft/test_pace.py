@@ -105,7 +105,8 @@ def test_a_closed_leader_probes_an_open_follower_that_is_idle_and_seems_hung(
 ):
     leader = Judged().followers(2, delay=delay, match_index=match_index)
     leader.core.report_health(DriverHealth(closed_to_clients=is_closed))
-    leader.core.role.closed_followers.update(closed_followers)
+    for node in closed_followers:
+        leader.followers(node, closed_to_clients=True)
     for _ in range(2):
         leader.pace.probe_open_followers()
     assert leader.core.log.last_index == 1 + probes
@@ -238,7 +239,7 @@ def test_a_link_that_has_become_slow_passes_for_distance_only_after_an_hour(late
     leader.now += later
     leader.lead(rtt=0.3)
     leader.run(TICK)
-    assert leader.peers[2].rtt.min_seconds == min_rtt
+    assert leader.peers[2].health.rtt.min_seconds == min_rtt
 
 
 @pytest.mark.parametrize(
@@ -286,7 +287,7 @@ def test_an_overtaken_reply_or_a_rejection_does_not_change_the_known_delay(succe
     core.pass_time(2 * core.options.heartbeat_ticks)
     core.deliver(2, AppendReply(True, 0, 2, delay=0.5))
     core.deliver(2, AppendReply(success, 0, seq))
-    assert core.role.progress[2].delay == delay
+    assert core.role.progress[2].health.delay == delay
 
 
 @pytest.mark.parametrize("lease_promised", [False, True])
@@ -341,7 +342,7 @@ def test_quiescent_heartbeats_without_a_reply_are_not_timed():
         leader.pass_time()
         follower.receive(leader.take(2))
         leader.receive(follower.take(1))
-    assert leader.role.quiescent and leader.role.progress[2].rtt.standing.seconds == 0
+    assert leader.role.quiescent and leader.role.progress[2].health.rtt.standing.seconds == 0
 
 
 # ---- The leader's own traffic
@@ -396,7 +397,7 @@ def test_a_chunk_of_a_transfer_explains_any_wait_for_a_bounded_time():
 def test_a_snapshot_explains_any_wait_for_the_link(snapshots, wait, gives_way):
     leader = Judged()
     for node in list(leader.peers)[:snapshots]:
-        leader.followers(node, snapshot_in_flight=True)
+        leader.followers(node, in_flight=True)
     for _ in range(12):
         for _ in range(2):
             record(leader.waits.reads, wait, leader.now)
@@ -406,7 +407,7 @@ def test_a_snapshot_explains_any_wait_for_the_link(snapshots, wait, gives_way):
 
 @pytest.mark.parametrize("fault", [{"sync": 0.5}, {"apply": 0.5}, {"late": 0.1}, {"hangs": True}])
 def test_its_own_traffic_does_not_excuse_a_leaders_other_parts(fault):
-    leader = Judged().followers(snapshot_in_flight=True)
+    leader = Judged().followers(in_flight=True)
     leader.core.bulk.on_sent(10**9)
     assert leader.run(**fault) == Judged().run(**fault) < inf
 

@@ -153,7 +153,7 @@ def test_a_probed_follower_gets_one_message_until_it_replies() -> None:
         raft.propose(b"x")
         raft.work()
     to_three = raft.role.progress[3]  # type: ignore[union-attr]
-    assert to_three.mode is Mode.PROBE and to_three.probe_sent
+    assert to_three.mode is Mode.PROBE and to_three.probe_seq is not None
     raft.acknowledge(3, 1)
     assert to_three.mode is Mode.REPLICATE
     sent = [e for e in raft.work() if e.to == 3 and isinstance(e.message, AppendEntries)]

@@ -43,5 +43,5 @@ def test_a_receipt_counts_as_activity_and_gets_a_heartbeat_that_matches_every_lo
     ready = core.ready(0.0)
     assert [each.message for each in ready.messages] == [AppendEntries(0, 0, (), core.commit_index, 0)]
     assert bool(ready.snapshot_messages) == sends_snapshot
-    assert not peer.is_disconnected
-    assert peer.rtt.saturated_seconds(0.5) == 0.5
+    assert not peer.health.is_disconnected
+    assert peer.health.rtt.saturated_seconds(0.5) == 0.5

@@ -83,7 +83,7 @@ class ScriptedLeader:
 
     def begin_quorum_interval(self):
         """Pass time until no follower counts as recently active."""
-        while self.core.role.progress[2].recently_active:
+        while self.core.role.progress[2].health.recently_active:
             self.core.pass_time()
 
     def lose_to(self, successor):

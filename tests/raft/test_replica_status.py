@@ -25,7 +25,7 @@ from shardkv.raft.replica import (
     raft_stats,
     status,
 )
-from tests.raft.bare import TICK
+from tests.raft.bare import TICK, set_progress
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (
     ADDRESSES,
@@ -98,8 +98,8 @@ async def test_a_committed_joint_membership_has_no_committed_voters():
 async def test_only_a_leader_reports_on_followers():
     async with as_leader() as script:
         await script.commit(2)
-        script.progress(3).is_silent = True
-        script.progress(3).lost_index = 2
+        script.progress(3).health.is_silent = True
+        script.progress(3).health.lost_index = 2
         shown = status(script.replica)
         stats = raft_stats(script.replica)
         assert (shown.role, shown.silent_followers, shown.forgot) == ("leader", [3], {"3": 2})
@@ -116,9 +116,9 @@ async def test_only_a_leader_reports_on_followers():
     [
         ({}, False),
         ({"catching_up": True}, True),
-        ({"failed_snapshots": 1}, True),
+        ({"failures": 1}, True),
         ({"catching_up": True, "match_index": 2}, False),
-        ({"snapshot_in_flight": True, "match_index": 2}, True),
+        ({"in_flight": True, "match_index": 2}, True),
     ],
 )
 @in_virtual_time
@@ -128,7 +128,7 @@ async def test_a_follower_is_shown_as_catching_up_from_its_snapshot_until_it_rea
     async with as_leader() as script:
         await script.commit(2)
         script.node.compact(2)
-        script.core.role.progress[3] = replace(script.progress(3), **progress)
+        set_progress(script.progress(3), **progress)
         assert list(status(script.replica).catching_up) == (["3"] if is_shown else [])
 
 

@@ -35,7 +35,7 @@ def test_a_leader_steps_down_after_a_whole_interval_without_replies_from_a_quoru
     core.pass_time(6)
     core.acknowledge(2)
     core.pass_time(11)
-    assert [peer.is_silent for peer in core.role.progress.values()] == [False, True]
+    assert [peer.health.is_silent for peer in core.role.progress.values()] == [False, True]
     core.pass_time()
     assert core.leader == NO_NODE
 
@@ -53,7 +53,7 @@ def test_the_rtt_ends_with_the_reply_to_the_timed_heartbeat():
     for read_seq in (0, 1):
         core.pass_time()
         core.acknowledge(2, read_seq=read_seq)
-    assert core.role.progress[2].rtt.min_seconds == pytest.approx(2 * TICK)
+    assert core.role.progress[2].health.rtt.min_seconds == pytest.approx(2 * TICK)
 
 
 @pytest.mark.parametrize("role", [leader, quiescent_leader])
@@ -106,8 +106,8 @@ def test_each_reply_replaces_the_known_condition_of_its_sender():
     fields = ["low_on_space", "state_lost", "delay_is_remembered", "closed_to_clients"]
     for is_set in (True, False):
         core.deliver(2, AppendReply(True, 1, 0, **dict.fromkeys(fields, is_set)))
-        assert peer.low_on_space == peer.state_lost == peer.delay_is_remembered == is_set
-        assert (2 in core.role.closed_followers) == is_set
+        assert peer.health.low_on_space == peer.health.state_lost == peer.health.delay_is_remembered == is_set
+        assert peer.health.closed_to_clients == is_set
 
 
 def test_a_repair_is_requested_once_and_again_after_the_backoff_of_a_failure():
@@ -125,12 +125,22 @@ def test_a_repair_is_requested_once_and_again_after_the_backoff_of_a_failure():
     assert requests_snapshot()
 
 
+def test_a_follower_catches_up_for_as_long_as_it_lacks_a_committed_entry():
+    core = leader()
+    core.propose(b"x")
+    core.role.progress[2].snapshot.catching_up = True
+    core.commit_index = 2
+    for match_index, is_catching_up in [(1, True), (2, False)]:
+        core.deliver(2, AppendReply(True, match_index, 0))
+        assert core.role.progress[2].snapshot.catching_up == is_catching_up
+
+
 @pytest.mark.parametrize(("field", "value"), [("catching_up", True), ("lag_reason", "the disk is full")])
 def test_a_follower_stops_lagging_when_it_acknowledges_all_committed_entries(field, value):
     core = leader()
-    setattr(core.role.progress[2], field, value)
+    setattr(core.role.progress[2].snapshot, field, value)
     core.acknowledge(2)
-    assert not getattr(core.role.progress[2], field)
+    assert not getattr(core.role.progress[2].snapshot, field)
 
 
 def test_only_the_acknowledgement_of_the_probe_starts_pipelining():

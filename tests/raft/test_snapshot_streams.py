@@ -432,5 +432,5 @@ def test_failed_streams_back_off() -> None:
     peer.become_snapshot(4)
     peer.snapshot_ended(4)
     assert peer.may_get_snapshot and peer.match_index == 4, "a success resets the backoff"
-    peer.recently_active = False
+    peer.health.recently_active = False
     assert not peer.may_get_snapshot

@@ -54,7 +54,7 @@ def test_a_voter_that_is_closed_to_clients_is_the_last_resort(fault, eligible):
     core = leader(voters=group(learners=[4]))
     report(core, 2, **CLOSED)
     assert core.role.eligible_transferees(core.membership) == [3]
-    setattr(core.role.progress[3], fault, True)
+    setattr(core.role.progress[3].health, fault, True)
     assert core.role.eligible_transferees(core.membership) == eligible
 
 

@@ -97,7 +97,7 @@ def test_a_full_leader_gives_way_to_low_followers_if_they_can_commit_without_it(
         last = next(each for each in world.of(gid) if each is not leader)
         world.set_space(last, third)
         reported = leader.raft.core.role.progress[last.replica]
-        await eventually(lambda: reported.is_only_low == (third is Space.LOW))
+        await eventually(lambda: reported.health.is_only_low == (third is Space.LOW))
         world.set_space(leader, Space.FULL)
         await asyncio.sleep(5)
         assert (await world.leader(gid) is not leader) == gives_way

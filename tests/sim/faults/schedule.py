@@ -236,7 +236,7 @@ class Faults:
                 # This error is a bug, unless the replica is being repaired, or its certificate has expired.
                 role = replica.core.role
                 assert isinstance(role, Leader)
-                assert role.progress[to].state_lost or to in role.closed_followers
+                assert role.progress[to].health.state_lost or role.progress[to].health.closed_to_clients
 
     # ---- The network
 
