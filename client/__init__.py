@@ -28,8 +28,10 @@ The layers below the API, in the order in which a call passes them:
 
     requests.py         checks the arguments, and builds operations (`operations.py`)
     _async/driver.py    passes an operation to the core, and waits for it; `_sync/driver.py` does so for threads
-    core.py             routes and retries operations, and enforces their deadlines
-    transport/          batches operations into frames, sends them, and handles the replies
+    core.py             admits the operation, and passes it to the next three
+    operation_table.py  keeps it until it ends, and orders the writes to each key
+    transport/          routes it, sends it in a frame with others, handles the reply, and retries it
+    deadlines.py        times it out
 
 The protocols of transactions are in `txn/`, and those of locks and watches in `coordination/`. Other calls
 have their logic in these files:

@@ -37,6 +37,8 @@ from shardkv.wire.kv.transactions import MAX_PART_BYTES, MAX_PART_KEYS, Body, pa
 MAX_UNACKED = 4096
 # A call with more operations, or with more than `MAX_SMALL_BYTES`, is large (`transport/lanes.py`).
 MAX_SMALL_CALL_OPERATIONS = 64
+# No shard has this id. Its session is used only for its session id, which read frames carry.
+NO_SHARD = 0
 
 
 class Waiter(Protocol):

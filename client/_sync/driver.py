@@ -33,13 +33,14 @@ from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, ref
 
 from shardkv.client import forks
-from shardkv.client.core import BATCHER_OPTIONS, CLOSE_SECONDS, ClerkCore
+from shardkv.client.core import CLOSE_SECONDS, ClerkCore
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
 from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
 from shardkv.client.transport.direct import NOT_SENT, DirectPath, Reply
+from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
 from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.transport.options import DirectOptions
 from shardkv.client.txn.buffer import ContentionLocks
@@ -111,7 +112,8 @@ class Driver(ClerkBase):
             self._limits = core.limits.for_threads(partial(_weak_limits, ref(self)))
         if hasattr(dialer, "open_blocking"):  # A simulated network has no sockets.
             self._direct = core.direct = DirectPath(
-                core,
+                core.dispatcher,
+                core.deadlines,
                 os.urandom(16),
                 self._submitted,
                 dialer.open_blocking,

@@ -1,9 +1,10 @@
 """How operations reach a group: routing, batching, flow control and the handling of replies.
 
-Begin with `batcher.py`. The clerk's core (`client/core.py`) has one batcher for each group and lane.
+Begin with `dispatcher.py`, which has one batcher for each group and lane.
 An operation passes these files in order:
 
     overflow.py             admits or rejects the operation if the clerk is at its limit
+    dispatcher.py           routes each attempt, with the help of the next two
     router.py               finds the operation's shard and group in the cached shard map
     lanes.py                picks its lane, for a read with the help of `result_sizes.py`
     batcher.py              queues the operation until the next frame

@@ -20,7 +20,7 @@ from random import Random
 from typing import Protocol
 
 from shardkv.client.legacy import leading_run
-from shardkv.client.operations import LoadWrite, Operation, Session, WaitCause
+from shardkv.client.operations import NO_SHARD, LoadWrite, Operation, WaitCause
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
@@ -34,32 +34,14 @@ from shardkv.wire.kv.short_ttls import has_short_ttl
 from shardkv.wire.kv.versions import frame_version
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 
-# No shard has this id. Its session is used only for its session id, which read frames carry.
-NO_SHARD = 0
-
 _frame_numbers = count(1)
 
 
 class BatcherOwner(ReplyListener, Protocol):
-    """What a batcher needs from its clerk (`ClerkCore`)."""
+    """What a batcher needs from its clerk (`Dispatcher`)."""
 
     # The number of the clerk's batchers that have frames in flight.
     active_batchers: int
-
-    def config_num(self) -> int:
-        """Return the number of the clerk's shard map."""
-
-    def addresses(self, gid: Gid) -> tuple[str, ...]:
-        """Return the known addresses of a group's replicas."""
-
-    def session_of(self, shard: int) -> Session:
-        """Return the session for new writes to this shard."""
-
-    def shed(self, operation: Operation, reason: Rejection, at: float) -> None:
-        """End an operation that was never sent. Its caller gets the error at the time `at`."""
-
-    def should_send_cancelled(self, operation: Operation) -> bool:
-        """Return whether to send an operation whose caller was cancelled."""
 
     def after_callers(self, send: Callable[[], None], /) -> object:
         """Call `send` once the callers that just got results have had time to submit their next operations."""
@@ -94,7 +76,7 @@ class Batcher:
         self._clock = asyncio.get_running_loop().time
         # Reads have no sequence numbers, but they name a session, so a server recognizes a blocked read's
         # retry.
-        self._reader_id = clerk.session_of(NO_SHARD).id if kind == frames.READ else frames.NO_SESSION
+        self._reader_id = clerk.operations.session_of(NO_SHARD).id if kind == frames.READ else frames.NO_SESSION
         self.queue: deque[Operation] = deque()
         self.flow = FlowControl(options, small_calls)
         is_bulk = small_calls is not None
@@ -154,7 +136,7 @@ class Batcher:
             f"overloaded: the group replies after {wait:.2g} s, which is too late for this call", wait
         )
         delay = self._options.shed_delay_fraction * max(0.0, operation.deadline - now)
-        self._clerk.shed(operation, Rejection(text, Reason.OVERLOADED, wait), now + delay)
+        self._clerk.operations.shed(operation, Rejection(text, Reason.OVERLOADED, wait), now + delay)
 
     def cause_of_delay(self) -> WaitCause | None:
         """Why operations wait here although none was rejected, as far as the recent replies show."""
@@ -195,7 +177,7 @@ class Batcher:
         """Send as many frames as are allowed. Operations of one loop iteration share a flush, and a frame."""
         self._is_flush_scheduled = False
         if not self._replicas.is_fixed:
-            replicas = self._replicas.plan(len(self._clerk.addresses(self._gid)), self._clock())
+            replicas = self._replicas.plan(len(self._clerk.router.addresses(self._gid)), self._clock())
             self.flow.max_frames = self._options.frames_in_flight * replicas
         has_sent = False
         while self.queue and self._may_send():
@@ -251,7 +233,9 @@ class Batcher:
         while queue and len(batch) < max_operations and size < max_bytes:  # Hot path: runs per operation.
             operation = queue.popleft()
             waiter = operation.waiter
-            if waiter is None or (waiter.done() and not self._clerk.should_send_cancelled(operation)):
+            if waiter is None or (
+                waiter.done() and not self._clerk.operations.should_send_cancelled(operation)
+            ):
                 continue
             if min_deadline and operation.deadline < min_deadline and operation.session is None:
                 # No attempt was applied, and the reply would be late. End it now, because later writes to its
@@ -286,7 +270,7 @@ class Batcher:
         numbered: Sections = {}
         for (shard, session), members in sections.items():
             if session is None:
-                session = self._clerk.session_of(shard)
+                session = self._clerk.operations.session_of(shard)
                 session.assign_numbers(members)
             if len(sections) == 1:  # There is nothing to merge, so the list need not be copied.
                 return {(shard, session): members}
@@ -298,7 +282,7 @@ class Batcher:
     def _send_frame(self, operations: tuple[Operation, ...]) -> None:
         """Encode the operations as one frame, and send it to a replica."""
         clerk, flow, options = self._clerk, self.flow, self._options
-        addresses = clerk.addresses(self._gid)
+        addresses = clerk.router.addresses(self._gid)
         if not addresses:
             self._replies.retry(operations, f"the clerk knows no address of group {self._gid}")
             return
@@ -343,7 +327,7 @@ class Batcher:
             version = frames.SHORT_TTL_VERSION
         frame = frames.pack_frame(
             self._kind,
-            clerk.config_num(),
+            clerk.router.config_num(),
             oldest_ms,
             [encode_section(key, members, self._reader_id) for key, members in sections.items()],
             clerk.clocks.highest_ms,
@@ -405,7 +389,7 @@ class Batcher:
     ) -> None:
         """Handle the reply to a frame of `size` bytes that a caller has sent itself, like any other reply."""
         operations = (operation,)
-        addresses = self._clerk.addresses(self._gid)
+        addresses = self._clerk.router.addresses(self._gid)
         now = self._clock()
         self._replicas.plan(len(addresses), now)
         self._take_slot(operations)

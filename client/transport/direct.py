@@ -27,23 +27,25 @@ import asyncio
 import logging
 import threading
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Container, Sized
+from collections.abc import Awaitable, Callable, Container, Sized
 from dataclasses import dataclass
 from itertools import count
 from typing import Generic, Protocol, TypeVar
 
+from shardkv.client.deadlines import DeadlineSweeper
 from shardkv.client.errors import ClerkClosed
 from shardkv.client.operations import (
+    NO_SHARD,
     READ_TRAFFIC,
     TRAFFIC_CLASSES,
     WRITE_TRAFFIC,
-    GroupClocks,
     Operation,
     PinnedSession,
     Session,
     Waiter,
 )
-from shardkv.client.transport.batcher import NO_SHARD, Batcher
+from shardkv.client.transport.batcher import Batcher
+from shardkv.client.transport.dispatcher import Dispatcher
 from shardkv.client.transport.options import BatcherOptions, DirectOptions
 from shardkv.shardctrler.shard_map import Gid, ShardId
 from shardkv.wire.calls import Code, Reason, Rejection, Unreachable
@@ -74,32 +76,6 @@ class DirectStream(Protocol):
 
 
 S = TypeVar("S", bound=DirectStream)
-
-
-class DirectOwner(Protocol):
-    """What the direct path needs from `ClerkCore`. Only `outstanding` and `peek` are thread-safe."""
-
-    clocks: GroupClocks
-
-    @property
-    def outstanding(self) -> Collection[Operation]: ...
-
-    @property
-    def peek(self) -> Callable[[bytes], tuple[ShardId, Gid] | None]: ...
-
-    def config_num(self) -> int: ...
-
-    def session_of(self, shard: ShardId) -> Session: ...
-
-    def batcher_of(self, gid: Gid, traffic_class: int) -> Batcher | None: ...
-
-    def adopt(self, operation: Operation, traffic_class: int) -> None: ...
-
-    def reroute(self, operations: list[Operation], delay: float) -> None: ...
-
-    def complete(self, members: list[Operation], statuses: bytes, values: list[bytes]) -> None: ...
-
-    def expire(self, operation: Operation) -> None: ...
 
 
 @dataclass(slots=True)
@@ -182,7 +158,8 @@ class DirectPath(Generic[S]):
 
     def __init__(
         self,
-        core: DirectOwner,
+        dispatcher: Dispatcher,
+        deadlines: DeadlineSweeper,
         clerk_id: bytes,
         queued: Sized,
         open_stream: Callable[[str], Awaitable[S]],
@@ -195,9 +172,11 @@ class DirectPath(Generic[S]):
         `open_stream` raises Unreachable, and `may_open` says whether a server allows a second stream. `clock`
         must work on any thread.
         """
-        self._core, self._clerk_id, self._queued, self._clock = core, clerk_id, queued, clock
+        self._dispatcher, self._operations, self._deadlines = dispatcher, dispatcher.operations, deadlines
+        self._clerk_id, self._queued, self._clock = clerk_id, queued, clock
         self._open_stream, self._may_open, self.options = open_stream, may_open, options
-        self._outstanding, self._peek = core.outstanding, core.peek
+        # Of the core's state, callers' threads may use only these two.
+        self._outstanding, self._peek = dispatcher.operations.outstanding, dispatcher.router.peek
         self._loop = asyncio.get_running_loop()
         # The published attempts, in order. Only one that is alone here may be sent.
         self.attempts: dict[Attempt[S], None] = {}
@@ -358,8 +337,9 @@ class DirectPath(Generic[S]):
                 acked_below = min(attempt.number, self._last_started)
                 operation.session = PinnedSession(attempt.session_id, acked_below)
                 operation.seq = attempt.number
-                self._core.clocks.observe(attempt.place[1], attempt.issued_ms)
-        self._core.adopt(operation, attempt.traffic_class)
+                self._dispatcher.clocks.observe(attempt.place[1], attempt.issued_ms)
+        self._operations.add(operation, attempt.traffic_class)
+        self._deadlines.start()
         # The caller may never report back, if signals interrupt both the call and its cancellation.
         attempt.timer = self._loop.call_later(remaining, self._take_over, attempt, None, None)
 
@@ -400,7 +380,7 @@ class DirectPath(Generic[S]):
         route, now = attempt.route, self._clock()
         if attempt.result is not None:
             attempt.on_served = None
-            self._core.complete([operation], bytes([attempt.result[0]]), [attempt.result[1]])
+            self._operations.complete([operation], bytes([attempt.result[0]]), [attempt.result[1]])
             return
         if route is None or (isinstance(reply, Unreachable) and not reply.was_sent):
             operation.sent, operation.session, operation.issued_ms = False, None, 0
@@ -412,22 +392,22 @@ class DirectPath(Generic[S]):
             )
             return
         if now >= attempt.deadline and operation.waiter is attempt:
-            self._core.expire(operation)
+            self._deadlines.expire(operation)
         else:
-            self._core.reroute([operation], 0.0)
+            self._dispatcher.route_all([operation])
 
     # ---- Routes and streams, on the core's event loop
 
     def _grant_route(self, gid: Gid, traffic_class: int) -> None:
         """Give callers a route to the leader that has just served one of them, once a stream to it is open."""
-        core, options = self._core, self.options
-        batcher = core.batcher_of(gid, traffic_class)
+        dispatcher, options = self._dispatcher, self.options
+        batcher = dispatcher.batchers.get((gid, traffic_class))
         if self._is_closed or batcher is None:
             return
         address = batcher.steady_leader()
         if not address:
             return
-        issued_ms = core.clocks.issue_ms(gid)
+        issued_ms = dispatcher.clocks.issue_ms(gid)
         if not self._may_open(address) or (traffic_class == WRITE_TRAFFIC and not issued_ms):
             return
         stream = self.streams.get(address)
@@ -441,11 +421,11 @@ class DirectPath(Generic[S]):
             stream=stream,
             method=TRAFFIC_CLASSES[traffic_class][1].encode(),
             expires_at=self._clock() + options.route_seconds,
-            config_num=core.config_num() & frames.MAX_U32,
-            reader_id=core.session_of(NO_SHARD).id,
+            config_num=dispatcher.router.config_num() & frames.MAX_U32,
+            reader_id=self._operations.session_of(NO_SHARD).id,
             rtt_seconds=batcher.flow.min_rtt,
             issued_ms=issued_ms,
-            max_seen_ms=core.clocks.highest_ms,
+            max_seen_ms=dispatcher.clocks.highest_ms,
         )
         self._restart_idle_timer(address)
 

@@ -25,24 +25,26 @@ class Overflow:
 
     def __init__(
         self,
+        limit: int,
         outstanding: Collection[Operation],
         locate: Callable[[bytes], tuple[ShardId, Gid]],
         unreachable: Container[Gid],
     ) -> None:
+        self.limit = limit
         self._outstanding, self._locate, self._unreachable = outstanding, locate, unreachable
         # The operations of small calls, by the key that they wait for, or else by their shard.
         self._counts: Counter[bytes | ShardId] | None = None
 
-    def admits(self, operation: Operation, limit: int) -> bool:
+    def admits(self, operation: Operation) -> bool:
         """Return whether to admit the operation. If so, count it."""
         shard, gid = self._locate(operation.key)
         if gid in self._unreachable:
             return False
         if operation.lane_bits & LOAD_LANE:
-            return len(self._outstanding) < LOAD_FACTOR * limit
+            return len(self._outstanding) < LOAD_FACTOR * self.limit
         # A lone write gets its lane only after it has been admitted.
         is_large = operation.lane_bits & BULK_LANE or len(operation.value) > MAX_SMALL_BYTES
-        if is_large or len(self._outstanding) >= TOTAL_FACTOR * limit:
+        if is_large or len(self._outstanding) >= TOTAL_FACTOR * self.limit:
             return False
         if self._counts is None:
             self._counts = Counter(
@@ -50,7 +52,7 @@ class Overflow:
                 for each in self._outstanding
                 if not each.lane_bits & BULK_LANE
             )
-        if self._counts[shard] + self._counts[operation.key] >= CROWD_FACTOR * limit:
+        if self._counts[shard] + self._counts[operation.key] >= CROWD_FACTOR * self.limit:
             return False
         self._counts[shard] += 1
         return True

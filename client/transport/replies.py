@@ -29,11 +29,13 @@ from shardkv.client.errors import (
     with_reason,
 )
 from shardkv.client.legacy import TtlRounding, has_condition
-from shardkv.client.operations import GroupClocks, Operation, WaitCause
+from shardkv.client.operation_table import OperationTable
+from shardkv.client.operations import GroupClocks, Operation, TransactionOperation, WaitCause
 from shardkv.client.requests import quoted
 from shardkv.client.transport.flow_control import FlowControl
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.client.transport.replica_selector import ReplicaSelector
+from shardkv.client.transport.router import Router
 from shardkv.client.transport.sections import Sections, check_reply_shape, kind_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import (
@@ -95,8 +97,10 @@ def _cause_of_busy(rejection: Rejection) -> WaitCause | None:
 
 
 class ReplyListener(Protocol):
-    """The callbacks through which a reply handler reports to its clerk (`ClerkCore`)."""
+    """What a reply handler needs from its clerk (`Dispatcher`)."""
 
+    operations: OperationTable
+    router: Router
     clocks: GroupClocks
 
     def on_wrong_group(self, shard: int, gid: Gid, hint: Gid, addresses: tuple[str, ...]) -> None:
@@ -108,32 +112,8 @@ class ReplyListener(Protocol):
     def on_result_sizes(self, reads: list[Operation], statuses: bytes, values: list[bytes]) -> None:
         """Learn from results whose sizes may not suit their lane."""
 
-    def on_group_unavailable(self, gid: Gid, operations: Sequence[Operation], is_unreachable: bool) -> None:
-        """Drop the redirects to a group that did not serve these operations, and refresh the shard map.
-
-        `is_unreachable` means that no replica has replied for several rounds, so this is no mere election.
-        """
-
-    def on_unknown_leader(self, gid: Gid, address: str) -> None:
-        """Note that a replica has named a leader that the shard map does not list."""
-
     def reroute(self, operations: list[Operation], delay: float) -> None:
         """Route the operations again after a delay, in seconds."""
-
-    def complete(self, members: list[Operation], statuses: bytes, values: list[bytes]) -> None:
-        """Complete operations of one section with their results."""
-
-    def fail(self, operation: Operation, error: Exception) -> None:
-        """Fail the operation permanently."""
-
-    def on_abandoned(self, operation: Operation) -> None:
-        """Record that the write with this sequence number was not applied, and never will be."""
-
-    def on_scattered(self, operation: Operation) -> None:
-        """Record that the group does not serve all keys of the transaction."""
-
-    def on_rejected(self, operation: Operation, error: ShardKVError) -> None:
-        """Record that this attempt had no effect, and that a retry would have none either."""
 
 
 class ReplyHandler:
@@ -153,6 +133,7 @@ class ReplyHandler:
     ) -> None:
         """`release_slot` is called with a frame's operations when the frame is no longer in flight."""
         self._clerk = clerk
+        self._operations = clerk.operations
         self._gid = gid
         self._kind = kind
         self._rng = rng
@@ -294,7 +275,7 @@ class ReplyHandler:
         self._unanswered_frames += 1
         self._unanswered_operations += len(operations)
         is_unreachable = self._unanswered_frames >= options.unreachable_rounds * len(addresses)
-        self._clerk.on_group_unavailable(self._gid, operations, is_unreachable)
+        self._on_group_unavailable(operations, is_unreachable)
         for operation in operations:
             operation.was_unanswered = True
         delay = 0.0
@@ -340,19 +321,33 @@ class ReplyHandler:
                 if rejection.reason in (Reason.NOT_CONFIRMED, Reason.USERS_NOT_LOADED):
                     # That lasts for ever at a replica on an empty disk, while the others can serve.
                     self._replicas.on_failure(addresses, address, is_unreachable=False)
-                    self._clerk.on_group_unavailable(self._gid, operations, is_unreachable=False)
+                    self._on_group_unavailable(operations, is_unreachable=False)
                 self.retry(operations, f"{address}: {code.name} {text}", outcome_unknown=True)
             case _:
                 if code is Code.NOT_LEADER and text and text not in addresses:
-                    self._clerk.on_unknown_leader(self._gid, text)
+                    self._clerk.router.learn_leader(self._gid, text)
                 self._replicas.on_failure(addresses, address, is_unreachable=False)
-                self._clerk.on_group_unavailable(self._gid, operations, is_unreachable=False)
+                self._on_group_unavailable(operations, is_unreachable=False)
                 self.retry(
                     operations,
                     f"{address}: {code.name} {text}",
                     outcome_unknown=code is Code.STOPPED,
                     cause=WaitCause.NO_LEADER,
                 )
+
+    def _on_group_unavailable(self, operations: Sequence[Operation], is_unreachable: bool) -> None:
+        """Drop the redirects to a group that did not serve these operations, and refresh the shard map.
+
+        `is_unreachable` means that no replica has replied for several rounds, so this is no mere election.
+        """
+        router, gid = self._clerk.router, self._gid
+        self._clerk.clocks.unreachable.add(gid)
+        router.drop_redirects_to(gid)
+        router.refresh()
+        shards = {operation.shard for operation in operations}
+        router.on_unavailable(gid, shards)
+        if is_unreachable:
+            router.search(gid, shards)
 
     def _seconds_to_hold_slot(self, operations: tuple[Operation, ...], wait: float) -> float:
         """How long a frame keeps its slot after a busy group has asked for a pause of `wait` seconds."""
@@ -392,7 +387,7 @@ class ReplyHandler:
             self._clerk.on_slowed(shard)
         if max(reply.statuses) <= Status.CAS_FAILED:  # The fast path: every operation has a result.
             self.last_served_at = self._flow.last_reply_at
-            self._clerk.complete(members, reply.statuses, reply.values)
+            self._operations.complete(members, reply.statuses, reply.values)
         else:
             self._on_mixed_statuses(shard, members, reply)
 
@@ -407,7 +402,7 @@ class ReplyHandler:
         for operation, status, value in zip(members, reply.statuses, reply.values, strict=True):
             if status <= Status.CAS_FAILED:
                 self.last_served_at = self._flow.last_reply_at
-                self._clerk.complete([operation], bytes([status]), [value])
+                self._operations.complete([operation], bytes([status]), [value])
             elif status == Status.WRONG_SHARD:
                 moved.append(operation)
             elif status == Status.NOT_ANSWERED:
@@ -417,20 +412,21 @@ class ReplyHandler:
             elif status in DELAYED:
                 delayed.setdefault(status, []).append(operation)
             elif status == Status.SCATTERED:
-                self._clerk.on_scattered(operation)
+                if isinstance(operation, TransactionOperation):
+                    operation.is_scattered = True  # No single group serves all its keys during the migration.
                 scattered.append(operation)
             elif status == Status.ABANDONED:
-                self._clerk.on_abandoned(operation)
+                self._operations.on_abandoned(operation)
             elif status >= FIRST_BUSY:
                 throttled.setdefault(status, []).append(operation)
             elif status < FIRST_UNRECORDED:
                 # The servers have recorded this rejection, so the operation will not be applied later either.
-                self._clerk.fail(operation, self._error_for(operation, status, value))
+                self._operations.fail(operation, self._error_for(operation, status, value))
             else:
                 # A status from a newer server may mean anything.
                 if status > max(Status):
                     operation.outcome_unknown = True
-                self._clerk.on_rejected(operation, self._error_for(operation, status, value))
+                self._operations.on_rejected(operation, self._error_for(operation, status, value))
         if skipped:
             self._flow.completed -= len(skipped)
             if self._kind == frames.READ:
@@ -470,7 +466,7 @@ class ReplyHandler:
         self, operations: Iterable[Operation], make_error: Callable[[str], ShardKVError], text: str
     ) -> None:
         for operation in operations:
-            self._clerk.on_rejected(operation, make_error(f"{self._describe(operation)}: {text}"))
+            self._operations.on_rejected(operation, make_error(f"{self._describe(operation)}: {text}"))
 
     def _describe(self, operation: Operation) -> str:
         return f"key {quoted(operation.key)} (shard {operation.shard}, group {self._gid})"

@@ -181,6 +181,16 @@ class Router:
             return shard, self._redirects.get(shard.id, shard.gid)
         return shard, shard.gid
 
+    def locate(self, key: bytes) -> tuple[ShardId, Gid]:  # Hot path: runs per operation.
+        """Return the shard and the group of a key. Before the shard map is loaded, they are 0 and NO_GROUP."""
+        if self.config is None:
+            return 0, NO_GROUP
+        shard, gid = self.lookup(key)
+        return shard.id, gid
+
+    def config_num(self) -> int:
+        return self.config.num if self.config else 0
+
     def peek(self, key: bytes) -> tuple[ShardId, Gid] | None:  # Hot path: runs per operation.
         """Like `lookup`, for any thread. The result is None while the map is being loaded or changed."""
         if self._reported.shards and (reported := self._reported.lookup(key)):

@@ -252,7 +252,7 @@ class Gateway:
         rng = Random(self.rng.getrandbits(128))
         clerk = AsyncShardClerk(self._controllers, limits=self.limits, dialer=dialer, rng=rng)
         core = ClerkInternals(clerk).clerk_core
-        core.disable_write_order()
+        core.operations.disable_write_order()
         core.share_map(self.forwarder.shard_map)  # Every user may see all that routing needs.
         return clerk
 

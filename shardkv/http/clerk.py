@@ -43,7 +43,7 @@ class HttpClerk(LoginClerk):
     ) -> None:
         super().__init__(controllers, timeout, dialer=dialer, rng=rng)
         internals = ClerkInternals(self)
-        internals.clerk_core.disable_write_order()
+        internals.clerk_core.operations.disable_write_order()
         self.known_limits = internals.limits  # The clerk updates them when it learns the servers' limits.
         self._gateway = Gateway(
             controllers, internals.limits, lambda _: BorrowedDialer(dialer), rng, clerk=self

@@ -27,7 +27,7 @@ class LoginClerk(InterceptingClerk):
         """Use the proxy's shard map, and start to load it. Call this before the first operation."""
         core = ClerkInternals(self).clerk_core
         core.share_map(shared)
-        core.preload_map()
+        core.load_map()
 
     def on_denied(self, message: str) -> None:
         """Note a denial. Its message may quote the client, so it can only prompt a check of the login."""

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 
-from shardkv.client.transport.batcher import NO_SHARD
+from shardkv.client.operations import NO_SHARD
 from shardkv.client.transport.direct import DirectPath
 from shardkv.client.transport.router import DEPARTED_SECONDS, STALE_SECONDS
 from shardkv.shardctrler.balance.liveness import Liveness
@@ -29,15 +29,15 @@ async def test_a_write_is_applied_once_although_the_clerk_has_dropped_its_sessio
     await clerk.put(LOW, "a")
     await clerk.put(HIGH, "a")
     await clerk.get(HIGH)
-    before = dict(clerk._core._sessions)
+    before = dict(clerk._core.operations._sessions)
     world.network.blocked_links.add(("g1-1:1", "clerk-0:1"))
     appending = asyncio.ensure_future(clerk.append(HIGH, "b"))
     await asyncio.sleep(0.1)
     assert await world.clerk().get(HIGH) == b"ab"
     await world.merge(1)
     await let_clerks_prune()
-    await eventually(lambda: 2 not in clerk._core._sessions, 3 * STALE_SECONDS)
-    assert clerk._core._sessions == {shard: before[shard] for shard in (NO_SHARD, 1)}
+    await eventually(lambda: 2 not in clerk._core.operations._sessions, 3 * STALE_SECONDS)
+    assert clerk._core.operations._sessions == {shard: before[shard] for shard in (NO_SHARD, 1)}
     world.network.blocked_links.clear()
     await appending
     assert await clerk.get(HIGH) == b"ab"
@@ -55,7 +55,7 @@ async def test_a_clerk_sets_a_departed_group_aside_after_a_day_until_it_returns(
     assert core.answered_by_group().keys() == {1, 2}
     await let_clerks_prune()
     assert core.answered_by_group().keys() == {1}
-    assert core.addresses(2) == ("g2-1:1",)
+    assert core._router.addresses(2) == ("g2-1:1",)
     await world.join(2)
     await world.settle()
     await clerk.multi_get([LOW, HIGH])

@@ -48,4 +48,6 @@ async def load(clerk, prefix: str, keys: int, value=b"v", ttl=None) -> None:
 
 
 def bulk_operations(clerk) -> int:
-    return sum(each.flow.completed for (_, lane), each in clerk._core._batchers.items() if lane & BULK_LANE)
+    return sum(
+        each.flow.completed for (_, lane), each in clerk._core.dispatcher.batchers.items() if lane & BULK_LANE
+    )

@@ -66,10 +66,10 @@ def test_a_reply_that_arrives_after_the_caller_gave_up_leaves_nothing_behind() -
                 await clerk.put("k", "late", timeout=0.1)
             dialer.gate.set()
             await clerk.put("k", "next")
-            for session in clerk._core._sessions.values():
+            for session in clerk._core.operations._sessions.values():
                 assert not session._done and not session._outstanding
                 assert session.acked_below == session.next_seq == 4
-            assert not clerk._core._outstanding
+            assert not clerk._core.operations.outstanding
 
     run(scenario())
 
@@ -346,7 +346,7 @@ def test_a_hint_does_not_override_the_addresses_in_the_map() -> None:
         async with AsyncShardClerk(["c:1"], dialer=OneGroup()) as clerk:
             await clerk.put("k", "v")
             clerk._core._router.on_wrong_group(1, 1, 1, ("old:1",))
-            assert clerk._core.addresses(1) == ("g:1",)
+            assert clerk._core._router.addresses(1) == ("g:1",)
 
     run(scenario())
 

@@ -128,7 +128,7 @@ def test_threads_share_frames(cluster: ThrowawayCluster) -> None:
         go_direct(clerk)
         with suspended(replica_of(cluster)):
             calls = [threads.submit(clerk.put, f"key/{number}", "") for number in range(16)]
-            until(lambda: len(clerk._core.outstanding) == 16, seconds=15, poll_seconds=0.0005)
+            until(lambda: len(clerk._core.operations.outstanding) == 16, seconds=15, poll_seconds=0.0005)
             assert len(path_of(clerk).attempts) <= 1
         assert [call.result() for call in calls] == [None] * 16
         assert not is_direct(clerk, lambda: clerk.put("key", ""))
@@ -148,7 +148,7 @@ def test_the_write_of_another_thread_waits_for_the_direct_one(clerk: ShardClerk)
         sending.wait()
         second = threads.submit(clerk.append, "key", "second;")
         try:
-            until(lambda: len(clerk._core.outstanding) == 2, seconds=15, poll_seconds=0.0005)
+            until(lambda: len(clerk._core.operations.outstanding) == 2, seconds=15, poll_seconds=0.0005)
             clerk.put("other key", "is not held up")
             assert clerk.get("key") is None
         finally:

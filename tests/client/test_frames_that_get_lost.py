@@ -299,7 +299,7 @@ async def test_an_unrecognized_status_is_an_unknown_outcome(group: OneGroup, cle
 async def test_only_writes_that_were_not_sent_are_reported_as_busy(
     group: OneGroup, clerk: AsyncShardClerk
 ) -> None:
-    clerk._core._max_outstanding = 10
+    clerk._core._overflow.limit = 10
     batch = clerk.batch()
     for n in range(25):
         batch.put(f"key-{n:02}", "v")
@@ -373,7 +373,7 @@ async def test_a_write_that_times_out_while_its_frame_is_packed_is_not_reported_
     # The batcher takes both in the next loop iteration. The timeout sweep comes next, and then the frame's
     # task.
     core.submit(Operation(frames.PUT, b"k", b"v", loop.time() - 1, waiter), WRITE_TRAFFIC)
-    loop.call_soon(core._sweep)
+    loop.call_soon(core.deadlines._sweep)
     with pytest.raises(DeadlineExceeded) as error:
         await waiter
     await older

@@ -84,7 +84,7 @@ def test_a_function_does_not_run_again_after_a_signal_during_its_commit(group, e
         group.gate.clear()  # The caller gets no reply before it has handled the signal.
         group.arrive(frame)
         until(
-            lambda: clerk._core.outstanding and not clerk._waking,
+            lambda: clerk._core.operations.outstanding and not clerk._waking,
             seconds=15,
             poll_seconds=0.0005,
             describe=lambda: "the caller does not wait",

@@ -81,7 +81,7 @@ def test_loads_time_out_while_the_source_of_their_moving_shard_is_down(prefixes,
 
 def test_a_large_lone_put_is_not_admitted_beyond_the_limit():
     async def scenario(world, clerk):
-        clerk._core._max_outstanding = 10
+        clerk._core._overflow.limit = 10
         puts = [clerk.put(f"a/{number}", LARGE) for number in range(11)]
         *_, large, small = await asyncio.gather(*puts, clerk.get("0/small"), return_exceptions=True)
         assert isinstance(large, Busy) and small == b"v"
@@ -123,8 +123,8 @@ def test_a_put_with_a_ttl_in_a_burst_does_not_queue_behind_a_slowed_shard():
             core.loop.call_later(delay, send_now, address, method, frame, timeout, done)
 
         core = clerk._core
-        send_now, core._send_request = core._send_request, send
-        core.on_slowed(core.locate(b"a")[0])
+        send_now, core.dispatcher._send_request = core.dispatcher._send_request, send
+        core.dispatcher.on_slowed(core.locate(b"a")[0])
         keys = [f"{prefix}/{number}" for prefix in ("a/slowed", "0") for number in range(64)]
         others, began = asyncio.gather(*[clerk.put(key, "v") for key in keys]), now()
         await asyncio.create_task(clerk.put("0/session", "v", ttl=60))

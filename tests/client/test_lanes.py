@@ -244,7 +244,7 @@ def slow_expiry(monkeypatch):
 @pytest.mark.parametrize("clerks", [1, 40])
 def test_parallel_loads_with_ttls_are_slowed_and_succeed(slow_expiry, clerks):
     async def scenario(world, clerk):
-        clerk._core._max_outstanding = 4000
+        clerk._core._overflow.limit = 4000
         loaders, began = [clerk] + [world.clerk(10) for _ in range(clerks - 1)], now()
         loads = [load(loaders[number % clerks], f"a{number}", 330, ttl=3600) for number in range(40)]
         longest, *_ = await asyncio.gather(longest_small_call(clerk, 10), *loads)
@@ -313,7 +313,7 @@ def test_retries_at_a_locked_key_are_rare_and_have_frames_of_their_own():
 def test_calls_that_wait_do_not_use_up_the_limit_of_the_clerk(key):
     async def scenario(world, clerk):
         await lock_for_ever(world, "a/locked")
-        clerk._core._max_outstanding = 200
+        clerk._core._overflow.limit = 200
         waiting = asyncio.gather(*[clerk.get(key, timeout=1) for _ in range(200)], return_exceptions=True)
         for _ in range(3):
             await asyncio.sleep(0.2)

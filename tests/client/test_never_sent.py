@@ -234,7 +234,8 @@ def test_a_long_queue_rejects_only_writes_that_were_never_sent() -> None:
 
     async def scenario() -> None:
         refused: list[Operation] = []
-        owner = SimpleNamespace(shed=lambda operation, why, at: refused.append(operation))
+        table = SimpleNamespace(shed=lambda operation, why, at: refused.append(operation))
+        owner = SimpleNamespace(operations=table)
         batcher = Batcher(
             owner, 1, frames.WRITE, None, Random(1), ReplicaSelector(Random(1), "kv.write"), BatcherOptions()
         )

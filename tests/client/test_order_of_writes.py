@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, core
+from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, operation_table
 from shardkv.client.operations import Session
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON
@@ -63,8 +63,8 @@ def test_writes_of_one_clerk_to_a_key_end_in_order(seed: int) -> None:
             for key, value in expected.items():
                 assert group.value(key.encode()) == value.encode()
             core = clerk._core
-            assert not core._outstanding and not core._last_writes
-            for session in core._sessions.values():
+            assert not core.operations.outstanding and not core.operations.last_writes
+            for session in core.operations._sessions.values():
                 assert not session._outstanding and not session._done
 
     run(main())
@@ -210,11 +210,11 @@ async def test_a_write_of_unknown_outcome_is_resolved_before_a_later_one(
 @against_one_group
 async def test_an_abandoned_write_is_eventually_dropped(group: OneGroup, clerk: AsyncShardClerk) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(core, "ABANDON_SECONDS", 0.2)
+        patch.setattr(operation_table, "ABANDON_SECONDS", 0.2)
         group.fate = lambda frame: LOST
         with pytest.raises(OutcomeUnknown):
             await clerk.put("k", "v", timeout=0.1)
-        assert len(clerk._core._outstanding) == 1
-        while clerk._core._outstanding:
+        assert len(clerk._core.operations.outstanding) == 1
+        while clerk._core.operations.outstanding:
             await asyncio.sleep(0.01)
-    assert not clerk._core._last_writes
+    assert not clerk._core.operations.last_writes

@@ -34,7 +34,7 @@ async def test_a_batch_ends_with_its_error_once_all_writes_have_ended(world):
     clerk = world.clerk()
     core = clerk._core
     error = await execute_batch(core, [*puts(b"text"), (INCR, b"A", pack_delta(1)), *puts(b"last")], 10)
-    assert isinstance(error, ShardKVError) and not core._outstanding
+    assert isinstance(error, ShardKVError) and not core.operations.outstanding
     assert await clerk.multi_get(KEYS) == dict.fromkeys(KEYS, b"last")
     await clerk.close()
     assert isinstance(await execute_batch(core, puts(b""), 10), ClerkClosed)

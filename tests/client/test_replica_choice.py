@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from shardkv.client.core import BATCHER_OPTIONS
+from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
 from shardkv.client.transport.replica_selector import (
     FALLBACK_SECONDS,
     REJECTING_SECONDS,

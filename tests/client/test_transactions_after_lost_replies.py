@@ -104,7 +104,7 @@ def test_a_transaction_is_applied_at_most_once_whatever_happens_to_its_frames(
                     group.arrive(group.late.pop(rng.randrange(len(group.late))))
             group.fate = lambda frame: DONE
             results = [call.result() for call in calls]
-            assert not any(session._outstanding for session in clerk._core._sessions.values())
+            assert not any(session._outstanding for session in clerk._core.operations._sessions.values())
             return {
                 token: outcome if isinstance(outcome, bool) else await clerk.settle(outcome)
                 for token, outcome in zip(tokens, results, strict=True)

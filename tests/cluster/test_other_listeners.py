@@ -254,7 +254,7 @@ def test_the_smaller_listeners_of_a_cluster_with_tls(
 
     def begin_alike(core: ClerkCore, *arguments: object, **options: object) -> None:
         begin(core, *arguments, **options)  # type: ignore[arg-type]
-        core._clerk_id = SESSION
+        core.operations._clerk_id = SESSION
 
     monkeypatch.setattr(ClerkCore, "__init__", begin_alike)
     added = shardkv(root, "admin", "user", "add", "bob", "--role", "read-write")

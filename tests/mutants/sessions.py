@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from shardkv import shardkv_pb2 as kv
-from shardkv.client.core import ClerkCore
+from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import BULK_LANE, Operation
 from shardkv.client.requests import ScanPager
 from shardkv.client.transport.batcher import Batcher
@@ -173,7 +173,7 @@ def a_long_frame_never_yields(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_cancelled_write_is_sent_later(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ClerkCore, "should_send_cancelled", lambda self, operation: True)
+    patch.setattr(OperationTable, "should_send_cancelled", lambda self, operation: True)
 
 
 def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:

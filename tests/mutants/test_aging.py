@@ -14,7 +14,7 @@ MUTANTS = [
     (aging.sessions_expire_only_under_load, "hourly job", "rows of s"),
     (aging.former_shards_stay_in_memory, "shards", "Ownership.descriptors"),
     (aging.a_source_remembers_all_pulls, "shards", "MigrationService._baselines"),
-    (aging.a_clerk_keeps_all_sessions, "shards", "ClerkCore._sessions"),
+    (aging.a_clerk_keeps_all_sessions, "shards", "OperationTable._sessions"),
     (aging.the_archiver_visits_all_past_groups, "groups", "loop in Roster.at"),
     (aging.the_planner_visits_all_past_nodes, "nodes", "loop in make_sites"),
 ]

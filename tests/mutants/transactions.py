@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.access import authorizer, payloads
 from shardkv.client.blocking_transactions import Transaction
-from shardkv.client.core import ClerkCore
+from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import TransactionOperation
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.raft.sessions import SessionEntry
@@ -94,7 +94,7 @@ def a_transaction_is_ordered_by_one_key_only(patch: pytest.MonkeyPatch) -> None:
 
 def an_unknown_outcome_is_acknowledged(patch: pytest.MonkeyPatch) -> None:
     """The outcome of a transaction in one group can then no longer be queried."""
-    patch.setattr(ClerkCore, "_keep_outcome", lambda self, operation: None)
+    patch.setattr(OperationTable, "_keep_outcome", lambda self, operation: None)
 
 
 def an_exception_escapes_without_validating_reads(patch: pytest.MonkeyPatch) -> None:

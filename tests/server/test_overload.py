@@ -11,8 +11,9 @@ from random import Random
 
 import pytest
 
-from shardkv.client import AsyncShardClerk, core
+from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import Busy, DeadlineExceeded, OutcomeUnknown
+from shardkv.client.transport import dispatcher
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.raft import errors
 from shardkv.raft.protocol.ready import Options
@@ -107,7 +108,7 @@ async def test_a_follower_without_the_space_to_catch_up_sends_reads_to_its_leade
 async def test_the_queue_of_a_clerk_is_bounded(world: World) -> None:
     clerk = world.clerk(timeout=5.0)
     await clerk.put(b"k", b"v")
-    clerk._core._max_outstanding = 100
+    clerk._core._overflow.limit = 100
     done = await asyncio.gather(*(clerk.put(b"k%d" % n, b"v") for n in range(300)), return_exceptions=True)
     refused = [error for error in done if isinstance(error, Busy)]
     assert len(refused) == 200 and done.count(None) == 100
@@ -127,7 +128,7 @@ def test_an_overloaded_cluster_keeps_its_goodput(
     With one clerk and ten writes per frame, as with large values, replies are quick, but the head of the queue
     has no time left.
     """
-    monkeypatch.setattr(core, "BATCHER_OPTIONS", BatcherOptions(max_frame_bytes=frame_bytes))
+    monkeypatch.setattr(dispatcher, "BATCHER_OPTIONS", BatcherOptions(max_frame_bytes=frame_bytes))
 
     @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
     async def scenario(world: World) -> None:

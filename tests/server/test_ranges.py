@@ -193,7 +193,7 @@ def test_a_long_call_has_a_timeout_for_each_page_and_reports_its_progress() -> N
 @against_one_group
 async def test_large_calls_leave_room_for_others(group: OneGroup, clerk: AsyncShardClerk) -> None:
     """One call uses only a fraction of the outstanding operations that the clerk allows."""
-    clerk._core._max_outstanding = 100
+    clerk._core._overflow.limit = 100
     keys = [b"%d" % n for n in range(1000)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(requests, "MAX_OUTSTANDING_PER_CALL", 60)

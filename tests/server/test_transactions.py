@@ -413,7 +413,9 @@ async def test_a_clerks_writes_to_each_key_keep_their_order(group: OneGroup, cle
     await asyncio.gather(*calls)
     assert await clerk.multi_get(keys) == {key: "".join(tokens).encode() for key, tokens in written.items()}
     core = clerk._core
-    assert not core._outstanding and not core._last_writes, "no state remains of finished writes"
+    assert not core.operations.outstanding and not core.operations.last_writes, (
+        "no state remains of finished writes"
+    )
 
 
 @against_one_group

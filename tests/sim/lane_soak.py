@@ -67,8 +67,8 @@ def counting_paths(counts: Counter[str]) -> Iterator[None]:
             counts["overtaking commits"] += 1
         enqueue(batcher, operation)
 
-    def count_admissions(overflow: Overflow, operation: operations.Operation, limit: int) -> bool:
-        is_admitted = admits(overflow, operation, limit)
+    def count_admissions(overflow: Overflow, operation: operations.Operation) -> bool:
+        is_admitted = admits(overflow, operation)
         counts["admitted beyond the limit" if is_admitted else "rejected at the limit"] += 1
         return is_admitted
 
@@ -91,7 +91,7 @@ async def scenario(seed: int, lanes: Lanes) -> Counter[str]:
     await returning_shard.start(world.clerk())
     clerk = world.clerk(rng.choice([3.0, 20.0]))
     if seed % 2:
-        clerk._core._max_outstanding = FEW_OUTSTANDING_OPERATIONS
+        clerk._core._overflow.limit = FEW_OUTSTANDING_OPERATIONS
     lanes.start(clerk)
 
     faults = Faults(world, rng, change_rate=rng.choice([0.3, 0.7]))
@@ -105,8 +105,8 @@ async def scenario(seed: int, lanes: Lanes) -> Counter[str]:
     await world.settle(SETTLE_SECONDS)
     counts = faults.counts + await returning_shard.verify(world.clerk())
     await world.decide_all(SETTLE_SECONDS)
-    await eventually(lambda: not clerk._core.outstanding, SETTLE_SECONDS, poll_seconds=0.1)
-    assert not clerk._core._last_writes, "the clerk keeps finished writes"
+    await eventually(lambda: not clerk._core.operations.outstanding, SETTLE_SECONDS, poll_seconds=0.1)
+    assert not clerk._core.operations.last_writes, "the clerk keeps finished writes"
     counts += await lanes.verify(world.clerk())
     await world.converge(SETTLE_SECONDS)
     world.compare_replicas()

@@ -9,7 +9,8 @@ from random import Random
 
 import pytest
 
-from shardkv.client import AsyncShardClerk, OutcomeUnknown, core
+from shardkv.client import AsyncShardClerk, OutcomeUnknown
+from shardkv.client.transport import dispatcher
 from shardkv.client.transport.options import BatcherOptions
 from shardkv.raft import sessions
 from shardkv.raft.sessions import MAX_SEQ_WINDOW, SessionEntry
@@ -115,7 +116,7 @@ def test_a_clerk_with_one_blocked_write_continues_once_that_succeeds(
             group.fate = lambda frame: DONE
             await asyncio.gather(stuck, *rest)
             assert group.value(b"k") == b"".join(b"%d;" % n for n in range(100))
-            (session,) = clerk._core._sessions.values()
+            (session,) = clerk._core.operations._sessions.values()
             stored = group.machine.engine.get(session_key(group.config.lookup(b"k").id, session.id))
             assert stored is not None and len(stored) < 1000
 
@@ -199,7 +200,7 @@ def test_writes_that_do_not_fit_into_a_frame_keep_their_unknown_outcome(
     """They were applied, but their replies were lost. When the clerk is closed, the next frame has no room for
     all of them.
     """
-    monkeypatch.setattr(core, "BATCHER_OPTIONS", BatcherOptions(frames_in_flight=1))
+    monkeypatch.setattr(dispatcher, "BATCHER_OPTIONS", BatcherOptions(frames_in_flight=1))
 
     async def main() -> None:
         group = OneGroup(shards=600)
@@ -216,7 +217,7 @@ def test_writes_that_do_not_fit_into_a_frame_keep_their_unknown_outcome(
             return MUTE
 
         group.fate = hold
-        (writes,) = clerk._core._batchers.values()
+        (writes,) = clerk._core.dispatcher.batchers.values()
         while len(writes.queue) < len(keys) - frames.MAX_SECTIONS:
             await asyncio.sleep(0.001)
         seen = len(group.frames)

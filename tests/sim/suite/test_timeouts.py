@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shardkv.client.core import ClerkCore
+from shardkv.client.deadlines import DeadlineSweeper
 from shardkv.client.errors import ShardKVError
 from tests.sim.workloads.timeouts import LateCall, checking_timeouts
 from tests.sim.world import World, in_world
@@ -40,7 +40,7 @@ def call_a_dead_group(call, pause_seconds: float = 0.0) -> None:
 @pytest.mark.parametrize(("call", "name"), [(put, "put"), (scan, "Operation")])
 def test_a_call_that_never_ends_is_found(call, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     call_a_dead_group(call)
-    monkeypatch.setattr(ClerkCore, "_sweep", lambda self: None)
+    monkeypatch.setattr(DeadlineSweeper, "_sweep", lambda self: None)
     with pytest.raises(LateCall, match=f"{name}.* has outlasted its timeout of 1.00 s"):
         call_a_dead_group(call)
 

@@ -67,7 +67,14 @@ class LoneClerk(AsyncShardClerk):
             return SimStream(core._dialer, address)
 
         self.direct = core.direct = DirectPath(
-            core, rng.randbytes(16), (), open_stream, lambda address: True, clock, OPTIONS
+            core.dispatcher,
+            core.deadlines,
+            rng.randbytes(16),
+            (),
+            open_stream,
+            lambda address: True,
+            clock,
+            OPTIONS,
         )
 
     async def _submit(  # type: ignore[override]

@@ -23,6 +23,7 @@ from unittest import mock
 from shardkv.client import AsyncShardClerk
 from shardkv.client.core import ClerkCore
 from shardkv.client.locks import AsyncLock
+from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import LOAD_LANE, LoadWrite
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
@@ -103,7 +104,8 @@ class TimeoutChecker:
     def __init__(self) -> None:
         self.failure: LateCall | None = None
         self._loop, self._scenario = asyncio.get_running_loop(), asyncio.current_task()
-        self._load_served_at: dict[ClerkCore, float] = {}  # When a write in a clerk's load lanes was last done.
+        # When a write in a clerk's load lanes was last done.
+        self._load_served_at: dict[OperationTable, float] = {}
 
     def patches(self) -> list:
         calls = [
@@ -113,7 +115,7 @@ class TimeoutChecker:
         return [
             *calls,
             mock.patch.object(ClerkCore, "submit", self._checked_submit(ClerkCore.submit)),
-            mock.patch.object(ClerkCore, "complete", self._recording_progress(ClerkCore.complete)),
+            mock.patch.object(OperationTable, "complete", self._recording_progress(OperationTable.complete)),
         ]
 
     def _checked_call(self, method, timeout_of: Callable[..., float]):
@@ -138,7 +140,7 @@ class TimeoutChecker:
                 if not isinstance(operation, LoadWrite):
                     return first_deadline
                 # "A clerk's slowed batch does not time out while its group keeps serving it." (guarantees.md)
-                return max(first_deadline, self._load_served_at.get(core, -inf) + seconds)
+                return max(first_deadline, self._load_served_at.get(core.operations, -inf) + seconds)
 
             submit(core, operation, traffic_class)
             if isinstance(waiter, asyncio.Future):
@@ -148,10 +150,10 @@ class TimeoutChecker:
         return checked
 
     def _recording_progress(self, complete):
-        def recording(core, members, statuses, values) -> None:
+        def recording(table, members, statuses, values) -> None:
             if statuses[0] != Status.ABANDONED and any(each.lane_bits & LOAD_LANE for each in members):
-                self._load_served_at[core] = self._loop.time()
-            complete(core, members, statuses, values)
+                self._load_served_at[table] = self._loop.time()
+            complete(table, members, statuses, values)
 
         return recording
 
