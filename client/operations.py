@@ -565,7 +565,8 @@ class GroupClocks:
         """`monotonic` returns the local time in seconds."""
         self._monotonic = monotonic
         self._clocks: dict[int, EstimatedClock] = {}
-        self._highest_ms = 0
+        # The latest time that any group has replied with. No write of this clerk has a later issue time.
+        self.highest_ms = 0
         self._confirmed_at: dict[int, float] = {}  # When each group last replied to a write.
         self.wall_clock: Callable[[], float] = lambda: 0.0
         """Seconds since the epoch. It is only a hint: if it is wrong, a write takes one more round trip."""
@@ -582,8 +583,8 @@ class GroupClocks:
         clock.observe(clock_ms)
         if self.unreachable:
             self.unreachable.discard(gid)
-        if clock_ms > self._highest_ms:
-            self._highest_ms = clock_ms
+        if clock_ms > self.highest_ms:
+            self.highest_ms = clock_ms
 
     def issue_ms(self, gid: int) -> int:
         """Return the issue time for a write that is about to be sent to group `gid` for the first time.
@@ -595,8 +596,8 @@ class GroupClocks:
         issued_ms = 0 if clock is None else clock.now_ms()
         if self._is_outdated(gid, issued_ms):
             return 0
-        if issued_ms > self._highest_ms:
-            self._highest_ms = issued_ms
+        if issued_ms > self.highest_ms:
+            self.highest_ms = issued_ms
         return issued_ms
 
     def _is_outdated(self, gid: int, time_ms: int) -> bool:
@@ -607,13 +608,8 @@ class GroupClocks:
 
     def lags(self) -> bool:
         """Return whether `highest_ms`, which transactions use as their issue time, may be outdated."""
-        return self._highest_ms / 1000 + MAX_LAG_SECONDS < self.wall_clock()
+        return self.highest_ms / 1000 + MAX_LAG_SECONDS < self.wall_clock()
 
     def needs_probe(self, gid: int) -> bool:
         """Whether a transaction should probe this group before it prepares anything."""
-        return gid in self.unreachable or self._is_outdated(gid, self._highest_ms)
-
-    @property
-    def highest_ms(self) -> int:
-        """The latest time that any group has replied with. No write of this clerk has a later issue time."""
-        return self._highest_ms
+        return gid in self.unreachable or self._is_outdated(gid, self.highest_ms)

@@ -73,7 +73,8 @@ class Batcher:
         self._replicas = replicas
         self._options = options
         self._withdraw_at = withdraw_at
-        self._clock = asyncio.get_running_loop().time
+        self._loop = asyncio.get_running_loop()
+        self._clock = self._loop.time
         # Reads have no sequence numbers, but they name a session, so a server recognizes a blocked read's
         # retry.
         self._reader_id = clerk.operations.session_of(NO_SHARD).id if kind == frames.READ else frames.NO_SESSION
@@ -103,7 +104,7 @@ class Batcher:
         self.queue.append(operation)
         if not self._is_flush_scheduled and self._may_send():
             self._is_flush_scheduled = True
-            asyncio.get_running_loop().call_soon(self._flush)
+            self._loop.call_soon(self._flush)
 
     def drain(self) -> list[Operation]:
         """Empty the queue, and return its operations."""
@@ -193,7 +194,7 @@ class Batcher:
         if not self._is_pacing:
             self._is_pacing = True
             seconds = self._options.slow_group_pacing_share * self.flow.base_latency
-            asyncio.get_running_loop().call_later(seconds, self._end_pacing)
+            self._loop.call_later(seconds, self._end_pacing)
 
     def _end_pacing(self) -> None:
         self._is_pacing = False
@@ -345,7 +346,7 @@ class Batcher:
             # This replica is a guess, and its machine may be off. A short call must leave time for another.
             connect_seconds = remaining / 3
             if len(addresses) > 1 and connect_seconds < CONNECT_SECONDS:
-                asyncio.get_running_loop().call_later(connect_seconds, self._withdraw_at, address)
+                self._loop.call_later(connect_seconds, self._withdraw_at, address)
         for excluded in self._replicas.due_probes(addresses):
             on_reply = partial(self._on_probe_reply, excluded)
             self._send_request(excluded, method, frame, options.min_attempt_seconds, on_reply)

@@ -142,7 +142,8 @@ class ReplyHandler:
         self._options = options
         self._release_slot = release_slot
         self._is_bulk = is_bulk
-        self._clock = asyncio.get_running_loop().time
+        self._loop = asyncio.get_running_loop()
+        self._clock = self._loop.time
         # These count what went unanswered since the last reply.
         self._unanswered_frames = self._unanswered_operations = 0
         self._certificate_rejection = ""  # The last rejection of our certificate since the last reply.
@@ -227,10 +228,10 @@ class ReplyHandler:
                 if self._slot_hold_seconds:
                     # The group was busy. The frame keeps its slot, but other replies need not wait for that.
                     self._is_delivering = False
-                    asyncio.get_running_loop().call_later(self._slot_hold_seconds, self._finish, operations)
+                    self._loop.call_later(self._slot_hold_seconds, self._finish, operations)
                 elif self._flow.frames_in_flight > 1:
                     # The callers that were just woken run first, and submit their next operations.
-                    asyncio.get_running_loop().call_soon(self._finish, operations)
+                    self._loop.call_soon(self._finish, operations)
                 else:
                     self._finish(operations)
 
