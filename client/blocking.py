@@ -6,18 +6,8 @@
 
 Any number of threads may share a clerk.
 
-This file defines only `namespace`. The other calls come from a chain of base classes, each of which adds one
-feature to the one below it. So `Queues` is the direct base only because it is the last link.
-The paths are those of the handwritten sources in `client/`, from which the blocking classes are generated.
-To see how a call works, begin with `put` in `keys.py`.
-
-- `Queues` (`queues/api.py`): queue.
-- `Keys` (`keys.py`): get, put, delete, cas, scan, batch, watch, history, lock and all other calls on keys.
-- `Undo` (`undo/api.py`): undo.
-- `Transactions` (`transactions.py`): atomic, transaction, transact, transactional, read_atomic, settle.
-- `Snapshots` (`snapshots/api.py`): snapshot.
-- `Driver` (`_sync/driver.py`, handwritten for each kind of clerk): close, limits, answered_by_group.
-- `ClerkBase` (`endpoint.py`): the constructor's settings, from_url, from_env.
+The class statement below lists the parts of a clerk. Its paths are those of the handwritten sources in
+`client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in `keys.py`.
 
 *Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
 which the driver passes to the clerk's *core* (`core.py`). The core routes it to the Raft group that has the
@@ -29,18 +19,26 @@ GENERATED from `client/clerk.py` by `scripts/unasync.py`: edit that file, not th
 
 from __future__ import annotations
 
-from typing import Any, overload
-
+from shardkv.client._sync.driver import Driver
 from shardkv.client._sync.keys import *  # noqa: F403  This only keeps old imports, such as `Batch`, working.
-from shardkv.client._sync.namespaces import Namespace
+from shardkv.client._sync.keys import Keys
+from shardkv.client._sync.namespaces import Namespaces
 from shardkv.client._sync.queues import Queues
-from shardkv.client.codecs import BYTES, Codec
-from shardkv.client.endpoint import name_constructor
-from shardkv.client.generics import KeyT, ValueT
-from shardkv.client.namespaces import Translator
+from shardkv.client._sync.snapshots import Snapshots
+from shardkv.client._sync.undo import Undo
+from shardkv.client.blocking_transactions import Transactions
 
 
-class ShardClerk(Queues):
+# Each part inherits from the parts that it calls, so it must stand before them here.
+class ShardClerk(
+    Namespaces,  # `namespace_api.py`: namespace, a typed view of all the calls below.
+    Queues,  # `queues/api.py`: queue.
+    Keys,  # `keys.py`: get, put, delete, cas, scan, batch, watch, lock and all other calls on keys.
+    Undo,  # `undo/api.py`: undo.
+    Transactions,  # `transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
+    Snapshots,  # `snapshots/api.py`: snapshot.
+    Driver,  # `_sync/driver.py`: the constructor, close, limits. Its base has from_url and from_env.
+):
     """The blocking client of a shardkv cluster. Any number of threads may share it.
 
     Keys and values are bytes, or strings that are encoded as UTF-8. Reads return bytes. Operations on one key
@@ -62,19 +60,6 @@ class ShardClerk(Queues):
     It closes that connection within 10 seconds of its last use.
     """
 
-    @overload
-    def namespace(self, prefix: KeyT) -> Namespace[KeyT, bytes]: ...
 
-    @overload
-    def namespace(self, prefix: KeyT, *, codec: Codec[ValueT]) -> Namespace[KeyT, ValueT]: ...
-
-    def namespace(self, prefix: KeyT, *, codec: Codec[Any] = BYTES) -> Namespace[KeyT, Any]:
-        """Return a typed view of the keys that begin with `prefix`: `clerk.namespace("users/", codec=JSON)`.
-
-        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, a
-        `TypedJson`, or your own `Codec`. Creating it contacts no server.
-        """
-        return Namespace(self, Translator(prefix, codec), self._deadline, self._remaining)
-
-
-name_constructor(ShardClerk)
+# Python's errors about wrong arguments would otherwise name the driver, which programs never see.
+ShardClerk.__init__.__qualname__ = "ShardClerk.__init__"

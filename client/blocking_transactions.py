@@ -110,7 +110,7 @@ NO_TURN = nullcontext()
 
 
 class Transactions(Snapshots):
-    """The transaction methods of `ShardClerk`."""
+    """The transaction methods of `ShardClerk`. Those that only read may fall back on a snapshot."""
 
     def atomic(self) -> Atomic:
         """Return a builder for a one-shot transaction, whose conditions and writes are known in advance.
@@ -271,7 +271,8 @@ class Transactions(Snapshots):
     # ---- Internal methods for transactions
 
     @abstractmethod
-    def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]: ...
+    def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
+        """`Keys` defines this. It is the only method that a part needs from outside its own bases."""
 
     @property
     def _reservations(self) -> ReservationClient:

@@ -6,18 +6,8 @@
 
 Any number of tasks may share a clerk.
 
-This file defines only `namespace`. The other calls come from a chain of base classes, each of which adds one
-feature to the one below it. So `AsyncQueues` is the direct base only because it is the last link.
-The paths are those of the handwritten sources in `client/`, from which the blocking classes are generated.
-To see how a call works, begin with `put` in `keys.py`.
-
-- `AsyncQueues` (`queues/api.py`): queue.
-- `AsyncKeys` (`keys.py`): get, put, delete, cas, scan, batch, watch, history, lock and all other calls on keys.
-- `AsyncUndo` (`undo/api.py`): undo.
-- `AsyncTransactions` (`transactions.py`): atomic, transaction, transact, transactional, read_atomic, settle.
-- `AsyncSnapshots` (`snapshots/api.py`): snapshot.
-- `AsyncDriver` (`_async/driver.py`, handwritten for each kind of clerk): close, limits, answered_by_group.
-- `ClerkBase` (`endpoint.py`): the constructor's settings, from_url, from_env.
+The class statement below lists the parts of a clerk. Its paths are those of the handwritten sources in
+`client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in `keys.py`.
 
 *Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
 which the driver passes to the clerk's *core* (`core.py`). The core routes it to the Raft group that has the
@@ -27,18 +17,26 @@ of the calls. docs/client.md explains errors, timeouts and cancelled calls.
 
 from __future__ import annotations
 
-from typing import Any, overload
-
-from shardkv.client.codecs import BYTES, Codec
-from shardkv.client.endpoint import name_constructor
-from shardkv.client.generics import KeyT, ValueT
+from shardkv.client._async.driver import AsyncDriver
 from shardkv.client.keys import *  # noqa: F403  This only keeps old imports, such as `AsyncBatch`, working.
-from shardkv.client.namespace_api import AsyncNamespace
-from shardkv.client.namespaces import Translator
+from shardkv.client.keys import AsyncKeys
+from shardkv.client.namespace_api import AsyncNamespaces
 from shardkv.client.queues.api import AsyncQueues
+from shardkv.client.snapshots.api import AsyncSnapshots
+from shardkv.client.transactions import AsyncTransactions
+from shardkv.client.undo.api import AsyncUndo
 
 
-class AsyncShardClerk(AsyncQueues):
+# Each part inherits from the parts that it calls, so it must stand before them here.
+class AsyncShardClerk(
+    AsyncNamespaces,  # `namespace_api.py`: namespace, a typed view of all the calls below.
+    AsyncQueues,  # `queues/api.py`: queue.
+    AsyncKeys,  # `keys.py`: get, put, delete, cas, scan, batch, watch, lock and all other calls on keys.
+    AsyncUndo,  # `undo/api.py`: undo.
+    AsyncTransactions,  # `transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
+    AsyncSnapshots,  # `snapshots/api.py`: snapshot.
+    AsyncDriver,  # `_async/driver.py`: the constructor, close, limits. Its base has from_url and from_env.
+):
     """The client of a shardkv cluster. It binds to each event loop that uses it.
 
     Keys and values are bytes, or strings that are encoded as UTF-8. Reads return bytes. Operations on one key
@@ -60,19 +58,6 @@ class AsyncShardClerk(AsyncQueues):
     It closes that connection within 10 seconds of its last use.
     """
 
-    @overload
-    def namespace(self, prefix: KeyT) -> AsyncNamespace[KeyT, bytes]: ...
 
-    @overload
-    def namespace(self, prefix: KeyT, *, codec: Codec[ValueT]) -> AsyncNamespace[KeyT, ValueT]: ...
-
-    def namespace(self, prefix: KeyT, *, codec: Codec[Any] = BYTES) -> AsyncNamespace[KeyT, Any]:
-        """Return a typed view of the keys that begin with `prefix`: `clerk.namespace("users/", codec=JSON)`.
-
-        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, a
-        `TypedJson`, or your own `Codec`. Creating it contacts no server.
-        """
-        return AsyncNamespace(self, Translator(prefix, codec), self._deadline, self._remaining)
-
-
-name_constructor(AsyncShardClerk)
+# Python's errors about wrong arguments would otherwise name the driver, which programs never see.
+AsyncShardClerk.__init__.__qualname__ = "AsyncShardClerk.__init__"

@@ -36,11 +36,6 @@ LIMITS_FROM_SERVERS = Limits()
 clusters_from_env: set[tuple[str, ...]] = set()
 
 
-def name_constructor(clerk: type[ClerkBase]) -> None:
-    """Make Python's errors about wrong arguments name this class, instead of its internal base class."""
-    clerk.__init__.__qualname__ = f"{clerk.__name__}.__init__"
-
-
 class ClerkBase:
     """The base of both clerks: validates and stores the connection settings. Raises TypeError or ValueError."""
 

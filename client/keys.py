@@ -1,6 +1,6 @@
 """The clerk's calls on keys and ranges, its locks, watches and batches, for asyncio programs.
 
-`clerk.py` adds namespaces, which are built on these calls.
+Queues and namespaces are built on these calls.
 """
 
 from __future__ import annotations
@@ -57,9 +57,8 @@ from shardkv.client.requests import (
     watch_range,
     with_ttl,
 )
-from shardkv.client.transactions import AsyncTransaction
+from shardkv.client.transactions import AsyncTransaction, AsyncTransactions
 from shardkv.client.txn.buffer import put_keeping_ttl
-from shardkv.client.undo.api import AsyncUndo
 from shardkv.client.watching import AsyncWatch
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.entries import FOR_READ
@@ -85,8 +84,8 @@ T = TypeVar("T")
 UNLIMITED_ATTEMPTS = sys.maxsize
 
 
-class AsyncKeys(AsyncUndo):
-    """All methods of `AsyncShardClerk` except `queue` and `namespace`."""
+class AsyncKeys(AsyncTransactions):
+    """The methods of `AsyncShardClerk` on keys and ranges. A few, such as `pop`, run a transaction."""
 
     # ---- Writes
 

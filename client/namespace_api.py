@@ -37,11 +37,30 @@ from shardkv.client.txn.atomic import EXPECTED_NONE, add_alternative
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 from shardkv.client.txn.functions import SelfT, call_with_transaction
 from shardkv.client.typed_json import other_spelling
+from shardkv.client.undo.api import AsyncUndo
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.client.watching import AsyncWatch, translate_watch
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class AsyncNamespaces(AsyncQueues, AsyncUndo):
+    """The method `namespace` of `AsyncShardClerk`. A view forwards calls to all the other parts."""
+
+    @overload
+    def namespace(self, prefix: KeyT) -> AsyncNamespace[KeyT, bytes]: ...
+
+    @overload
+    def namespace(self, prefix: KeyT, *, codec: Codec[ValueT]) -> AsyncNamespace[KeyT, ValueT]: ...
+
+    def namespace(self, prefix: KeyT, *, codec: Codec[Any] = BYTES) -> AsyncNamespace[KeyT, Any]:
+        """Return a typed view of the keys that begin with `prefix`: `clerk.namespace("users/", codec=JSON)`.
+
+        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, a
+        `TypedJson`, or your own `Codec`. Creating it contacts no server.
+        """
+        return AsyncNamespace(self, Translator(prefix, codec), self._deadline, self._remaining)
 
 
 class AsyncNamespace(Generic[KeyT, ValueT]):
@@ -60,7 +79,7 @@ class AsyncNamespace(Generic[KeyT, ValueT]):
 
     def __init__(
         self,
-        clerk: AsyncQueues,
+        clerk: AsyncNamespaces,
         translator: Translator[KeyT, ValueT],
         deadline: Callable[[float | None], float],
         remaining: Callable[[float], float],

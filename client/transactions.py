@@ -107,7 +107,7 @@ NO_TURN = nullcontext()
 
 
 class AsyncTransactions(AsyncSnapshots):
-    """The transaction methods of `AsyncShardClerk`."""
+    """The transaction methods of `AsyncShardClerk`. Those that only read may fall back on a snapshot."""
 
     def atomic(self) -> AsyncAtomic:
         """Return a builder for a one-shot transaction, whose conditions and writes are known in advance.
@@ -268,7 +268,8 @@ class AsyncTransactions(AsyncSnapshots):
     # ---- Internal methods for transactions
 
     @abstractmethod
-    async def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]: ...
+    async def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
+        """`AsyncKeys` defines this. It is the only method that a part needs from outside its own bases."""
 
     @property
     def _reservations(self) -> ReservationClient:

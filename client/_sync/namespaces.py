@@ -21,6 +21,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 from shardkv.client._sync.keys import pop_and_convert
 from shardkv.client._sync.queues import Queue, Queues
 from shardkv.client._sync.snapshots import Snapshot
+from shardkv.client._sync.undo import Undo
 from shardkv.client.blocking_transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
@@ -46,6 +47,24 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+class Namespaces(Queues, Undo):
+    """The method `namespace` of `ShardClerk`. A view forwards calls to all the other parts."""
+
+    @overload
+    def namespace(self, prefix: KeyT) -> Namespace[KeyT, bytes]: ...
+
+    @overload
+    def namespace(self, prefix: KeyT, *, codec: Codec[ValueT]) -> Namespace[KeyT, ValueT]: ...
+
+    def namespace(self, prefix: KeyT, *, codec: Codec[Any] = BYTES) -> Namespace[KeyT, Any]:
+        """Return a typed view of the keys that begin with `prefix`: `clerk.namespace("users/", codec=JSON)`.
+
+        The view adds and strips the prefix, and encodes values with `codec`: BYTES, TEXT, JSON, a
+        `TypedJson`, or your own `Codec`. Creating it contacts no server.
+        """
+        return Namespace(self, Translator(prefix, codec), self._deadline, self._remaining)
+
+
 class Namespace(Generic[KeyT, ValueT]):
     """A typed view of the keys that begin with a prefix. Get one from `ShardClerk.namespace`.
 
@@ -62,7 +81,7 @@ class Namespace(Generic[KeyT, ValueT]):
 
     def __init__(
         self,
-        clerk: Queues,
+        clerk: Namespaces,
         translator: Translator[KeyT, ValueT],
         deadline: Callable[[float | None], float],
         remaining: Callable[[float], float],

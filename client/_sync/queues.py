@@ -59,7 +59,7 @@ T = TypeVar("T")
 
 
 class Queues(Keys):
-    """The method `queue` of `ShardClerk`."""
+    """The method `queue` of `ShardClerk`. A queue stores its jobs as keys."""
 
     @overload
     def queue(

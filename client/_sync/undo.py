@@ -33,7 +33,7 @@ from shardkv.wire.kv.frames import Status
 
 
 class Undo(Transactions):
-    """The method `undo` of `ShardClerk`."""
+    """The method `undo` of `ShardClerk`. It reads entries in the same way as a transaction."""
 
     def undo(
         self,

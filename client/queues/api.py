@@ -57,7 +57,7 @@ T = TypeVar("T")
 
 
 class AsyncQueues(AsyncKeys):
-    """The method `queue` of `AsyncShardClerk`."""
+    """The method `queue` of `AsyncShardClerk`. A queue stores its jobs as keys."""
 
     @overload
     def queue(

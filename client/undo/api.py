@@ -31,7 +31,7 @@ from shardkv.wire.kv.frames import Status
 
 
 class AsyncUndo(AsyncTransactions):
-    """The method `undo` of `AsyncShardClerk`."""
+    """The method `undo` of `AsyncShardClerk`. It reads entries in the same way as a transaction."""
 
     async def undo(
         self,

@@ -259,7 +259,7 @@ DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
 MAY_NAME_CLASSES = (
     "client/txn/functions.py",  # It finds the class in which a method was defined.
     *("client/codecs.py", "client/namespaces.py", "client/typed_json.py"),
-    "client/endpoint.py",
+    *("client/clerk.py", "client/blocking.py", "client/endpoint.py"),
     *("client/errors.py", "client/requests.py"),
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),
 )
