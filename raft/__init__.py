@@ -13,6 +13,8 @@ Begin with `replica.py`, the API that groups and controllers use. A proposed com
 exceptions, `service.py` the RPC handling that groups and controllers share, and `sessions.py` the deduplication
 of retried writes.
 
+    Other parts     `read_barriers.py` holds the reads that wait, `compaction.py` bounds the log,
+                    `disk_monitor.py` polls the free space, and `status.py` describes it all to operators.
     Catching up     A follower that is far behind gets old entries from `backlog.py`, or else a snapshot
                     (`snapshot.py`). `retention.py` keeps entries for readers outside the group.
     Quiet groups    `log_aging.py` bounds a log that grows slowly. `timekeeper.py` logs that time has passed,

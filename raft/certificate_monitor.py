@@ -15,8 +15,8 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
+from shardkv.raft.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.node import Node
-from shardkv.raft.replica import SPACE_POLL_SECONDS
 from shardkv.wire.security.tls import POLL_SECONDS as RELOAD_SECONDS
 
 log = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """Keeps the cost of a slowly growing log independent of its age. This module is pure.
 
-A log is compacted when its payload reaches a size (`replica.py`). A quiet group takes weeks to get there, and
-then has millions of tiny entries. But each entry has a cost, however small it is:
+A log is compacted when its payload reaches a size (`compaction.py`). A quiet group takes weeks to get there,
+and then has millions of tiny entries. But each entry has a cost, however small it is:
 
     while it is in the log      about 200 bytes of memory, and 10 µs to read it at a restart
     until the state is flushed  up to 300 µs to apply it again after a crash

@@ -78,6 +78,43 @@ async def open_or_repair(
 ) -> Replica:
     """Like `open_replica`, but repair a corrupt state. Raises StorageError, also if the new one is corrupt."""
     history, corruption = _load_history(directory)
+
+    async def repaired(source: NodeId) -> None:
+        await history.record_repaired(clock_ms(), source)
+        await store.delete_quarantined()
+        log.warning("replica %d: repaired its state from %s", id, f"replica {source}" if source else "its log")
+
+    async def open_once() -> Replica:
+        """Open the replica, and complete a pending repair, unless that must wait for a snapshot."""
+        lost = history.unrepaired is not None
+        machine = store.open()
+        try:
+            replica = await open_replica(
+                id=id,
+                bootstrap=bootstrap,
+                directory=directory,
+                transport=transport,
+                machine=machine,
+                rng=rng,
+                clock_ms=clock_ms,
+                options=options,
+                disks=disks,
+                corruption_history=history,
+                on_repaired=repaired if lost else None,
+            )
+        except BaseException:
+            machine.close()
+            raise
+        try:
+            if not lost:
+                await store.delete_quarantined()  # A crash may have come between the two steps of `repaired`.
+            elif not replica.state_lost:
+                await repaired(0)  # A snapshot was installed before the last crash, or the log has everything.
+        except BaseException:
+            await replica.stop()
+            raise
+        return replica
+
     for _ in range(2):
         if corruption is not None:
             log.critical("replica %d: %s; repairing it from the other replicas", id, corruption)
@@ -86,22 +123,9 @@ async def open_or_repair(
             await store.quarantine()
             await history.record_quarantined()
         try:
-            replica = await _open(
-                id=id,
-                bootstrap=bootstrap,
-                directory=directory,
-                transport=transport,
-                store=store,
-                rng=rng,
-                clock_ms=clock_ms,
-                options=options,
-                history=history,
-                disks=disks,
-            )
+            return await open_once()
         except CorruptState as error:
             corruption = error
-            continue
-        return replica
     raise StorageError(f"{corruption}, in files that were just written: the disk itself is faulty, replace it")
 
 
@@ -111,54 +135,3 @@ def _load_history(directory: Directory) -> tuple[CorruptionHistory, CorruptState
         return CorruptionHistory.load(directory), None
     except CorruptState as error:
         return CorruptionHistory(directory), error
-
-
-async def _open(
-    id: NodeId,
-    bootstrap: Membership,
-    directory: Directory,
-    transport: Transport,
-    store: StateStore,
-    rng: Random,
-    clock_ms: Callable[[], int],
-    options: ReplicaOptions,
-    history: CorruptionHistory,
-    disks: IncarnationTracker | None,
-) -> Replica:
-    """Open the replica, and complete a pending repair now or arrange for that once a snapshot is installed."""
-    lost = history.unrepaired is not None
-    machine = store.open()
-
-    async def repaired(source: NodeId) -> None:
-        await history.record_repaired(clock_ms(), source)
-        await store.delete_quarantined()
-        log.warning("replica %d: repaired its state from %s", id, f"replica {source}" if source else "its log")
-
-    try:
-        replica = await open_replica(
-            id=id,
-            bootstrap=bootstrap,
-            directory=directory,
-            transport=transport,
-            machine=machine,
-            rng=rng,
-            clock_ms=clock_ms,
-            options=options,
-            disks=disks,
-            state_lost=lost,
-        )
-    except BaseException:
-        machine.close()
-        raise
-    replica.corruption_history = history
-    try:
-        if replica.core.state_lost:
-            replica.on_repaired = repaired
-        elif lost:
-            await repaired(0)  # A snapshot was installed before the last crash, or the log has everything.
-        else:
-            await store.delete_quarantined()  # A crash may have happened between the two steps of `repaired`.
-    except BaseException:
-        await replica.stop()
-        raise
-    return replica

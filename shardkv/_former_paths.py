@@ -166,6 +166,12 @@ MOVED_NAMES = {
     "cli.commands.up.SPLIT_SECONDS": "admin.local_lifecycle",
     "cli.restore_options.describe_newer_archive": "admin.backups",
     "observe.exporting.metrics.certificate_metrics": "observe.exporting.certificates",
+    "raft.replica.RaftStats": "raft.status",
+    "raft.replica.compact_to": "raft.compaction",
+    "raft.replica.monitor_disk_space": "raft.disk_monitor",
+    "raft.replica.raft_stats": "raft.status",
+    "raft.replica.should_compact": "raft.compaction",
+    "raft.replica.status": "raft.status",
     "shardctrler.balance.view.format_mib": "wire.util.text",
 }
 

@@ -153,7 +153,7 @@ async def test_a_gap_waits_for_every_member_but_not_for_a_former_one(world):
 @aging_world
 async def test_the_archiver_waits_for_the_only_replica_that_has_the_entries(world):
     keeper = world.of(1)[0]
-    keeper.raft.last_unneeded_index = mock.AsyncMock(return_value=0)
+    keeper.raft.compactor.last_unneeded_index = mock.AsyncMock(return_value=0)
     await write_and_age(world)
     await world.crash(keeper)
     store = InMemory()

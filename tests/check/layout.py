@@ -436,6 +436,8 @@ def _is_set(node: ast.expr) -> bool:
 
 def calls_are_in_the_table(source: Source) -> Iterator[str]:
     """`wire/calls.py` lists every RPC with the permission that it needs. No code may send or serve another."""
+    if source.name == FORMER_PATHS:  # The paths of modules look like the names of RPCs.
+        return
     logger_names: list[ast.expr] = []  # Some of them look like the names of RPCs.
     for node in source.nodes:
         match node:

@@ -16,6 +16,7 @@ from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.pace import PaceOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.reconfigure import transfer_leadership
+from shardkv.raft.status import pace_status
 from shardkv.shardctrler.nodes.reports import report_members
 from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
@@ -39,7 +40,7 @@ def test_a_slow_leader_gives_way_and_says_why(name, caplog):
         await group.check_recovery()
         reason = FAULTS[name][1]
         assert (group.elections, group.handovers) == (1, {reason: 1})
-        gave_way = group.first.raft.pace_status().gave_way
+        gave_way = pace_status(group.first.raft).gave_way
         assert gave_way.reason == reason and gave_way.wait_seconds > 0.09 and 5 < gave_way.age_seconds < 20
         assert caplog.text.count(f"replica {group.first.replica} gives up the leadership") == 1
 
@@ -189,7 +190,7 @@ def test_a_successor_that_becomes_slow_gives_way_while_the_first_handover_is_rem
         successor = await group.world.leader(1)
         group.inject(second, successor)
         await group.check_recovery()
-        assert group.first.raft.pace_status().gave_way is not None
+        assert pace_status(group.first.raft).gave_way is not None
         assert await group.world.leader(1) not in (group.first, successor)
         await asyncio.sleep(20)
         assert group.elections == 2
@@ -479,7 +480,7 @@ def test_a_preferred_replica_leads_again_only_once_it_is_fast():
         group.load(pause_seconds=3.0)
         [fault] = group.inject("syncs of 0.5 s", group.first)
         await asyncio.sleep(60)
-        assert group.elections == 1 and group.first.raft.pace_status().gave_way is None
+        assert group.elections == 1 and pace_status(group.first.raft).gave_way is None
         fault.cancel()
         await asyncio.sleep(30)
         assert group.first.raft.is_leader

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.backup.archiving.roster import Roster
 from shardkv.client.core import ClerkCore
-from shardkv.raft import replica
+from shardkv.raft import compaction
 from shardkv.server.migration.service import MigrationService
 from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.state.machine import ShardMachine
@@ -14,11 +14,11 @@ from shardkv.state.ownership import Ownership
 
 
 def a_quiet_log_is_never_compacted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(replica, "last_aged_index", lambda *arguments: 0)
+    patch.setattr(compaction, "last_aged_index", lambda *arguments: 0)
 
 
 def a_quiet_state_is_never_flushed(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(replica, "is_costly_to_replay", lambda *arguments: False)
+    patch.setattr(compaction, "is_costly_to_replay", lambda *arguments: False)
 
 
 def sessions_expire_only_under_load(patch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,8 @@ from shardkv.backup.archiving.watermarks import Watermarks
 from shardkv.backup.history import entry_times
 from shardkv.backup.history.entry_times import EntryTimes
 from shardkv.backup.restoring import restore
+from shardkv.raft.compaction import LogCompactor
 from shardkv.raft.log_aging import last_aged_index
-from shardkv.raft.replica import Replica
 
 
 def entries_are_dated_by_wall_clocks(patch: pytest.MonkeyPatch) -> None:
@@ -85,9 +85,9 @@ def a_restore_ignores_the_log_in_the_backup(patch: pytest.MonkeyPatch) -> None:
 
 def log_aging_ignores_the_archiver(patch: pytest.MonkeyPatch) -> None:
     async def age_log(self):
-        aged_index = last_aged_index(self.core.log, self._last_at_age_check, self._aging)
+        aged_index = last_aged_index(self._log, self._last_at_age_check, self._aging)
         self._schedule_age_check()
         await self.shorten_replay()
         await self._compact(aged_index)
 
-    patch.setattr(Replica, "_age_log", age_log)
+    patch.setattr(LogCompactor, "_age_log", age_log)

@@ -10,9 +10,9 @@ from shardkv.client.transport import replica_selector, router
 from shardkv.client.transport.batcher import LoadBatcher
 from shardkv.client.transport.router import Router
 from shardkv.observe.diagnosing import availability
+from shardkv.raft.compaction import LogCompactor
 from shardkv.raft.protocol.allowance import FullDiskAllowance
 from shardkv.raft.relay.dialer import RelayingDialer
-from shardkv.raft.replica import Replica
 from shardkv.server.participant_client import ParticipantClient
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.previous_owners import PreviousOwners
@@ -83,12 +83,12 @@ def a_redirect_counts_as_the_progress_of_a_load(patch: pytest.MonkeyPatch) -> No
 
 
 def log_aging_flushes_to_a_full_disk(patch: pytest.MonkeyPatch) -> None:
-    on_tick = Replica.on_tick
+    on_tick = LogCompactor.on_tick
 
-    def flush_anyway(self):
-        on_tick(self)
-        if self.node.is_disk_full and self._now() >= self._age_check_at and self._flushing is None:
+    def flush_anyway(self, applied, now):
+        on_tick(self, applied, now)
+        if self._node.is_disk_full and now >= self._age_check_at and self._flushing is None:
             self._schedule_age_check()
-            self._start_flushing(self.machine.flush())
+            self._start_flushing(self._machine.flush())
 
-    patch.setattr(Replica, "on_tick", flush_anyway)
+    patch.setattr(LogCompactor, "on_tick", flush_anyway)

@@ -219,14 +219,13 @@ def test_a_departed_group_is_needed_while_another_one_names_it_as_a_partner():
 @in_world(groups=(), controllers=1)
 async def test_the_metrics_have_a_diagnosis_of_this_term_which_is_rare_in_a_large_cluster(world):
     groups = {gid: {f"a:{gid}": ReplicaStatus(role="leader")} for gid in range(1, 1001)}
-    fetch, stats = mock.AsyncMock(return_value=Overview(Config(), groups=groups)), SimpleNamespace(term=1)
-    exporter = ProblemExporter(replica_double(), fetch)
-    with mock.patch("shardkv.process.cluster_wide.problem_metrics.raft_stats", return_value=stats):
-        task = asyncio.create_task(exporter.diagnose_on_demand())
-        assert not list(exporter.gather())
-        for _ in range(2):
-            await asyncio.sleep(MIN_INTERVAL_SECONDS + 1)
-            assert list(exporter.gather()) and fetch.await_count == 1
-        stats.term += 1
-        assert not list(exporter.gather())
-        task.cancel()
+    fetch, replica = mock.AsyncMock(return_value=Overview(Config(), groups=groups)), replica_double(term=1)
+    exporter = ProblemExporter(replica, fetch)
+    task = asyncio.create_task(exporter.diagnose_on_demand())
+    assert not list(exporter.gather())
+    for _ in range(2):
+        await asyncio.sleep(MIN_INTERVAL_SECONDS + 1)
+        assert list(exporter.gather()) and fetch.await_count == 1
+    replica.term += 1
+    assert not list(exporter.gather())
+    task.cancel()

@@ -15,6 +15,7 @@ import asyncio
 import json
 from contextlib import asynccontextmanager
 from random import Random
+from unittest import mock
 
 import google_crc32c
 
@@ -88,6 +89,7 @@ class Script:
         self.sent: list[Envelope] = []
         self.peer_updates: list[dict[int, str]] = []
         self.applied_indexes: list[int] = []
+        self.on_repaired = mock.AsyncMock()
 
     async def open(
         self, members=MEMBERS, compact_bytes=1 << 20, disks=None, state_lost=False, aging=None, **node_options
@@ -99,7 +101,16 @@ class Script:
         node = NodeOptions(**{"tick_seconds": NEVER_SECONDS} | node_options)
         options = ReplicaOptions(node, compact_bytes, aging=aging or AgingOptions())
         self.replica = await open_replica(
-            1, members, directory, self, self.machine, Random(1), lambda: WALL_MS, options, disks, state_lost
+            1,
+            members,
+            directory,
+            self,
+            self.machine,
+            Random(1),
+            lambda: WALL_MS,
+            options,
+            disks,
+            on_repaired=self.on_repaired if state_lost else None,
         )
         self.node = self.replica.node
         self.core = self.replica.core

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft.replica import (
+from shardkv.raft.compaction import (
     COMPACT_RETRY_SECONDS,
     LAGGING_RETENTION_FACTOR,
     MIN_GROWTH_DIVISOR,
@@ -64,7 +64,7 @@ async def test_one_flush_runs_at_a_time_and_ends_with_the_replica():
 
 @in_virtual_time
 async def test_other_tasks_run_between_the_steps_of_a_compaction(monkeypatch):
-    monkeypatch.setattr("shardkv.raft.replica.COMPACT_BATCH_ENTRIES", 2)
+    monkeypatch.setattr("shardkv.raft.compaction.COMPACT_BATCH_ENTRIES", 2)
     async with as_follower(compact_bytes=1) as script:
         flushes = hold_calls(monkeypatch, script.machine, "flush")
         await script.append(6, commit=6)

@@ -9,15 +9,12 @@ from unittest import mock
 import pytest
 
 from shardkv.raft import backlog
+from shardkv.raft.compaction import LAGGING_RETENTION_FACTOR, SNAPSHOT_RETENTION_FACTOR
+from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.node import Node
 from shardkv.raft.protocol.ready import DriverHealth, Options
 from shardkv.raft.reconfigure import reconfigure
-from shardkv.raft.replica import (
-    LAGGING_RETENTION_FACTOR,
-    SNAPSHOT_RETENTION_FACTOR,
-    monitor_disk_space,
-    status,
-)
+from shardkv.raft.status import status
 from tests.cases import cases
 from tests.sim import raft_soak
 from tests.sim.environment.network import NetworkFaults

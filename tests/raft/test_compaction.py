@@ -6,15 +6,10 @@ from itertools import pairwise
 
 import pytest
 
+from shardkv.raft.compaction import COMPACT_RETRY_SECONDS, LAGGING_RETENTION_FACTOR, compact_to, should_compact
 from shardkv.raft.protocol.log import Log
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index
 from shardkv.raft.protocol.progress import Mode, Progress
-from shardkv.raft.replica import (
-    COMPACT_RETRY_SECONDS,
-    LAGGING_RETENTION_FACTOR,
-    compact_to,
-    should_compact,
-)
 from tests.sim.raft.group import RaftWorld, in_world
 
 UNIT = 1000  # The bytes of log after which the state is flushed.
@@ -94,7 +89,7 @@ async def test_a_log_kept_for_followers_does_not_flush_the_state_on_every_write(
 
     machine.flush = counted  # type: ignore[method-assign]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("shardkv.raft.replica.compact_to", lambda *_: 0)
+        patch.setattr("shardkv.raft.compaction.compact_to", lambda *_: 0)
         for n in range(100):
             await world.propose(f"{n:0100}")
         assert 5 < flushes < 10, "there is one flush for each quarter of `compact_bytes`"
@@ -135,7 +130,7 @@ async def test_a_long_log_is_compacted_in_steps(world: RaftWorld) -> None:
 
     replica.core.compact = noted  # type: ignore[method-assign]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("shardkv.raft.replica.COMPACT_BATCH_ENTRIES", 4)
+        patch.setattr("shardkv.raft.compaction.COMPACT_BATCH_ENTRIES", 4)
         for n in range(20):
             await world.propose(f"{n:0100}")
         await world.until(lambda: replica.core.log.base_index >= 8)

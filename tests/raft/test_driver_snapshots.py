@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 
@@ -14,8 +13,8 @@ from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendReply, InstallSnapshot, InstallSnapshotReply
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import status
 from shardkv.raft.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOptions
+from shardkv.raft.status import corruption_status, status
 from shardkv.raft.wal import Wal
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (
@@ -235,13 +234,12 @@ async def test_a_lost_state_needs_no_snapshot_if_the_log_is_complete():
 @in_virtual_time
 async def test_a_replica_without_its_state_serves_again_after_the_first_snapshot():
     async with as_follower(disk=await disk_with_snapshot(), state_lost=True) as script:
-        script.replica.on_repaired = mock.AsyncMock()
         with pytest.raises(NotLeader):
             script.replica.check_serving()
         await script.deliver(snapshot_chunk(6))
         script.replica.check_serving()
         await script.deliver(snapshot_chunk(7))
-        script.replica.on_repaired.assert_awaited_once_with(2)
+        script.on_repaired.assert_awaited_once_with(2)
 
 
 @in_virtual_time
@@ -253,9 +251,9 @@ async def test_a_state_that_is_missing_without_a_recorded_corruption_is_an_error
 
 
 async def record_corruption(script: Script) -> None:
-    assert script.replica.corruption_status() is None
+    assert corruption_status(script.replica) is None
     script.replica.corruption_history = CorruptionHistory(script.replica.directory)
-    assert script.replica.corruption_status() is None
+    assert corruption_status(script.replica) is None
     await script.replica.corruption_history.record_found(CorruptState(STATE_FILE, "a bit flipped"), WALL_MS)
 
 
@@ -265,7 +263,7 @@ async def test_a_snapshot_is_shown_as_a_repair_only_while_the_state_is_lost(stat
     async with as_follower(disk=await disk_with_snapshot(), state_lost=state_lost) as script:
         await record_corruption(script)
         await script.deliver(snapshot_chunk(6, missing_bytes=3 * snapshot_chunk(6).total))
-        report = script.replica.corruption_status()
+        report = corruption_status(script.replica)
         assert (report.state_lost, report.leader, report.alone) == (state_lost, 2, False)
         assert (report.repairing_from, report.percent) == progress
 
@@ -276,10 +274,10 @@ async def test_the_status_says_why_a_repair_was_rejected():
         await record_corruption(script)
         script.node.spare_bytes = 0
         await script.deliver(snapshot_chunk(6))
-        assert "must stay free" in script.replica.corruption_status().refused
+        assert "must stay free" in corruption_status(script.replica).refused
         script.node.spare_bytes = None
         await script.deliver(snapshot_chunk(6))
-        assert not script.replica.corruption_status().refused
+        assert not corruption_status(script.replica).refused
 
 
 @in_virtual_time
@@ -287,4 +285,4 @@ async def test_the_status_says_that_a_single_replica_has_nobody_to_repair_it():
     alone = Membership.of({1: "n1:1"})
     async with without_leader(await disk_with_snapshot(), members=alone, state_lost=True) as script:
         await record_corruption(script)
-        assert script.replica.corruption_status().alone
+        assert corruption_status(script.replica).alone

@@ -49,7 +49,7 @@ async def test_all_calls_and_tasks_end_with_the_replica(end):
         await settle()
         assert [type(call.exception()) for call in calls] == [Stopped, Stopped]
         assert waiting.result() is False
-        assert (replica.waiting_proposals, replica.waiting_reads) == (0, 0)
+        assert (replica.waiting_proposals, replica.reads.waiting) == (0, 0)
         assert asyncio.all_tasks() == other_tasks
         assert replica.is_stalled
         assert b"has stopped" in await ReplicaReadiness(replica).handle()
@@ -71,7 +71,7 @@ async def test_a_read_that_has_its_read_index_ends_with_the_replica(end):
         await end(script)
         await settle()
         assert isinstance(read.exception(), Stopped)
-        assert script.replica.waiting_reads == 0
+        assert script.replica.reads.waiting == 0
 
 
 @pytest.mark.parametrize("end", [stop, fail])

@@ -106,7 +106,7 @@ async def test_the_log_is_compacted_only_as_far_as_it_is_on_the_disk(world: Raft
     replica = world.replicas[1]
     log, durable = replica.core.log, replica.core.log.durable_index
     log.durable_index = durable - 1
-    await replica._flush_and_compact()
+    await replica.compactor._flush_and_compact()
     assert log.base_index == durable - 1
     log.durable_index = durable
 

@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import status
+from shardkv.raft.status import status
 from shardkv.raft.wal import read_log
 from tests.raft.scripted_replica import (
     ENTRY_BYTES,
@@ -197,5 +197,5 @@ async def test_a_full_disk_is_flushed_neither_by_the_check_nor_at_a_stop(space, 
         script.node.set_space(space, 1 << 30)
         await tick_after(script)
         await tick_after(script)
-        await script.replica.shorten_replay()
+        await script.replica.compactor.shorten_replay()
         assert (flush.await_count, script.core.log.base_index) == (flushes, 80 * flushes)

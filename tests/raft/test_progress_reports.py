@@ -10,8 +10,8 @@ from shardkv.raft.errors import CorruptState
 from shardkv.raft.health import Replication, check_health
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.reconfigure import reconfigure
-from shardkv.raft.replica import status
 from shardkv.raft.snapshot import FIRST_CHUNK_BYTES
+from shardkv.raft.status import corruption_status, status
 from tests.raft.repairs import fill, history_of
 from tests.sim.environment.disk import last_batch
 from tests.sim.raft.group import RaftWorld, in_world
@@ -44,7 +44,7 @@ async def test_both_ends_report_the_progress_of_a_repair(world: RaftWorld) -> No
     damage = status(world.replicas[victim]).damage
     assert damage.state_lost and not damage.alone and damage.percent is None
 
-    await world.until(lambda: world.replicas[victim].corruption_status().percent)
+    await world.until(lambda: corruption_status(world.replicas[victim]).percent)
     damage, followers = status(world.replicas[victim]).damage, (await check_health(leader)).followers
     assert damage.leader == damage.repairing_from == leader.id and damage.percent == 65
     bytes_left = status(leader).catching_up[str(victim)].snapshot_bytes - FIRST_CHUNK_BYTES

@@ -31,6 +31,8 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.replica import Hooks
+from shardkv.raft.status import pace_status
 from shardkv.wire.util.time_slice import SLICE_MS
 from tests.raft.bare import TICK
 from tests.raft.envelopes import ASK, HEARTBEAT
@@ -149,11 +151,11 @@ async def test_a_follower_that_need_not_reply_wakes_up_only_for_heartbeats():
     heartbeat = replace(HEARTBEAT, quiescent=True, skip_reply=True)
     async with as_follower(tick_seconds=TICK) as script:
         await asyncio.sleep(2 * TICK)
-        script.replica.after_tick = mock.Mock()
+        script.replica.attach(Hooks(after_tick=mock.Mock()))
         for _ in range(5):
             await script.deliver(heartbeat)
             await asyncio.sleep(DEFAULTS.core.quiescent_heartbeat_ticks * TICK)
-        assert script.replica.after_tick.call_count == 5
+        assert script.replica.hooks.after_tick.call_count == 5
 
 
 @in_virtual_time
@@ -283,7 +285,7 @@ async def test_earlier_entries_are_applied_while_the_next_write_is_in_flight():
 @in_virtual_time
 async def test_the_status_shows_how_long_syncs_take():
     async with as_leader() as script:
-        assert script.replica.pace_status().sync_seconds == SYNC_SECONDS
+        assert pace_status(script.replica).sync_seconds == SYNC_SECONDS
 
 
 # ---- Pauses of applying
@@ -443,9 +445,9 @@ async def test_the_first_stalls_of_the_disk_are_logged_with_their_ends(caplog):
 @in_virtual_time
 async def test_services_are_called_after_ticks():
     async with as_leader(tick_seconds=TICK) as script:
-        script.replica.after_tick = mock.Mock()
+        script.replica.attach(Hooks(after_tick=mock.Mock()))
         await asyncio.sleep(DEFAULTS.core.heartbeat_ticks * TICK)
-        script.replica.after_tick.assert_called()
+        script.replica.hooks.after_tick.assert_called()
 
 
 @in_virtual_time

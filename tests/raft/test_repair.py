@@ -18,6 +18,7 @@ from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.snapshot import SnapshotSource
+from shardkv.raft.status import corruption_status
 from tests.cases import cases
 from tests.raft.repairs import fill, history_of
 from tests.sim import loop
@@ -180,7 +181,7 @@ async def test_a_single_replica_loses_nothing_and_serves_nothing(world: RaftWorl
         await world.start([1])
         await asyncio.sleep(10.0)
         assert world.core(1).state_lost and not world.core(1).is_leader
-        status = world.replicas[1].corruption_status()
+        status = corruption_status(world.replicas[1])
         assert status is not None and status.alone and status.state_lost and not status.leader
         assert world.disks[1].files[QUARANTINED_STATE_FILE] == damaged, (
             "the corrupt file is kept for manual recovery"
@@ -351,7 +352,7 @@ async def test_a_replica_that_finds_corruption_while_running_stops_and_never_reu
         ):
             await asyncio.sleep(0.05)
     assert victim.raft.machine is not machine
-    status = victim.raft.corruption_status()
+    status = corruption_status(victim.raft)
     assert status is not None and status.found == 1
     assert status.history[0].file == "rocks/db-1/000007.sst"
     assert status.history[0].repaired_from in (1, 2, 3)

@@ -23,6 +23,7 @@ from shardkv.raft.errors import CorruptLog, CorruptState
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, StateFile, pack_state
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.repair import record_corruption
+from shardkv.raft.status import corruption_status
 from shardkv.raft.wal import open_wal
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time
@@ -105,7 +106,7 @@ async def test_a_start_after_the_snapshot_keeps_it_and_completes_the_repair(repa
         await history.record_repaired(NOW_MS, 2)
     await world.start([1])
     assert world.values(1) == ["received"]
-    assert world.replicas[1].corruption_status().repaired == 1
+    assert corruption_status(world.replicas[1]).repaired == 1
     assert QUARANTINED_STATE_FILE not in disk.kept
     await world.crash([1])
 
@@ -136,7 +137,7 @@ async def test_a_start_records_the_quarantine_at_once_and_the_repair_only_after_
     replica = world.replicas[1]
     assert CorruptionHistory.load(replica.directory).unrepaired.set_aside
     assert disk.kept[QUARANTINED_STATE_FILE] == b"corrupt"
-    await replica.on_repaired(2)  # The replica calls this once it has installed a snapshot from replica 2.
+    await replica._on_repaired(2)  # The replica calls this once it has installed a snapshot from replica 2.
     (event,) = CorruptionHistory.load(replica.directory).history
     assert event.repaired_from == 2
     assert QUARANTINED_STATE_FILE not in disk.kept

@@ -10,7 +10,7 @@ from shardkv.raft.errors import Busy, EntryOverwritten, NotLeader, OutcomeUnknow
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, ReadIndex, ReadIndexReply
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, CommandEncoder
+from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, CommandEncoder, Hooks
 from shardkv.raft.stall import STALL_SECONDS, StallDetector
 from tests.doubles import double_of
 from tests.raft.bare import TICK, Core
@@ -58,9 +58,10 @@ async def test_a_proposal_never_gets_the_reply_to_another_leaders_entry():
 async def test_an_encoder_extends_each_command_and_learns_whether_it_entered_the_log():
     async with as_leader() as script:
         indexes = []
-        script.replica.encoder = double_of(
+        encoder = double_of(
             CommandEncoder, encode=lambda head, command: (head, b"+", command), proposed=indexes.append
         )
+        script.replica.attach(Hooks(encoder))
         await started(script.replica.propose(b"command", head=b"head"))
         await script.acknowledge(2)
         await script.depose()
@@ -91,7 +92,7 @@ async def test_reads_share_a_request_only_until_it_is_sent():
         cancelled = asyncio.create_task(script.replica.read_barrier())
         sharing = await started(script.replica.read_barrier())
         later = await started(script.replica.read_barrier())
-        assert script.replica.waiting_reads == 2
+        assert script.replica.reads.waiting == 2
         cancelled.cancel()
         await grant_read_index(script, 0)
         assert sharing.result() is None
@@ -108,7 +109,7 @@ async def test_a_read_waits_until_entries_or_a_snapshot_reach_its_index():
         await script.append(1, commit=1)
         assert first.result() is None
         assert not second.done()
-        assert script.replica.waiting_reads == 1
+        assert script.replica.reads.waiting == 1
         await script.deliver(snapshot_chunk(2))
         assert second.result() is None
 
@@ -167,7 +168,7 @@ async def test_a_stalled_follower_fails_its_reads_until_it_makes_progress(has_re
         assert script.replica.is_behind
         with pytest.raises(NotLeader):
             await script.replica.read_barrier()
-        assert script.replica.waiting_reads == (0 if has_read_index else 1)
+        assert script.replica.reads.waiting == (0 if has_read_index else 1)
         await script.append(1, commit=1)
         if not has_read_index:
             await grant_read_index(script, 1)

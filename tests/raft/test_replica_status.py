@@ -10,21 +10,19 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.disk import Volume
+from shardkv.raft.disk_monitor import (
+    MAX_FILL_BYTES_PER_SECOND,
+    MAX_SPACE_POLL_SECONDS,
+    SPACE_POLL_SECONDS,
+    monitor_disk_space,
+)
 from shardkv.raft.errors import OutOfSpace
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import TimeoutNow
 from shardkv.raft.protocol.pace import Handover, PaceOptions
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import (
-    MAX_FILL_BYTES_PER_SECOND,
-    MAX_SPACE_POLL_SECONDS,
-    SPACE_POLL_SECONDS,
-    committed_voters,
-    has_space_for,
-    monitor_disk_space,
-    raft_stats,
-    status,
-)
+from shardkv.raft.replica import Hooks, committed_voters, has_space_for
+from shardkv.raft.status import pace_status, raft_stats, status
 from tests.raft.bare import TICK, set_progress
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (
@@ -139,7 +137,7 @@ async def test_a_link_is_shown_once_its_rtt_has_been_measured_for_some_seconds()
             await script.replica.wait_for_ready()
             await asyncio.sleep(0.01)
             await script.acknowledge(2)
-        links = script.replica.pace_status().links
+        links = pace_status(script.replica).links
         assert list(links) == ["2"]
         assert links["2"].rtt_seconds == pytest.approx(0.01)
 
@@ -148,9 +146,9 @@ async def test_a_link_is_shown_once_its_rtt_has_been_measured_for_some_seconds()
 async def test_a_handover_is_shown_for_as_long_as_it_is_remembered():
     async with as_follower() as script:
         script.node.pace.last_handover = Handover(2, Reason.SYNC, 1.5, at=0.0, repetitions=0, min_rtts={})
-        assert script.replica.pace_status().gave_way.wait_seconds == 1.5
+        assert pace_status(script.replica).gave_way.wait_seconds == 1.5
         await asyncio.sleep(PaceOptions().memory_seconds[0])
-        assert script.replica.pace_status().gave_way is None
+        assert pace_status(script.replica).gave_way is None
 
 
 @pytest.mark.parametrize("is_chunk", [False, True])
@@ -171,7 +169,7 @@ async def test_the_status_shows_how_long_committed_entries_have_waited():
         hold_next_entries(script.replica)
         await script.append(1, commit=1)
         await asyncio.sleep(2.0)
-        assert script.replica.pace_status().apply_seconds == pytest.approx(2.0, abs=0.01)
+        assert pace_status(script.replica).apply_seconds == pytest.approx(2.0, abs=0.01)
 
 
 # ---- Disk space
@@ -242,10 +240,10 @@ async def test_a_leader_that_runs_low_on_space_notifies_its_service_and_gives_wa
     caplog.set_level(logging.INFO)
     free_bytes = mock.AsyncMock(side_effect=[3000, OSError(), 900, 900, 3000])
     async with as_leader() as script:
-        script.replica.on_low_space = mock.Mock()
+        script.replica.attach(Hooks(on_low_space=mock.Mock()))
         await started(monitor_disk_space(script.replica, free_bytes, RESERVE_BYTES))
         await asyncio.sleep(4 * SPACE_POLL_SECONDS)
-        assert script.replica.on_low_space.call_count == 2
+        assert script.replica.hooks.on_low_space.call_count == 2
         assert script.take(TimeoutNow)
     levels = [record.levelname for record in caplog.records if "bytes are free" in record.message]
     assert levels == ["WARNING", "INFO"]
@@ -254,7 +252,7 @@ async def test_a_leader_that_runs_low_on_space_notifies_its_service_and_gives_wa
 @in_virtual_time
 async def test_a_service_that_has_stopped_during_a_poll_is_not_notified():
     async with as_leader() as script:
-        script.replica.on_low_space = mock.Mock()
+        script.replica.attach(Hooks(on_low_space=mock.Mock()))
         monitor = await started(monitor_disk_space(script.replica, lambda: asyncio.sleep(1, 0), RESERVE_BYTES))
     await monitor
-    script.replica.on_low_space.assert_not_called()
+    script.replica.hooks.on_low_space.assert_not_called()

@@ -11,8 +11,8 @@ import google_crc32c
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft import replica as space_watch
 from shardkv.raft.checked_file import pack_file
+from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, STATE_FILE, InMemoryMachine
 from shardkv.raft.protocol.messages import Envelope, Index, InstallSnapshot, InstallSnapshotReply, SnapshotMeta
@@ -227,7 +227,7 @@ async def test_a_snapshot_that_would_fill_the_disk_does_not_start_and_the_group_
     async def free() -> int:
         return len(state) + spare - held.bytes
 
-    watching = asyncio.ensure_future(space_watch.monitor_disk_space(replica, free, 500_000))
+    watching = asyncio.ensure_future(monitor_disk_space(replica, free, 500_000))
     await world.until(lambda: replica.node.receiver.rejection_reason)
     assert "must stay free" in replica.node.receiver.rejection_reason and held.bytes == 0
     for n in range(20):

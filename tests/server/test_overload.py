@@ -97,7 +97,7 @@ async def test_a_follower_without_the_space_to_catch_up_sends_reads_to_its_leade
     assert parse_reply(answer) == (Code.NOT_LEADER, leader.address.encode())
     world.set_space(follower, Space.ENOUGH)
     await world.converge(60.0)
-    waiting = follower.raft._read_requests[0] = asyncio.get_running_loop().create_future()
+    waiting = follower.raft.reads.requested[0] = asyncio.get_running_loop().create_future()
     follower.raft.on_reads_released([(0, follower.raft.core.log.last_index + 1)])
     assert not waiting.done(), "with enough space, the entry will soon be here"
     await clerk.put("k", "v")

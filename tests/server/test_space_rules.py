@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.raft.disk_monitor import MAX_SPACE_POLL_SECONDS
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import MAX_SPACE_POLL_SECONDS
 from shardkv.server.reports.disks import DiskSurvey
 from shardkv.server.space import DOWN_SECONDS, TRIM_RESERVES, TRIM_SECONDS, ChangeLogTrimmer, SpaceReclaimer
 from shardkv.state import commands

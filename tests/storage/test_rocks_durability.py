@@ -281,7 +281,7 @@ def test_a_replica_that_dies_after_a_flush_has_what_was_written_during_it(tmp_pa
         engine.flush = asyncio.Event().wait  # The process dies before the next flush.
         for n in range(20):
             await put(replica, b"%02d" % n)
-        flushing = replica._flushing
+        flushing = replica.compactor._flushing
         may_end.set()
         await asyncio.wait([flushing])
         copy_open_database(tmp_path / "alive" / ROCKS, dead / ROCKS)

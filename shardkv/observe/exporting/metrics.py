@@ -36,7 +36,8 @@ from shardkv.observe.collecting.backup_times import BackupTimes
 from shardkv.observe.diagnosing.node_summary import STATES, node_problems, node_rows, placement_problems
 from shardkv.observe.exporting.http import http_response
 from shardkv.observe.symptoms.replica_problems import ProblemKind
-from shardkv.raft.replica import Replica, raft_stats, voters
+from shardkv.raft.replica import Replica, voters
+from shardkv.raft.status import pace_status, raft_stats
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.server.throttle import WriteThrottle
@@ -295,7 +296,7 @@ def _labeled_gauge(name: str, help_text: str, label: str, values: dict[str, floa
 
 def replica_metrics(replica: Replica) -> Iterator[Metric]:
     yield from _raft_metrics(replica)
-    yield from _pace_metrics(replica.pace_status())
+    yield from _pace_metrics(pace_status(replica))
     if isinstance(replica.machine, ShardMachine):
         yield from _group_metrics(replica.machine, replica.now_ms())
         yield from _storage_metrics(replica.machine.engine)
@@ -388,7 +389,7 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         "raft_waiting_proposals", "Proposals of this replica that wait to be applied", replica.waiting_proposals
     )
     yield _gauge(
-        "raft_waiting_reads", "Read rounds that wait for an index, or to be applied", replica.waiting_reads
+        "raft_waiting_reads", "Read rounds that wait for an index, or to be applied", replica.reads.waiting
     )
     yield _gauge(
         "raft_snapshots_sending", "Raft snapshots that this replica is sending", node.snapshots_sending

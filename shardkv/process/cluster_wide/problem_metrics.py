@@ -18,7 +18,7 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.diagnosis import problem_steps
 from shardkv.observe.diagnosing.verdict import health_steps
 from shardkv.observe.exporting.metrics import problem_metrics
-from shardkv.raft.replica import Replica, raft_stats
+from shardkv.raft.replica import Replica
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.wire.util.steps import run_in_steps
 
@@ -42,7 +42,7 @@ class ProblemExporter:
         if not self._replica.is_leader:
             return ()
         self._is_wanted.set()
-        if self._health is None or self._term != raft_stats(self._replica).term:
+        if self._health is None or self._term != self._replica.term:
             return ()
         return problem_metrics(self._health)
 
@@ -50,7 +50,7 @@ class ProblemExporter:
         while True:
             await self._is_wanted.wait()
             self._is_wanted.clear()
-            term = raft_stats(self._replica).term
+            term = self._replica.term
             health = None
             try:
                 overview = await self._fetch_overview()

@@ -108,7 +108,7 @@ class ServerProcess:
     async def _stop_server(self) -> None:
         # Unlike a group's database, a controller's state is not saved when it is closed.
         with suppress(OSError):  # This includes the timeout. The log has all that the state lacks.
-            await asyncio.wait_for(self._replica.shorten_replay(), LAST_FLUSH_SECONDS)
+            await asyncio.wait_for(self._replica.compactor.shorten_replay(), LAST_FLUSH_SECONDS)
         await self.server.stop()
 
     # ---- Changes of users, secrets and certificates

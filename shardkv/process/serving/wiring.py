@@ -21,6 +21,7 @@ from shardkv.process.file_names import FOUNDING
 from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.raft.certificate_monitor import monitor_certificate
 from shardkv.raft.disk import RealDirectory, Volume
+from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.interfaces import Directory, Transport
@@ -29,7 +30,7 @@ from shardkv.raft.protocol.messages import NodeId
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.raft.relay.request import GROUP_CALLS
 from shardkv.raft.repair import StateStore, open_or_repair
-from shardkv.raft.replica import Replica, ReplicaOptions, monitor_disk_space
+from shardkv.raft.replica import Replica, ReplicaOptions
 from shardkv.server.group import GroupServer
 from shardkv.server.host import GroupHost
 from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions

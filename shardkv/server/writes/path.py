@@ -23,7 +23,6 @@ from shardkv.server.space import FullQuorumDetector
 from shardkv.server.throttle import WriteThrottle
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBacklog
-from shardkv.server.writes.base_latency import BaseLatencyMonitor
 from shardkv.server.writes.compaction_throttle import CompactionMeter
 from shardkv.server.writes.group_commit import GroupCommit, OnResult, resolve_future
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, first_write_of
@@ -76,7 +75,6 @@ class WritePath(Service):
         self._full_quorum, self._waiters, self._lock_queues = full_quorum, waiters, lock_queues
         self._backlog, self._gate = backlog, gate
         self._now = asyncio.get_running_loop().time
-        replica.after_tick = BaseLatencyMonitor(replica, backlog).on_tick
         self._frame_head = commands.frame_head(limits.value_bytes)
         self.large_writes = LargeWrites()
         self._catch_ups = catch_ups

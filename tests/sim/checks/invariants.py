@@ -197,5 +197,5 @@ class Invariants:
         node = replica.node
         assert node.queued_writes <= QUEUED_WRITES, "too many writes wait for the disk"
         assert len(replica._pending) <= PENDING
-        assert len(replica._read_requests) + len(replica._unapplied) <= PENDING
+        assert replica.reads.waiting <= PENDING
         assert len(node._senders) <= STREAMS, "too many snapshot streams are open"

@@ -20,6 +20,7 @@ from shardkv.raft.errors import RaftError, StorageError
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Leader
+from shardkv.raft.status import pace_status
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from tests.sim.checks.durability import read_state
 from tests.sim.environment.disk import last_batch
@@ -208,7 +209,7 @@ class Faults:
             self._slowed.discard(chosen.gid)
             for task in tasks:
                 task.cancel()
-            if chosen.server is not None and chosen.raft.pace_status().gave_way is not None:
+            if chosen.server is not None and pace_status(chosen.raft).gave_way is not None:
                 self.counts["slow leaders that gave way"] += 1
 
         self._for_a_while(15.0, undo)

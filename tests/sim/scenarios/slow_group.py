@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
+from shardkv.raft.status import pace_status
 from tests.sim import loop
 from tests.sim.environment.network import three_sites
 from tests.sim.faults import slow_parts as parts
@@ -127,7 +128,7 @@ class Group:
 
     @property
     def handovers(self):
-        statuses = [process.raft.pace_status() for process in self.replicas if process.server]
+        statuses = [pace_status(process.raft) for process in self.replicas if process.server]
         return sum((Counter(status.handovers) for status in statuses), Counter())
 
 
