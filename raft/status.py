@@ -30,6 +30,11 @@ class RaftStats:
     # For each follower, this has its lag in entries and whether it is active. It is empty on a follower.
     followers: Mapping[NodeId, tuple[int, bool]]
     state_lost: bool  # The state machine was corrupt and is being repaired.
+    leader_changes: int
+    disk_stalled_seconds: float
+    queued_writes: int
+    snapshots_sending: int
+    rejections: Mapping[NodeId, int]  # The number of rejected messages, by sender.
 
 
 def raft_stats(replica: Replica) -> RaftStats:
@@ -51,6 +56,11 @@ def raft_stats(replica: Replica) -> RaftStats:
         uncommitted_bytes=leader.uncommitted_bytes if leader is not None else None,
         followers=followers,
         state_lost=core.state_lost,
+        leader_changes=replica.node.leader_changes,
+        disk_stalled_seconds=replica.node.disk_stalled_seconds,
+        queued_writes=replica.node.queued_writes,
+        snapshots_sending=replica.node.snapshots_sending,
+        rejections=replica.node.rejections.by_sender,
     )
 
 

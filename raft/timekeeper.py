@@ -40,7 +40,7 @@ class Timekeeper:
     def on_state_change(self) -> None:
         if not self._is_running and self._replica.is_leader:
             self._is_running = True
-            self._replica.node.spawn(self._run())
+            self._replica.spawn(self._run())
 
     def reschedule(self) -> None:
         """Ask the timers again when they are due."""
@@ -50,7 +50,7 @@ class Timekeeper:
         while self._replica.is_leader:
             timer = min(self._timers, key=lambda each: each.wait_seconds())
             seconds = timer.wait_seconds()
-            if self._replica.node.is_disk_full:
+            if self._replica.is_disk_full:
                 await asyncio.sleep(SPACE_POLL_SECONDS)
             elif seconds > RESOLUTION_SECONDS:
                 self._rescheduled.clear()

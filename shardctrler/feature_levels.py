@@ -91,7 +91,7 @@ class LevelUpgrader:
 
     @property
     def _should_poll(self) -> bool:
-        is_watching = self._level() < self.assumed_level and not self._replica.node.stopped
+        is_watching = self._level() < self.assumed_level and not self._replica.is_stopped
         return self.is_due or is_watching
 
     def start_if_due(self) -> None:

@@ -5,7 +5,7 @@ import inspect
 import re
 from contextlib import contextmanager, nullcontext
 from types import MethodType, SimpleNamespace
-from unittest.mock import Mock, create_autospec
+from unittest.mock import create_autospec
 
 from shardkv.admin.session import Session
 from shardkv.raft.protocol.membership import Membership
@@ -50,10 +50,10 @@ def replica_double(**members):
 @contextmanager
 def keeping_time(timer):
     """Run a timer as the `Timekeeper` of a leader with enough disk space does."""
-    node = SimpleNamespace(is_disk_full=False, spawn=Mock())
-    keeper = Timekeeper(SimpleNamespace(is_leader=True, node=node), timer)
+    replica = replica_double(is_disk_full=False, spawn=lambda work: None)
+    keeper = Timekeeper(replica, timer)
     keeper.on_state_change()
-    task = asyncio.ensure_future(*node.spawn.call_args.args)
+    task = asyncio.ensure_future(*replica.spawn.call_args.args)
     try:
         yield
     finally:

@@ -134,6 +134,10 @@ PLANTED = [
     ("raft/replica.py", "core.log.durable_index += 1", "raft_core_changes_only_by_events"),
     ("raft/health.py", "role.progress[peer].delay = 0", "raft_core_changes_only_by_events"),
     ("raft/repair.py", "setattr(self._core, 'state_lost', True)", "raft_core_changes_only_by_events"),
+    ("shardkv/server/group.py", "driver = server.replica.node", "raft_driver_stays_private"),
+    ("shardkv/server/extra.py", "self._replica.node.spawn(work)", "raft_driver_stays_private"),
+    ("shardkv/server/group.py", "replica.after_tick = print", "raft_driver_stays_private"),
+    ("shardctrler/server.py", "self.replica.applier.prepare = print", "raft_driver_stays_private"),
     ("shardkv/server/group.py", "replica._applied_index += 1", "private_names_stay_in_their_file"),
     (
         "shardkv/cli/commands/members.py",

@@ -175,7 +175,7 @@ class RelayingDialer:
 
     def _spawn(self, search: Coroutine[Any, Any, None]) -> None:
         if self._replica is not None:
-            self._replica.node.spawn(search)
+            self._replica.spawn(search)
             return
         task = asyncio.create_task(search)
         self._own_tasks.add(task)

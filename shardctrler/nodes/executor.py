@@ -86,7 +86,7 @@ class Executor:
         self._task = None
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self._replica.node.fail(error)
+            self._replica.fail(error)
 
     def wake(self) -> None:
         """Begin the next round soon."""

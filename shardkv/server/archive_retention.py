@@ -40,7 +40,7 @@ class ArchiveRetention:
         # Each run of an archiver has a new id, so a later run looks like a second archiver.
         self._archivers = RetentionLeases(OPTIONS.archiver_seconds)
         if not all_addresses(replica):
-            replica.node.spawn(self._ask_after_joining())
+            replica.spawn(self._ask_after_joining())
 
     def record_read(self, request: pb.LogRequest) -> None:
         """Take note of a request, if it is an archiver's."""
@@ -77,9 +77,9 @@ class ArchiveRetention:
 
     def _record_archived(self) -> None:
         self.is_archived = True
-        if not self._is_stored and not self._replica.node.is_disk_full:
+        if not self._is_stored and not self._replica.is_disk_full:
             self._is_stored = True
-            self._replica.node.spawn(self._store())
+            self._replica.spawn(self._store())
 
     async def _store(self) -> None:
         try:

@@ -55,7 +55,7 @@ class ChangeLogTrimmer:
     def on_state_change(self) -> None:  # Hot path: runs several times per frame, if the log has rows.
         if not self._is_running and self._replica.is_leader:
             self._is_running = True
-            self._replica.node.spawn(self._run())
+            self._replica.spawn(self._run())
 
     def wait_seconds(self) -> float:
         change_log = self._machine.change_log
@@ -115,23 +115,23 @@ class SpaceReclaimer:
 
     def start(self) -> None:
         """Call this regularly while the disk is low on space."""
-        if self._replica.node.is_disk_full:
+        if self._replica.is_disk_full:
             # A FULL replica accepts neither entries nor snapshots, so nothing else would free this space.
             self._engine.discard_arrived()
         if not self._is_running:
             self._is_running = True
-            self._replica.node.spawn(self._run())
+            self._replica.spawn(self._run())
 
     async def _run(self) -> None:
-        node = self._replica.node
+        replica = self._replica
         clock = asyncio.get_running_loop().time
         pending: list[Range] = []  # A stack: new deletes do not wait for a long pass over older ones.
         try:
-            while not node.stopped:
-                is_low = node.space is not Space.ENOUGH
+            while not replica.is_stopped:
+                is_low = replica.space is not Space.ENOUGH
                 new = self._engine.take_deleted(*CHANGES_AND_DATA) if is_low else []
                 # A postponed range may fit after further deletes, or once the free space has doubled.
-                if is_low and (new or node.free_bytes > 2 * self._postponed_free_bytes):
+                if is_low and (new or replica.space_status.free_bytes > 2 * self._postponed_free_bytes):
                     pending = sorted(self._postponed) + pending
                     self._postponed = set()
                 older = [step for step in pending if step not in new]
@@ -140,7 +140,7 @@ class SpaceReclaimer:
                     return
                 step = pending.pop()
                 began = clock()
-                free_bytes = node.free_bytes
+                free_bytes = replica.space_status.free_bytes
                 # The compaction must leave some space for the log.
                 if not await self._engine.free_space(step, free_bytes - free_bytes // FULL_RESERVE_DIVISOR):
                     if not self._postponed:
@@ -167,7 +167,7 @@ class FullQuorumDetector:
     def on_state_change(self) -> None:  # Hot path: runs several times per frame.
         if not self._is_polling and self._replica.has_low_follower:
             self._is_polling = True
-            self._replica.node.spawn(self._poll())
+            self._replica.spawn(self._poll())
 
     async def _poll(self) -> None:
         replica = self._replica

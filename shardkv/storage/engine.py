@@ -78,7 +78,7 @@ class Engine(Protocol):
     The owner sets it. The engine may call it on any thread, and more than once. If it is set after a fault,
     the engine calls it at once. A replica passes the fault to its event loop, and stops there:
 
-        engine.on_fault = lambda fault: loop.call_soon_threadsafe(replica.node.fail, fault)
+        engine.on_fault = lambda fault: loop.call_soon_threadsafe(replica.fail, fault)
     """
 
     validate_snapshot: Callable[[View], None]

@@ -502,6 +502,23 @@ def raft_core_changes_only_by_events(source: Source) -> Iterator[str]:
             yield f"{ast.unparse(node)} changes the Raft core: add an event to raft/protocol/core.py"
 
 
+def raft_driver_stays_private(source: Source) -> Iterator[str]:
+    """Other packages ask a `Replica`, and not the `Node` behind it. One file connects that to the network."""
+    if source.package == "raft" or source.name == "shardkv/process/serving/wiring.py":
+        return
+    # Elsewhere, `replica.node` is the number of the machine to which a replica is assigned.
+    has_raft_replicas = any(found.file == "raft/replica.py" for found in source.imports)
+    for node in source.nodes:
+        if not isinstance(node, ast.Attribute):
+            continue
+        is_driver = has_raft_replicas and re.search(r"replica\.node$", ast.unparse(node))
+        if is_driver or re.search(r"replica\.node$", ast.unparse(node.value)):
+            yield f"{ast.unparse(node)} is private to raft/"
+        is_assigned = isinstance(node.ctx, ast.Store) and re.search(r"(\b|_)replica(\.|$)", dotted(node.value))
+        if has_raft_replicas and is_assigned:
+            yield f"{ast.unparse(node)} is assigned from outside: use `Replica.attach`"
+
+
 def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
     if source.name == "client/internal.py":  # It declares which private names of a clerk others may use.
         return
@@ -616,6 +633,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     calls_are_in_the_table,
     errors_travel_as_codes,
     raft_core_stays_private,
+    raft_driver_stays_private,
     raft_core_changes_only_by_events,
     private_names_stay_in_their_file,
     statuses_stay_typed,

@@ -50,7 +50,13 @@ GROUP_LEVELS = {
 
 def replica_of(machine: Any, *stored: Entry) -> Any:
     """A replica that has not yet applied the entries in its log."""
-    return replica_double(machine=machine, node=SimpleNamespace(), stored_entries=lambda: stored)
+    return replica_double(machine=machine, check_appends=lambda check: None, stored_entries=lambda: stored)
+
+
+def append(replica, entries):
+    """Show entries to the guard's check, as the replica does before it writes them."""
+    (check,) = replica.check_appends.call_args.args
+    check(entries)
 
 
 @pytest.mark.processes
@@ -166,7 +172,7 @@ def test_a_level_is_recorded_before_its_entry_is_stored_and_never_falls(gid: int
     try:
         for level, recorded in ((1, 1), (2, 2), (1, 2)):
             rise = commands.raise_level(level) if gid else pb.AdminRequest(level=level).SerializeToString()
-            replica.node.before_append([Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
+            append(replica, [Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
             assert Identity.decode(directory.read(IDENTITY)).level == recorded
         if gid:  # The state machine's own check of a snapshot still runs, and comes first.
             newer = SimpleNamespace(scan=lambda start: iter([(layout.LEVEL, bytes([LEVEL + 1]))]))
@@ -205,7 +211,7 @@ def test_a_level_that_the_log_had_before_its_replay_is_not_recorded(gid, stored,
     try:
         replica = replica_of(machine, entry(1, *stored.split()))
         LevelGuard(tmp_path, identity, replica)
-        replica.node.before_append([entry(*appended.split())])
+        append(replica, [entry(*appended.split())])
         assert Identity.decode(directory.read(IDENTITY)).level == recorded
     finally:
         machine.close()
@@ -261,7 +267,7 @@ def test_the_recorded_level_is_the_highest_that_a_stored_log_has_reached_beyond_
                     if rng.random() < 0.3:
                         del log[rng.randint(applied, len(log)) :]
                     log.append(random_entry(rng, gid, len(log) + 1, newest))
-                    replica.node.before_append(log[-1:])
+                    append(replica, log[-1:])
                     highest = max(highest, level_after(log))
                     assert recorded[-1:] == ([highest] if highest > inherited else []), seed
                     if rng.random() < 0.3:
@@ -278,7 +284,7 @@ def test_an_entry_of_a_later_version_does_not_lock_this_version_out(gid, newest,
     ):
         replica = replica_of(machine)
         LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
-        replica.node.before_append([Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
+        append(replica, [Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
         assert Identity.decode(directory.read(IDENTITY)).level == newest
 
 

@@ -380,8 +380,12 @@ async def test_a_notice_is_not_passed_on(scene, survivor, *_):
 @in_scene
 async def test_a_replica_stores_its_newest_recovered_membership_once_its_disk_has_space(scene, *_):
     disk, tasks = SimDisk(Random(0)), []
-    node = SimpleNamespace(stopped=False, spawn=lambda work: tasks.append(asyncio.create_task(work)))
-    replica = SimpleNamespace(membership=Membership.of({1: "a:1"}), node=node, on_ready=[])
+    replica = SimpleNamespace(
+        membership=Membership.of({1: "a:1"}),
+        is_stopped=False,
+        spawn=lambda work: tasks.append(asyncio.create_task(work)),
+        on_ready=[],
+    )
     directory = disk.open()
     recovered_members.follow_membership(replica, directory)
     (on_ready,) = replica.on_ready

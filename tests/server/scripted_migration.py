@@ -171,7 +171,7 @@ class Target:
     """The leader of group 2. It also stands in for its `Replica`. Use it with `async with`."""
 
     is_leader, guard_read = True, nullcontext
-    node = SimpleNamespace(is_disk_full=False)
+    is_disk_full = False
     membership = Membership.of(dict(enumerate(TWO.addresses, 1)))
 
     def __init__(self, options=DEFAULT_OPTIONS, level=LEVEL):

@@ -91,7 +91,7 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
         gid=1,
         now_ms=lambda: 0,
     )
-    replica = replica_double(node=SimpleNamespace(space=Space.ENOUGH))
+    replica = replica_double(space=Space.ENOUGH)
     controller: Any = None
     unscanned = mock.Mock(scanned_bytes=lambda shard: None)
     replica.space_status = ReplicaStatus()
@@ -346,7 +346,7 @@ def test_a_load_report_covers_its_own_window_only() -> None:
     machine.ownership.descriptors[
         2
     ].state = State.SERVING  # The migration is rolled back before the window ends.
-    replica.node.space = Space.LOW
+    replica.space = Space.LOW
     report = reporter._report(window, 2.0)
     assert (report.work, report.settled, report.low_on_space, report.write_us) == (0, False, True, 0)
     window = reporter._start_window(2.0, window.stats)

@@ -41,7 +41,7 @@ class Leader:
     def __init__(self, own, *followers):
         self.space_status, self._statuses = own, dict(zip(("b:1", "c:1"), followers, strict=True))
         self.members = Members(voters={"1": "a:1", "2": "b:1", "3": "c:1"}, outgoing={})
-        self.node = SimpleNamespace(spawn=asyncio.ensure_future)
+        self.spawn = asyncio.ensure_future
         self.log = SimpleNamespace(size_bytes=LOG_BYTES, state=SimpleNamespace(minute_ms=0))
         self.trimmer = ChangeLogTrimmer(self, SimpleNamespace(change_log=self.log), self)
         self.clock_ms, self.proposals, self.calls = 0, [], []
@@ -161,9 +161,13 @@ class Engine:
 @pytest.mark.parametrize(("space", "is_compacted"), [(Space.LOW, True), (Space.ENOUGH, False)])
 @in_virtual_time
 async def test_deleted_keys_are_compacted_at_once_only_while_the_disk_is_low(space, is_compacted):
-    node = SimpleNamespace(
-        space=space, is_disk_full=False, free_bytes=1000, stopped=False, spawn=asyncio.ensure_future
+    replica = replica_double(
+        space=space,
+        is_disk_full=False,
+        space_status=ReplicaStatus(free_bytes=1000),
+        is_stopped=False,
+        spawn=asyncio.ensure_future,
     )
-    SpaceReclaimer(replica_double(node=node), engine := Engine()).start()
+    SpaceReclaimer(replica, engine := Engine()).start()
     await asyncio.sleep(1)
     assert bool(engine.deleted) != is_compacted

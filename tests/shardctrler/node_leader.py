@@ -23,7 +23,7 @@ class Leader:
         self.config, self.known_groups = scene.config, scene.known_groups
         self.proposals, self.rejections = 0, 0
         self.failures = []
-        self.node = SimpleNamespace(fail=self.failures.append)
+        self.fail = self.failures.append
         self.on_call_back = lambda address: ok_reply(b"")
         self.dialer = Scripted(self._reply)
         self.service = NodeService(self, self, "test", self.dialer, lambda event: None)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -148,8 +147,8 @@ def test_a_full_disk_gives_up_the_kept_tables(tmp_path: Path) -> None:
     """A FULL replica accepts neither entries nor snapshots, so nothing else would ever delete them."""
 
     async def reclaim(pair: Pair, space: Space) -> None:
-        node = SimpleNamespace(is_disk_full=space is Space.FULL, spawn=lambda work: work.close())
-        SpaceReclaimer(replica_double(node=node), pair.receiver).start()
+        replica = replica_double(is_disk_full=space is Space.FULL, spawn=lambda work: work.close())
+        SpaceReclaimer(replica, pair.receiver).start()
         while pair.arrived() and not pair.receiver._reusable.index:  # A thread deletes them.
             await asyncio.sleep(0.005)
 

@@ -335,13 +335,13 @@ def acceptor_metrics(status: Connections) -> Iterator[Metric]:
 
 
 def _raft_metrics(replica: Replica) -> Iterator[Metric]:
-    raft, node = raft_stats(replica), replica.node
+    raft = raft_stats(replica)
     applied = replica.machine.applied.index
-    yield _gauge("raft_up", "1 unless a fault has stopped the replica", not node.stopped)
+    yield _gauge("raft_up", "1 unless a fault has stopped the replica", not replica.is_stopped)
     yield _gauge("raft_term", "Current Raft term", raft.term)
     yield _gauge("raft_is_leader", "1 if this replica is the leader", raft.is_leader)
     yield _gauge("raft_has_leader", "1 if this replica knows a leader", raft.has_leader)
-    yield _counter("raft_leader_changes", "Leader changes seen by this replica", node.leader_changes)
+    yield _counter("raft_leader_changes", "Leader changes seen by this replica", raft.leader_changes)
     yield _gauge("raft_commit_index", "Index of the last entry known to be committed", raft.commit_index)
     yield _gauge("raft_applied_index", "Index of the last applied entry", applied)
     yield _gauge(
@@ -359,13 +359,15 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         "Offset of this machine's wall clock from its group's time; a replica that differs has a wrong clock",
         replica.wall_ahead_ms / 1000,
     )
-    yield _gauge("disk_free_bytes", "Free bytes on the data directory's file system", node.free_bytes)
-    yield _gauge("disk_space_state", "Disk space: 0 enough, 1 low, 2 full", node.space)
-    yield _gauge("disk_room", "Older name of `shardkv_disk_space_state`", node.space)
+    yield _gauge(
+        "disk_free_bytes", "Free bytes on the data directory's file system", replica.space_status.free_bytes
+    )
+    yield _gauge("disk_space_state", "Disk space: 0 enough, 1 low, 2 full", replica.space)
+    yield _gauge("disk_room", "Older name of `shardkv_disk_space_state`", replica.space)
     yield _gauge(
         "raft_disk_silent_seconds",
         "How long the pending log write has waited for the disk",
-        node.disk_stalled_seconds,
+        raft.disk_stalled_seconds,
     )
     corruption = replica.corruption_history
     yield _counter(
@@ -384,7 +386,7 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         corruption.history[-1].found_ms / 1000 if corruption and corruption.history else 0,
     )
     yield _gauge("raft_state_lost", "1 while the state is corrupt and being repaired", raft.state_lost)
-    yield _gauge("raft_queued_writes", "Writes of the Raft log that wait for the disk", node.queued_writes)
+    yield _gauge("raft_queued_writes", "Writes of the Raft log that wait for the disk", raft.queued_writes)
     yield _gauge(
         "raft_waiting_proposals", "Proposals of this replica that wait to be applied", replica.waiting_proposals
     )
@@ -392,9 +394,9 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         "raft_waiting_reads", "Read rounds that wait for an index, or to be applied", replica.reads.waiting
     )
     yield _gauge(
-        "raft_snapshots_sending", "Raft snapshots that this replica is sending", node.snapshots_sending
+        "raft_snapshots_sending", "Raft snapshots that this replica is sending", raft.snapshots_sending
     )
-    rejected = {str(sender): float(count) for sender, count in sorted(node.rejections.by_sender.items())}
+    rejected = {str(sender): float(count) for sender, count in sorted(raft.rejections.items())}
     yield _labeled_gauge(
         "raft_mail_refused",
         "Raft messages rejected since startup, by sender (0 if unknown)",

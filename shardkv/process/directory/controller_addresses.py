@@ -55,8 +55,8 @@ def follow_controllers(replica: Replica, client: ControllerClient, directory: Di
     """Refresh and store the list for as long as this replica of a group runs, whether it leads or not."""
     changed = asyncio.Event()
     client.address_list.on_change = changed.set
-    replica.node.spawn(client.follow_addresses(lambda: all_addresses(replica)))
-    replica.node.spawn(_store_changes(client.address_list, changed, directory))
+    replica.spawn(client.follow_addresses(lambda: all_addresses(replica)))
+    replica.spawn(_store_changes(client.address_list, changed, directory))
 
 
 def follow_own_membership(replica: Replica, addresses: ControllerAddresses) -> None:

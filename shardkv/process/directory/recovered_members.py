@@ -72,11 +72,11 @@ def follow_membership(replica: Replica, directory: Directory) -> None:
     def check() -> None:  # Hot path: runs per `Ready`.
         nonlocal seen, is_writing
         membership = replica.membership
-        if membership.abandoned and membership is not seen and not replica.node.stopped:
+        if membership.abandoned and membership is not seen and not replica.is_stopped:
             seen = membership
             if not is_writing:
                 is_writing = True
-                replica.node.spawn(write())
+                replica.spawn(write())
 
     check()
     replica.on_ready.append(check)

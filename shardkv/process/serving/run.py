@@ -196,11 +196,8 @@ def _open_resources(
 
 
 def _connect_replica(replica: Replica, resources: Resources, directory: RealDirectory) -> None:
-    """Pass the events of the network and of the storage engine to the replica, and export its metrics."""
-    transport, metrics = resources.transport, resources.metrics
-    transport.on_rejected = replica.node.on_message_rejected
-    transport.on_messages = replica.node.receive
-    transport.on_arriving = replica.node.report_arriving
+    """Pass the events of the storage engine to the replica, and export its metrics."""
+    metrics = resources.metrics
     if isinstance(replica.machine, ShardMachine):
         engine = replica.machine.engine
         scrub_rate = resources.options.scrub_bytes_per_second
@@ -241,7 +238,7 @@ def record_corruption_when_space_is_free(options: ProcessOptions, corruption: Co
 
 
 def _fail_from_thread(loop: asyncio.AbstractEventLoop, replica: Replica, fault: BaseException) -> None:
-    loop.call_soon_threadsafe(replica.node.fail, fault)
+    loop.call_soon_threadsafe(replica.fail, fault)
 
 
 def _raft_message_sealing(secrets: Secrets, options: ProcessOptions) -> tuple[Sealing, Sealing] | None:

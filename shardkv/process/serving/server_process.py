@@ -93,7 +93,7 @@ class ServerProcess:
             if not ended.done():
                 ended.set_exception(error)
 
-        self._replica.node.on_fault = on_fault
+        self._replica.report_fault_to(on_fault)
         return ended
 
     async def _hand_off(self) -> None:

@@ -191,4 +191,4 @@ async def _confirm_membership(authorizer: AccessControl, replica: Replica, clien
 def _on_task_done(replica: Replica, task: asyncio.Task[None]) -> None:
     """Stop the replica if a task has failed: the users could not be stored, or the group must not serve."""
     if not task.cancelled() and (error := task.exception()) is not None:
-        replica.node.fail(StorageError(str(error)) if isinstance(error, DataIsLost) else error)
+        replica.fail(StorageError(str(error)) if isinstance(error, DataIsLost) else error)

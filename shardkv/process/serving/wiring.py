@@ -26,7 +26,7 @@ from shardkv.raft.errors import CorruptState
 from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.interfaces import Directory, Transport
 from shardkv.raft.machine import StateFile, StateMachine
-from shardkv.raft.protocol.messages import NodeId
+from shardkv.raft.protocol.messages import Envelope, NodeId, Term
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.raft.relay.request import GROUP_CALLS
 from shardkv.raft.repair import StateStore, open_or_repair
@@ -56,6 +56,9 @@ CONTROLLER_LOG_BYTES = 2 << 20
 
 class ReplicaTransport(Transport, Protocol):
     on_unreachable: Callable[[NodeId], None]
+    on_rejected: Callable[[NodeId, str], None]
+    on_messages: Callable[[Sequence[Envelope]], None]
+    on_arriving: Callable[[NodeId, Term], bool]
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +106,13 @@ async def open_replica(
         _with_short_log(settings.raft) if identity.gid == CONTROLLER_GROUP else settings.raft,
         disks,
     )
-    interfaces.transport.on_unreachable = replica.node.report_unreachable
+    transport = interfaces.transport
+    transport.on_unreachable = replica.node.report_unreachable
+    transport.on_rejected = replica.node.on_message_rejected
+    transport.on_messages = replica.node.receive
+    transport.on_arriving = replica.node.report_arriving
     if interfaces.certificate_seconds is not None:
-        replica.node.spawn(monitor_certificate(replica.node, interfaces.certificate_seconds))
+        replica.spawn(monitor_certificate(replica.node, interfaces.certificate_seconds))
     recovered_members.follow_membership(replica, interfaces.directory)
     monitor = monitor_disk_space(replica, interfaces.free_bytes, settings.reserve_bytes, interfaces.volume)
     return replica, asyncio.get_running_loop().create_task(monitor)

@@ -398,7 +398,7 @@ class LeaderTasks:
                     if shard:
                         self._tracker.record(shard, epoch, StallReason.ERROR, str(error))
                     shortest, longest = self._options.backoff_seconds
-                    await self._back_off(longest if self._replica.node.is_disk_full else 4 * shortest)
+                    await self._back_off(longest if self._replica.is_disk_full else 4 * shortest)
         finally:
             if self._tasks.get(key) is asyncio.current_task():  # Otherwise a later task has replaced this one.
                 del self._tasks[key]

@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.protocol.membership import majority
+from shardkv.raft.reconfigure import end_recovery
 from shardkv.raft.replica import Replica
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.peers import CALL_SECONDS, PeerClient
@@ -117,7 +118,7 @@ class Reconciler:
                 await asyncio.sleep(backoff)
                 backoff = next_delay(backoff, self.options.reconcile_seconds)
             else:
-                self.replica.node.change_membership(self.replica.membership, ends_recovery=True)
+                end_recovery(self.replica)
                 log.info("the recovery is complete: this group knows which shards it owns")
 
     async def _run_round(self) -> None:

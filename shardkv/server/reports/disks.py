@@ -31,7 +31,7 @@ class DiskSurvey:
             return []
         if now - self._polled_at >= POLL_SECONDS:
             self._polled_at = now
-            replica.node.spawn(self._poll())
+            replica.spawn(self._poll())
         return [own, *self._followers]
 
     async def _poll(self) -> None:

@@ -236,11 +236,11 @@ class SnapshotStore:
     def _sweep(self) -> None:
         """Close the snapshots that are idle, or that hold too much memory or disk space."""
         self._timer = None
-        if self._replica.node.stopped:
+        if self._replica.is_stopped:
             return
         self._limit_memory()
         options = self._options
-        spare_bytes = self._replica.node.spare_bytes
+        spare_bytes = self._replica.spare_bytes
         max_bytes = options.max_held_bytes
         if spare_bytes is not None:
             max_bytes = min(max_bytes, max(0, spare_bytes // 2))

@@ -57,7 +57,7 @@ class BaseLatencyMonitor:
         self._backlog.apply_seconds_per_byte = self._replica.applier.cost.seconds_per_byte
 
     def _update_estimate(self, now: float) -> None:
-        waits = self._replica.node.waits
+        waits = self._replica.waits
         waiting_bytes = self._backlog.waiting_bytes
         # A late timer shows that the loop is busy. It is late by about half of the time that the loop was busy.
         idle_seconds = max(0.0, now - self._ticked_at - 2 * waits.timers.high(now))
