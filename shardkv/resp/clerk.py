@@ -75,8 +75,8 @@ class ProxyClerk(LoginClerk):
         self.contended: dict[bytes, asyncio.Event] = {}
         """Keys at which a transaction has had a conflict, each with an event for the end of that transaction.
 
-        The clerk's other writes to such a key wait for the event. Otherwise a stream of SETs would starve a
-        GETSET.
+        The clerk's other writes to such a key wait for the event. Servers before 0.6 give no reservations, so
+        a stream of SETs would otherwise starve a GETSET there.
         """
 
     def transaction(self, *, timeout: float | None = None) -> AsyncTransaction:

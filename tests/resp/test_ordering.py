@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.client.txn import reservations
 from shardkv.resp import clerk, connection, pipeline
 from shardkv.resp.commands import expiration
 from tests.cases import cases
@@ -204,6 +205,24 @@ async def test_getset_is_not_starved_by_the_writers_of_its_proxy(world):
     taken = []
     await alongside([partial(add, proxy.connect()) for _ in range(8)], drain())
     assert sum(int(each or 0) for each in [*taken, await client("GET", "a")]) == len(added)
+
+
+def test_a_transaction_is_not_starved_by_its_proxy_if_the_servers_give_no_reservations(monkeypatch):
+    monkeypatch.setattr(reservations, "METHOD", "kv.unknown")  # The servers reject it, like those before 0.6.
+
+    @in_world(groups=[1], shards=1)
+    async def scenario(world):
+        proxy = SimulatedProxy(world)
+        client = proxy.connect()
+
+        async def drain():
+            for _ in range(3):
+                replies = await client.pipeline([["MULTI"], ["GETSET", "a", 0], ["GETSET", "z", 0], ["EXEC"]])
+                assert isinstance(replies[-1], list), replies
+
+        await alongside([partial(proxy.connect(), "INCR", key) for key in "az" * 4], drain())
+
+    scenario()
 
 
 @pytest.mark.parametrize(
