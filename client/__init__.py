@@ -5,7 +5,7 @@ class.
 
 The API. Begin with `keys.py`, and follow its `put` through the layers below:
 
-    clerk.py            `AsyncShardClerk`, which only adds `namespace` to the calls of the next five lines
+    clerk.py            `AsyncShardClerk`, which lists its parts: the next six lines, and the driver
     keys.py             get, put, scan and the other calls on keys and ranges
     transactions.py     transactions
     snapshots/api.py    read snapshots
@@ -20,9 +20,8 @@ The API. Begin with `keys.py`, and follow its `put` through the layers below:
     errors.py           the exceptions
     generics.py         the type variables of keys and values
 
-The blocking API is generated from the first seven by `scripts/unasync.py`: `blocking.py` has `ShardClerk`, and
-the rest is in `blocking_transactions.py` and `_sync/`. A file is generated if and only if its docstring says
-so. That notice names the file to edit instead. All others, including `_sync/driver.py`, are written by hand.
+The blocking API is generated from the first seven by `scripts/unasync.py`: it is in `_sync/`, where `clerk.py`
+has `ShardClerk`. Each generated file names the file to edit instead. `_sync/driver.py` is written by hand.
 
 The layers below the API, in the order in which a call passes them:
 
@@ -61,12 +60,12 @@ The `.pyi` files have no code. They show type checkers the former paths of modul
 import sys
 
 from shardkv._former_paths import register_former_paths
+from shardkv.client._sync.clerk import ShardClerk
 from shardkv.client._sync.keys import Batch
 from shardkv.client._sync.namespaces import Namespace, NamespaceAtomic, NamespaceSnapshot, NamespaceTransaction
 from shardkv.client._sync.queues import Queue
 from shardkv.client._sync.snapshots import Snapshot
-from shardkv.client.blocking import ShardClerk
-from shardkv.client.blocking_transactions import Atomic, Transaction
+from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.codecs import BYTES, JSON, TEXT, Codec
 from shardkv.client.coordination.watches import Change, Reset, Synced

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from shardkv.client.blocking import ShardClerk
+from shardkv.client._sync.clerk import ShardClerk
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.core import ClerkCore
 from shardkv.client.pipelining import execute_batch

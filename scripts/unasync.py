@@ -19,9 +19,9 @@ MADE = {
     "client/namespace_api.py": "client/_sync/namespaces.py",
     "client/keys.py": "client/_sync/keys.py",
     "client/queues/api.py": "client/_sync/queues.py",
-    "client/clerk.py": "client/blocking.py",
+    "client/clerk.py": "client/_sync/clerk.py",
     "client/snapshots/api.py": "client/_sync/snapshots.py",
-    "client/transactions.py": "client/blocking_transactions.py",
+    "client/transactions.py": "client/_sync/transactions.py",
     "client/undo/api.py": "client/_sync/undo.py",
 }
 

@@ -1,1 +1,1 @@
-"""The driver for threads, and generated parts of `client/blocking.py`. Only `driver.py` is written by hand."""
+"""The blocking API, which begins in `clerk.py`. All its files are generated, except for `driver.py`."""

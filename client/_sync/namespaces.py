@@ -21,8 +21,8 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 from shardkv.client._sync.keys import pop_and_convert
 from shardkv.client._sync.queues import Queue, Queues
 from shardkv.client._sync.snapshots import Snapshot
+from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client._sync.undo import Undo
-from shardkv.client.blocking_transactions import Atomic, Transaction
 from shardkv.client.codecs import BYTES, TEXT, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.coordination.watches import Change, Reset, Synced

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
 from shardkv.client._sync.keys import Keys
-from shardkv.client.blocking_transactions import Atomic, fetch_limits_for
+from shardkv.client._sync.transactions import Atomic, fetch_limits_for
 from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 
-from shardkv.client.blocking_transactions import Transactions
+from shardkv.client._sync.transactions import Transactions
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost
 from shardkv.client.history import to_absolute

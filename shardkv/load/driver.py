@@ -21,7 +21,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
-from shardkv.client.blocking_transactions import Transaction
+from shardkv.client._sync.transactions import Transaction
 from shardkv.client.errors import reason_of
 from shardkv.client.operations import Consistency
 from shardkv.client.transactions import AsyncTransaction

@@ -259,7 +259,7 @@ DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
 MAY_NAME_CLASSES = (
     "client/txn/functions.py",  # It finds the class in which a method was defined.
     *("client/codecs.py", "client/namespaces.py", "client/typed_json.py"),
-    *("client/clerk.py", "client/blocking.py", "client/endpoint.py"),
+    *("client/clerk.py", "client/_sync/clerk.py", "client/endpoint.py"),
     *("client/errors.py", "client/requests.py"),
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),
 )
@@ -267,7 +267,7 @@ MAY_SLEEP = (
     "shardkv/testing.py",
     "shardkv/admin/",
     "bench/",
-    "client/blocking_transactions.py",
+    "client/_sync/transactions.py",
     "shardkv/celery/",
     "shardkv/cli/",
     "shardkv/load/",

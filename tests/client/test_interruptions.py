@@ -16,8 +16,7 @@ from itertools import count
 import pytest
 
 from shardkv.client import OutcomeUnknown, ShardClerk, TransactionConflict, TransactionMisused
-from shardkv.client import blocking_transactions as transactions
-from shardkv.client._sync import driver
+from shardkv.client._sync import driver, transactions
 from shardkv.client.transport.options import DirectOptions
 from shardkv.testing import ThrowawayCluster
 from tests.cases import cases

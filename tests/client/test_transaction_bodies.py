@@ -30,7 +30,7 @@ from shardkv.client import (
     TransactionTooLarge,
 )
 from shardkv.client._sync import driver
-from shardkv.client.blocking_transactions import Transaction
+from shardkv.client._sync.transactions import Transaction
 from shardkv.client.transactions import AsyncTransaction
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.shardctrler.shard_map import inside

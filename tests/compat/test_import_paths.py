@@ -52,6 +52,7 @@ FORMER_PATHS = {
 REMOVED = {
     "shardkv.celery.attempts": {"Isolation"},
     "shardkv.celery.pools": {"execute", "keep_tracking", "slots_of"},
+    "shardkv.client.endpoint": {"name_constructor"},
     "shardkv.load.workload": {"small_range_around"},
     "shardkv.observe.replica_problems": {"format_local_time"},
     "shardkv.raft.idle_sessions": {"expire_idle_sessions"},

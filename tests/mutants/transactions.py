@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shardkv.access import authorizer, payloads
-from shardkv.client.blocking_transactions import Transaction
+from shardkv.client._sync.transactions import Transaction
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import TransactionOperation
 from shardkv.client.txn.buffer import TransactionBuffer

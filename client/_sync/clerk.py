@@ -25,8 +25,8 @@ from shardkv.client._sync.keys import Keys
 from shardkv.client._sync.namespaces import Namespaces
 from shardkv.client._sync.queues import Queues
 from shardkv.client._sync.snapshots import Snapshots
+from shardkv.client._sync.transactions import Transactions
 from shardkv.client._sync.undo import Undo
-from shardkv.client.blocking_transactions import Transactions
 
 
 # Each part inherits from the parts that it calls, so it must stand before them here.
