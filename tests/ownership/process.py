@@ -94,7 +94,7 @@ class Process:
         self.core = SimpleNamespace(
             id=1,
             role=None,
-            low_on_space=False,
+            health=SimpleNamespace(low_on_space=False),
             membership=self.membership,
             memberships=SimpleNamespace(index=0),
             commit_index=0,
