@@ -249,7 +249,7 @@ class Backlog:
 
     def _max_disk_bytes(self) -> float:
         """The backlog may take half of the space that would be spare without it."""
-        spare_bytes = self._node.spare_bytes
+        spare_bytes = self._node.disk_space.spare_bytes
         return inf if spare_bytes is None else (spare_bytes + self.size_bytes) // 2
 
     def _max_lag_bytes(self, is_catching_up: bool) -> float:

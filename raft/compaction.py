@@ -119,7 +119,7 @@ class LogCompactor:
         due_bytes = int(self._compact_bytes * self._jitter)
         is_due = should_compact(log_bytes, due_bytes, self._held_bytes, self._now() - self._flushed_at)
         # A flush writes about as much as it frees.
-        if is_due and self._flushing is None and self._node.has_room_for(log_bytes):
+        if is_due and self._flushing is None and self._node.disk_space.has_room_for(log_bytes):
             self._start_flushing(self._flush_and_compact())
 
     def on_tick(self, applied: Index, now: float) -> None:
@@ -127,7 +127,7 @@ class LogCompactor:
         # A leader may have truncated the log since the start.
         if self._replay_end is not None and applied >= min(self._replay_end, self._log.last_index):
             self._replay_end = None
-        is_due = now >= self._age_check_at and not self._node.is_disk_full
+        is_due = now >= self._age_check_at and not self._node.disk_space.is_full
         if is_due and self._replay_end is None and self._flushing is None:
             self._start_flushing(self._age_log())
 
@@ -135,7 +135,7 @@ class LogCompactor:
         """Flush the state if a restart would otherwise apply many entries again. Raises OSError."""
         applied = self._machine.applied.index
         is_costly = is_costly_to_replay(self._log, self._flushed_index, applied, self._aging)
-        if is_costly and not self._node.stopped and not self._node.is_disk_full:
+        if is_costly and not self._node.stopped and not self._node.disk_space.is_full:
             self._flushed_index = await self._machine.flush()
 
     async def stop(self) -> None:

@@ -50,7 +50,7 @@ def own_incarnation(replica: Replica) -> int:
 
 
 def _replication(replica: Replica, node: NodeId, peer: Progress) -> Replication:
-    snapshot = replica.node.snapshot_progress(node)
+    snapshot = replica.node.snapshots.progress(node)
     bytes_left = None
     if snapshot is not None:
         acknowledged_bytes, total_bytes = snapshot

@@ -70,5 +70,5 @@ class ReplicaReadiness:
             return "its disk is nearly full: free some space"
         # A disk that is merely slow only causes lag. It counts as hung once an election would not wait for it.
         if core.disk.stalled_ticks >= core.options.max_awaited_sync_ticks:
-            return replica.node.disk_status
+            return replica.node.monitor.disk_status
         return ""

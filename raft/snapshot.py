@@ -21,15 +21,20 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from io import BytesIO
 from math import inf
-from typing import Protocol
+from random import Random
+from typing import Any, Protocol
 
 import google_crc32c
 
+from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.messages import (
+    NO_NODE,
+    AppendReply,
+    Envelope,
     Index,
     InstallSnapshot,
     InstallSnapshotReply,
@@ -37,6 +42,7 @@ from shardkv.raft.protocol.messages import (
     SnapshotMeta,
     Term,
 )
+from shardkv.raft.protocol.ready import Ready
 from shardkv.wire.util.loggers import logger_with_aliases
 
 log = logger_with_aliases(__name__, "raft.snapshot", "raft.node")
@@ -394,3 +400,103 @@ class BytesSink:
 
     def abort(self) -> None:
         self._buffer = BytesIO()
+
+
+@dataclass(eq=False)
+class SnapshotStreams:
+    """Connects one replica's streams to its core: at most one sender for each peer, and one receiver."""
+
+    core: Raft
+    call_core: Callable[..., object]  # Every event for the core goes through this (`Node._call_core`).
+    spawn: Callable[[Coroutine[Any, Any, None]], None]
+    send: Callable[[Sequence[Envelope]], None]
+    open_snapshot: Callable[[], Coroutine[Any, Any, SnapshotSource]]
+    receiver: SnapshotReceiver
+    base_is_durable: asyncio.Event  # Installing a snapshot clears this until the WAL has the new base.
+    options: StreamOptions
+    rng: Random  # This generates the IDs of streams.
+
+    def __post_init__(self) -> None:
+        self.senders: dict[NodeId, SnapshotSender] = {}
+        self._opening: set[NodeId] = set()  # A snapshot is being opened for these peers.
+        self._chunks: asyncio.Queue[Envelope] = asyncio.Queue(16)  # These chunks wait for the receiver.
+        self.receiving_from: NodeId = NO_NODE  # The sender of the newest snapshot chunk.
+
+    def progress(self, peer: NodeId) -> tuple[int, int] | None:
+        """The acknowledged and the total bytes of the snapshot for `peer`, or None if none is being sent."""
+        return self.senders[peer].progress if peer in self.senders else None
+
+    def abort_sending(self, peer: NodeId) -> None:
+        if peer in self.senders:
+            self.senders[peer].abort()
+
+    def process(self, ready: Ready) -> None:
+        """Start and stop streams as the core requires, and pass its snapshot messages to them."""
+        if self.senders:
+            # A stream ends when its receiver is removed, and all streams end with our leadership.
+            members = self.core.membership.members() if self.core.is_leader else ()
+            for peer in sorted(self.senders.keys() - members):
+                self.senders[peer].abort()
+        for peer in ready.snapshots_needed:
+            if peer not in self.senders and peer not in self._opening:
+                self.spawn(self._send_snapshot(peer))
+        for envelope in ready.snapshot_messages:
+            self._handle_message(envelope)
+
+    def _handle_message(self, envelope: Envelope) -> None:
+        match envelope.message:
+            case InstallSnapshotReply() as reply:
+                if envelope.sender in self.senders:
+                    self.senders[envelope.sender].on_reply(reply)
+            case AppendReply(is_receipt=True):
+                if envelope.sender in self.senders:
+                    self.senders[envelope.sender].on_receipt()
+            case InstallSnapshot():
+                self.receiving_from = envelope.sender
+                # If the queue is full, drop the chunk. The sender will retransmit it.
+                if not self._chunks.full():
+                    self._chunks.put_nowait(envelope)
+            case _:
+                raise AssertionError(f"not a message about snapshots: {envelope}")
+
+    async def _send_snapshot(self, peer: NodeId) -> None:
+        def send(to: NodeId, chunk: InstallSnapshot) -> None:
+            if self.core.is_leader:
+                self.send([Envelope(self.core.id, to, self.core.term, chunk)])
+
+        self._opening.add(peer)
+        try:
+            source = await self.open_snapshot()  # This may take seconds.
+            self.call_core(self.core.snapshot_opened, peer, source.meta.index)
+        finally:
+            self._opening.discard(peer)
+        stream = self.rng.getrandbits(64)
+        self.senders[peer] = SnapshotSender(peer, source, send, self.options, stream)
+        try:
+            index = await self.senders[peer].run()
+        finally:
+            self.senders.pop(peer, None)
+        self.call_core(self.core.report_snapshot, peer, index)
+
+    async def receive_forever(self) -> None:
+        while True:
+            # A stream whose sender has fallen silent is abandoned. Without a stream, there is no timeout.
+            is_receiving = self.receiver.received is not None
+            try:
+                async with asyncio.timeout(RECEIVE_TIMEOUT_SECONDS if is_receiving else None):
+                    envelope = await self._chunks.get()
+            except TimeoutError:
+                self.receiver.abort()
+                continue
+            assert isinstance(envelope.message, InstallSnapshot)
+            reply = await self.receiver.receive(envelope.message, envelope.term)
+            if reply is not None and reply.done:
+                # On this reply the leader counts us as having all entries up to the snapshot, so that must be
+                # durable.
+                await self.base_is_durable.wait()
+                if self.core.log.durable_index < reply.last_index:
+                    # The log has overtaken the snapshot, but is not durable yet. The leader will retransmit the
+                    # chunk.
+                    continue
+            if reply is not None:
+                self.call_core(self.core.reply_to_chunk, envelope.sender, envelope.term, reply)

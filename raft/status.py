@@ -56,11 +56,11 @@ def raft_stats(replica: Replica) -> RaftStats:
         uncommitted_bytes=leader.uncommitted_bytes if leader is not None else None,
         followers=followers,
         state_lost=core.state_lost,
-        leader_changes=replica.node.leader_changes,
-        disk_stalled_seconds=replica.node.disk_stalled_seconds,
-        queued_writes=replica.node.queued_writes,
-        snapshots_sending=replica.node.snapshots_sending,
-        rejections=replica.node.rejections.by_sender,
+        leader_changes=replica.node.monitor.leader_changes,
+        disk_stalled_seconds=replica.node.monitor.disk_stalled_seconds,
+        queued_writes=len(replica.node.writer.jobs),
+        snapshots_sending=len(replica.node.snapshots.senders),
+        rejections=replica.node.monitor.rejections,
     )
 
 
@@ -87,13 +87,13 @@ def status(replica: Replica) -> ReplicaStatus:
         last_term=core.log.last_term,
         log_bytes=core.log.size_bytes,
         wall_ms=replica.wall_ms(),
-        space=replica.node.space.name,
-        room=LEGACY_SPACE_NAMES[replica.node.space],
-        disk=replica.node.disk_status,
+        space=replica.node.disk_space.level.name,
+        room=LEGACY_SPACE_NAMES[replica.node.disk_space.level],
+        disk=replica.node.monitor.disk_status,
         state_bytes=replica.machine.size_bytes,
         backlog_bytes=replica.backlog.size_bytes,
         catching_up=_catch_up_status(replica),
-        snapshot_rejection=replica.node.receiver.rejection_reason,
+        snapshot_rejection=replica.node.snapshots.receiver.rejection_reason,
         damage=corruption_status(replica),
         log_cut=replica.torn_write,
         preferred_leader=replica.preferred_leader,
@@ -111,7 +111,7 @@ def _catch_up_status(replica: Replica) -> dict[str, CatchUp]:
         needed_snapshot = peer.snapshot.catching_up or peer.snapshot.failures > 0
         is_far_behind = peer.match_index < log.base_index and needed_snapshot
         if is_far_behind or peer.snapshot.in_flight:
-            sent_bytes, snapshot_bytes = replica.node.snapshot_progress(node) or (None, None)
+            sent_bytes, snapshot_bytes = replica.node.snapshots.progress(node) or (None, None)
             found[str(node)] = CatchUp(
                 is_sending=peer.snapshot.in_flight,
                 sent_bytes=sent_bytes,
@@ -163,10 +163,10 @@ def corruption_status(replica: Replica) -> Damage | None:
     # A replica that has lost its state may know no membership but the one that it was started with.
     known_voters = core.membership.voters or replica.bootstrap.voters
     report.alone = known_voters == {core.id}
-    report.refused = replica.node.receiver.rejection_reason
-    progress = replica.node.receiver.received
+    report.refused = replica.node.snapshots.receiver.rejection_reason
+    progress = replica.node.snapshots.receiver.received
     if core.state_lost and progress is not None:
         received_bytes, total_bytes = progress
-        report.repairing_from = replica.node.receiving_from
+        report.repairing_from = replica.node.snapshots.receiving_from
         report.percent = 100 * received_bytes // max(1, total_bytes)
     return report

@@ -26,7 +26,8 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
@@ -36,7 +37,10 @@ from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.disk import Unreadable
 from shardkv.raft.errors import CorruptEntry, CorruptLog, WrongDirectory
 from shardkv.raft.interfaces import Directory, File
-from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, Term
+from shardkv.raft.protocol.log import payload_bytes
+from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, SnapshotMeta, Term
+from shardkv.raft.protocol.ready import Write, merge_writes
+from shardkv.raft.protocol.waits import Wait
 from shardkv.wire.util.loggers import logger_with_aliases
 
 log = logger_with_aliases(__name__, "raft.wal")
@@ -280,6 +284,81 @@ class Wal:
         checksum = _checksum(self._salt, self._sequence, *records)
         header = BATCH_HEADER.pack(marker_of(self._salt), self._sequence, sum(map(len, records)), checksum)
         return b"".join((header, *records))
+
+
+class WalWriter:
+    """Group commit: writes that queue up during one sync share the next. Jobs reach the disk in order."""
+
+    def __init__(
+        self, wal: Wal, max_batch_bytes: int, sync: Wait, on_durable: Callable[[list[Write]], None]
+    ) -> None:
+        """`sync` records how long appends take. `on_durable` gets the writes of each batch after its sync."""
+        self.wal = wal
+        self._max_batch_bytes = max_batch_bytes
+        self._sync = sync
+        self._on_durable = on_durable
+        self._loop = asyncio.get_running_loop()
+        # The core's options bound this queue. A SnapshotMeta job makes that entry the new base of the log.
+        self.jobs: deque[Write | SnapshotMeta] = deque()
+        self._next_job: asyncio.Future[None] | None = None  # `run` waits for this while it is idle.
+        # This hook sees entries before they are appended to the WAL, and may raise OSError.
+        self.before_append: Callable[[Sequence[Entry]], None] = lambda entries: None
+        self.base_is_durable = asyncio.Event()
+        self.base_is_durable.set()
+        self._installed: Index = 0  # The index of the newest installed snapshot.
+
+    def queue(self, job: Write | SnapshotMeta) -> None:
+        self.jobs.append(job)
+        if self._next_job is not None and not self._next_job.done():
+            self._next_job.set_result(None)
+
+    def reset_to(self, snapshot: SnapshotMeta) -> None:
+        """Make an installed snapshot the base of the log. `base_is_durable` is clear until that is done."""
+        self.base_is_durable.clear()
+        self._installed = snapshot.index
+        self.queue(snapshot)
+
+    async def run(self) -> None:
+        while True:
+            if not self.jobs:
+                self._next_job = self._loop.create_future()
+                await self._next_job
+            job = self.jobs.popleft()
+            if isinstance(job, SnapshotMeta):
+                await self._set_base(job)
+                continue
+            # The writes that are queued behind this one join its batch. A new base ends the batch, because the
+            # jobs must reach the disk in order.
+            writes = [job]
+            size = payload_bytes(job.entries)
+            new_base: SnapshotMeta | None = None
+            while self.jobs and size < self._max_batch_bytes:
+                following = self.jobs.popleft()
+                if isinstance(following, SnapshotMeta):
+                    new_base = following
+                    break
+                writes.append(following)
+                size += payload_bytes(following.entries)
+            await self._append(writes)
+            if new_base is not None:
+                await self._set_base(new_base)
+
+    async def _set_base(self, base: SnapshotMeta) -> None:
+        await self.wal.set_base(base.index, base.term)
+        # A base that was queued before the snapshot was installed does not cover the snapshot.
+        if base.index >= self._installed:
+            self.base_is_durable.set()
+
+    async def _append(self, writes: list[Write]) -> None:
+        """Persist the writes as one WAL batch, and only then report them as durable."""
+        for write in writes:
+            self.before_append(write.entries)
+        hard_state, entries = merge_writes(writes)
+        if hard_state is not None or entries:  # Otherwise the writes only have messages that waited in line.
+            self._sync.begin(self._loop.time())
+            await self.wal.append(hard_state, entries)
+            self._sync.end(self._loop.time())
+        self._on_durable(writes)
 
 
 def marker_of(salt: bytes) -> bytes:

@@ -113,7 +113,7 @@ def a_snapshot_is_acknowledged_before_the_log_follows(patch: pytest.MonkeyPatch)
 
     def install(self: Node, meta: SnapshotMeta, sink: SnapshotSink) -> None:
         original(self, meta, sink)
-        self._base_is_durable.set()
+        self.writer.base_is_durable.set()
         self.core.log.durable_index = max(self.core.log.durable_index, meta.index)
 
     patch.setattr(Node, "_install", install)

@@ -87,7 +87,7 @@ def log_aging_flushes_to_a_full_disk(patch: pytest.MonkeyPatch) -> None:
 
     def flush_anyway(self, applied, now):
         on_tick(self, applied, now)
-        if self._node.is_disk_full and now >= self._age_check_at and self._flushing is None:
+        if self._node.disk_space.is_full and now >= self._age_check_at and self._flushing is None:
             self._schedule_age_check()
             self._start_flushing(self._machine.flush())
 

@@ -103,7 +103,7 @@ async def test_entries_are_kept_for_a_follower_only_while_they_are_cheaper_than_
 async def test_a_follower_that_cannot_catch_up_after_its_snapshot_is_logged_once(caplog):
     async with with_lagging_follower() as script:
         script.progress(3).snapshot.catching_up = True
-        script.node.spare_bytes = 0
+        script.node.disk_space.spare_bytes = 0
         await compact(script, 3, 5)
         assert "no space" in script.progress(3).snapshot.lag_reason
         assert caplog.text.count("replica 3 cannot catch up") == 1
@@ -135,7 +135,7 @@ async def test_a_follower_that_has_exactly_the_compacted_entries_needs_no_space(
     async with with_lagging_follower() as script:
         await entries_sent_after(script, 3)
         script.progress(3).snapshot.catching_up = True
-        script.node.spare_bytes = spare_bytes
+        script.node.disk_space.spare_bytes = spare_bytes
         before = script.disk.version
         assert await script.replica.backlog.retain(3) == 3
         assert script.disk.version == before

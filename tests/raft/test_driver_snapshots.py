@@ -51,7 +51,7 @@ async def test_the_status_shows_a_snapshot_until_it_is_installed():
         done = InstallSnapshotReply(chunk.last_index, 0, chunk.total, True, chunk.stream)
         for _ in range(2):  # The network duplicates the reply.
             await script.deliver(done, sender=3)
-        assert script.node.snapshots_sending == 0
+        assert len(script.node.snapshots.senders) == 0
         assert not status(script.replica).catching_up
 
 
@@ -62,7 +62,7 @@ async def test_a_stream_ends_as_soon_as_it_is_useless(cause):
     async with as_leader(members=members) as script:
         await request_snapshot(script)
         await script.commit()
-        assert script.node.snapshots_sending == 1
+        assert len(script.node.snapshots.senders) == 1
         if cause == "unreachable":
             script.node.report_unreachable(3)
         elif cause == "removed":
@@ -70,7 +70,7 @@ async def test_a_stream_ends_as_soon_as_it_is_useless(cause):
         else:
             await script.depose()
         await settle()
-        assert script.node.snapshots_sending == 0
+        assert len(script.node.snapshots.senders) == 0
 
 
 @in_virtual_time
@@ -167,9 +167,9 @@ async def test_an_incomplete_snapshot_is_dropped_when_no_more_chunks_arrive():
     async with as_follower() as script:
         await script.deliver(snapshot_chunk(5, missing_bytes=1))
         await asyncio.sleep(RECEIVE_TIMEOUT_SECONDS - 1)
-        assert script.node.receiver.received is not None
+        assert script.node.snapshots.receiver.received is not None
         await asyncio.sleep(1)
-        assert script.node.receiver.received is None
+        assert script.node.snapshots.receiver.received is None
 
 
 @pytest.mark.parametrize(("left_bytes", "fits"), [(1100, True), (1099, False)])
@@ -178,8 +178,8 @@ async def test_a_snapshot_must_not_make_the_disk_full(left_bytes, fits):
     """With a reserve of 4000 bytes, a disk stops being FULL at 1100 free bytes."""
     async with as_follower() as script:
         chunk = snapshot_chunk(5)
-        script.node.set_space(Space.LOW, chunk.total + left_bytes)
-        script.node.spare_bytes = script.node.free_bytes - 4000
+        script.node.disk_space.update(Space.LOW, chunk.total + left_bytes)
+        script.node.disk_space.spare_bytes = script.node.disk_space.free_bytes - 4000
         await script.deliver(chunk)
         assert acknowledged_snapshots(script) == ([5] if fits else [])
         assert ("must stay free" in status(script.replica).snapshot_rejection) != fits
@@ -272,10 +272,10 @@ async def test_a_snapshot_is_shown_as_a_repair_only_while_the_state_is_lost(stat
 async def test_the_status_says_why_a_repair_was_rejected():
     async with as_follower(disk=await disk_with_snapshot(), state_lost=True) as script:
         await record_corruption(script)
-        script.node.spare_bytes = 0
+        script.node.disk_space.spare_bytes = 0
         await script.deliver(snapshot_chunk(6))
         assert "must stay free" in corruption_status(script.replica).refused
-        script.node.spare_bytes = None
+        script.node.disk_space.spare_bytes = None
         await script.deliver(snapshot_chunk(6))
         assert not corruption_status(script.replica).refused
 

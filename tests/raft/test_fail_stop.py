@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import weakref
+from operator import attrgetter
 from unittest import mock
 
 import pytest
@@ -100,7 +101,7 @@ async def test_stopping_releases_the_log_the_state_machine_and_an_incomplete_sna
             await script.replica.stop()
         close_file.assert_called_once()
         script.machine.close.assert_called_once()
-        assert script.node.receiver.received is None
+        assert script.node.snapshots.receiver.received is None
 
 
 def test_a_stopped_replica_leaves_no_timer():
@@ -160,7 +161,7 @@ async def test_an_error_after_stopping_is_no_fault():
         ("machine", "apply", 0),
         ("machine", "apply", 1),
         ("machine", "flush", 0),
-        ("node", "before_append", 1),
+        ("node.writer", "before_append", 1),
     ],
 )
 @in_virtual_time
@@ -168,7 +169,7 @@ async def test_an_unexpected_error_in_any_part_stops_the_replica(part, method, f
     async with as_follower(may_fail=True, compact_bytes=1) as script:
         await script.append(1)
         error = RuntimeError("a bug")
-        with mock.patch.object(getattr(script, part), method, side_effect=error):
+        with mock.patch.object(attrgetter(part)(script), method, side_effect=error):
             await script.append(further_entries, commit=1)
         assert script.node.fault is error
 

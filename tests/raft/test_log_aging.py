@@ -194,7 +194,7 @@ async def test_a_full_disk_is_flushed_neither_by_the_check_nor_at_a_stop(space, 
     async with as_follower(aging=AGING) as script:
         flush = count_flushes(script)
         await append_committed(script, 100)
-        script.node.set_space(space, 1 << 30)
+        script.node.disk_space.update(space, 1 << 30)
         await tick_after(script)
         await tick_after(script)
         await script.replica.compactor.shorten_replay()

@@ -241,8 +241,8 @@ async def test_rejected_messages_are_counted_by_sender(world: RaftWorld) -> None
     lie = Envelope(other, node, replica.core.term, AppendReply(True, 1 << 40, 0), disk)
     for _ in range(3):
         replica.node.receive([lie, replace(lie, message=ReadIndex(1))])
-    assert replica.node.rejections.by_sender == {other: 3}
-    replica.node.rejections.by_sender.clear()
+    assert replica.node.monitor.rejections == {other: 3}
+    replica.node.monitor.rejections.clear()
     assert not replica.node.stopped and replica.core.is_leader
     await world.propose("goes on")
 

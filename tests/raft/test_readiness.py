@@ -22,7 +22,7 @@ HEALTHY = {
     "core.health.low_on_space": False,
     "core.disk.stalled_ticks": 9,
     "core.options.max_awaited_sync_ticks": 10,
-    "node.disk_status": "the disk hangs",
+    "node.monitor.disk_status": "the disk hangs",
 }
 
 

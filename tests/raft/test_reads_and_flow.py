@@ -187,13 +187,15 @@ def test_a_stale_reply_does_not_end_a_probe() -> None:
 async def test_duplicate_replies_do_not_multiply_snapshot_chunks(world: RaftWorld) -> None:
     """Otherwise each duplicate reply triggers a chunk, and each chunk a reply."""
     for replica in world.replicas.values():
-        options = replica.node._options
-        replica.node._options = replace(options, snapshots=replace(options.snapshots, chunk_bytes=50))
+        streams = replica.node.snapshots
+        streams.options = replace(streams.options, chunk_bytes=50)
     await world.crash([3])
     for n in range(200):
         await world.propose(f"{n:020}", among=[1, 2])
     # An early, small snapshot may still be offered to the follower. Wait until that stream has failed.
-    await world.until(lambda: not any(replica.node.snapshots_sending for replica in world.replicas.values()))
+    await world.until(
+        lambda: not any(len(replica.node.snapshots.senders) for replica in world.replicas.values())
+    )
     size = max(len(world.machine(node).dump()) for node in world.replicas)
     chunks = 0
 

@@ -16,8 +16,8 @@ from shardkv.raft.node import (
     MAX_COUNTED_SENDERS,
     REJECTION_LOG_SECONDS,
     STALL_LOG_BURST,
+    NodeMonitor,
     NodeOptions,
-    RejectionCounter,
 )
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
@@ -229,7 +229,7 @@ async def test_the_writes_that_queue_up_during_a_sync_share_batches_of_a_limited
         script.disk.faults.hang = True
         for _ in range(7):
             await script.append(1)
-        assert script.node.queued_writes == 6
+        assert len(script.node.writer.jobs) == 6
         assert not script.sent
         script.disk.faults.hang = False
         await asyncio.sleep(HANG_STEP)
@@ -275,7 +275,9 @@ async def test_earlier_entries_are_applied_while_the_next_write_is_in_flight():
     async with as_follower() as script:
         await script.append(1)
         applied_before_write = []
-        script.node.before_append = lambda entries: applied_before_write.append(script.machine.applied.index)
+        script.node.writer.before_append = lambda entries: applied_before_write.append(
+            script.machine.applied.index
+        )
         script.disk.faults.hang = True
         await script.append(1, commit=1)
         assert applied_before_write == [0]
@@ -364,7 +366,7 @@ async def test_a_transfer_allows_for_the_slow_syncs_of_the_transferee(delay, is_
 async def test_an_unfit_leader_does_not_interrupt_a_transfer():
     async with as_leader() as script:
         script.node.transfer_leadership(3)
-        script.node.set_space(Space.LOW, 1)
+        script.node.disk_space.update(Space.LOW, 1)
         script.node.give_way_if_unfit()
         await settle()
         assert not script.take(TimeoutNow, 2)
@@ -377,9 +379,9 @@ async def test_a_leader_that_returns_is_not_counted_as_a_change():
         await settle()
         assert script.replica.leader == NO_NODE
         await script.deliver(HEARTBEAT, sender=2)
-        assert script.node.leader_changes == 1
+        assert script.node.monitor.leader_changes == 1
         await script.deliver(HEARTBEAT, sender=3, term=2)
-        assert script.node.leader_changes == 2
+        assert script.node.monitor.leader_changes == 2
 
 
 @pytest.mark.parametrize(("term", "is_useful"), [(0, False), (1, True), (2, True)])
@@ -434,10 +436,10 @@ async def test_the_first_stalls_of_the_disk_are_logged_with_their_ends(caplog):
             script.disk.faults.hang = True
             await script.append(1)
             await asyncio.sleep(1.0)
-            assert "has not replied" in script.node.disk_status
+            assert "has not replied" in script.node.monitor.disk_status
             script.disk.faults.hang = False
             await asyncio.sleep(0.2)
-            assert script.node.disk_status == "ok"
+            assert script.node.monitor.disk_status == "ok"
             levels = [record.levelname for record in caplog.records if "the disk" in record.message]
             assert levels == (["ERROR", "WARNING"] if stall < STALL_LOG_BURST else [])
 
@@ -455,22 +457,24 @@ async def test_a_rejected_message_is_counted_and_the_rest_of_its_batch_is_handle
     async with as_follower() as script:
         script.node.receive([Envelope(3, 1, 1, HEARTBEAT), Envelope(2, 1, 1, HEARTBEAT)])
         await settle()
-        assert script.node.rejections.by_sender == {3: 1}
+        assert script.node.monitor.rejections == {3: 1}
         assert script.take(AppendReply)
 
 
 def test_rejections_are_counted_separately_for_a_bounded_number_of_senders():
-    counter = RejectionCounter()
+    monitor = NodeMonitor(mock.Mock(), TICK, lambda: 0.0)
     senders = range(1, MAX_COUNTED_SENDERS + 1)
     for sender in (*senders, 1000, 1001, 1):
-        counter.record(sender, "bad", 0.0)
-    assert counter.by_sender == dict.fromkeys(senders, 1) | {1: 2, NO_NODE: 2}
+        monitor.on_message_rejected(sender, "bad")
+    assert monitor.rejections == dict.fromkeys(senders, 1) | {1: 2, NO_NODE: 2}
 
 
 def test_a_logged_rejection_counts_those_that_were_not_logged(caplog):
-    counter = RejectionCounter()
+    clock = mock.Mock()
+    monitor = NodeMonitor(mock.Mock(), TICK, clock)
     for now in (0.0, 0.0, 0.0, REJECTION_LOG_SECONDS):
-        counter.record(2, "bad", now)
+        clock.return_value = now
+        monitor.on_message_rejected(2, "bad")
     first, second = caplog.messages
     assert first.endswith("bad")
     assert "2 more" in second

@@ -121,7 +121,7 @@ async def test_a_read_waits_until_entries_or_a_snapshot_reach_its_index():
 async def test_a_follower_that_is_low_on_space_does_not_wait_for_entries_that_it_lacks(space, index, fails):
     async with as_follower() as script:
         await script.append(1)
-        script.node.set_space(space, 1)
+        script.node.disk_space.update(space, 1)
         read = await read_at(script, index)
         await script.append(1, commit=2)
         assert isinstance(read.exception(), NotLeader) == fails

@@ -180,7 +180,7 @@ async def test_the_status_shows_how_long_committed_entries_have_waited():
 async def test_a_group_has_space_while_a_quorum_has(low):
     async with as_leader() as script:
         replica = script.replica
-        script.node.set_space(Space.LOW if 1 in low else Space.ENOUGH, 1)
+        script.node.disk_space.update(Space.LOW if 1 in low else Space.ENOUGH, 1)
         await script.acknowledge(*low - {1}, low_on_space=True)
         assert replica.has_low_follower == (2 in low)
         assert replica.has_space == has_space_for(replica, 1) == (len(low) < 2)
@@ -195,7 +195,7 @@ async def test_a_group_has_space_while_a_quorum_has(low):
 async def test_a_follower_knows_only_its_own_space_and_leaves_rejections_to_the_leader():
     async with as_follower() as script:
         assert script.replica.has_space
-        script.node.set_space(Space.LOW, 1)
+        script.node.disk_space.update(Space.LOW, 1)
         assert not script.replica.has_space
         script.replica.check_space()
 
@@ -203,7 +203,7 @@ async def test_a_follower_knows_only_its_own_space_and_leaves_rejections_to_the_
 @in_virtual_time
 async def test_a_running_leader_has_space_for_what_fits_above_its_reserve():
     async with as_leader() as script:
-        script.node.spare_bytes = 100
+        script.node.disk_space.spare_bytes = 100
         assert has_space_for(script.replica, 100)
         assert not has_space_for(script.replica, 101)
     assert not has_space_for(script.replica, 100)

@@ -59,7 +59,12 @@ class Replica:
     def __init__(self, max_lag_bytes: int, spare_bytes: int | None) -> None:
         self.core = Core(entries=[Entry(n, 1, EntryKind.COMMAND, bytes(100)) for n in range(1, 11)], term=1)
         self.disk, self.tasks = SimDisk(Random(1)), []
-        self.node = SimpleNamespace(core=self.core, spare_bytes=spare_bytes, stopped=False, spawn=self._spawn)
+        self.node = SimpleNamespace(
+            core=self.core,
+            disk_space=SimpleNamespace(spare_bytes=spare_bytes),
+            stopped=False,
+            spawn=self._spawn,
+        )
         self.backlog = Backlog(self.disk.open(), self.node, lambda: 0, max_lag_bytes, asyncio.Event().wait)
 
     def _spawn(self, work) -> None:

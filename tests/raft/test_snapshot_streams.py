@@ -85,7 +85,7 @@ async def sending(world: RaftWorld) -> tuple[int, int]:
     world.network.on_messages = lambda source, target, envelopes: None
     await world.start([gone])
     world.disks[gone].faults.hang = True
-    await world.until(lambda: world.replicas[leader].node.snapshots_sending == 1)
+    await world.until(lambda: len(world.replicas[leader].node.snapshots.senders) == 1)
     return leader, gone
 
 
@@ -96,7 +96,7 @@ async def test_a_follower_that_becomes_unreachable_ends_its_stream_at_once(world
     await world.crash([gone])
     node.report_unreachable(gone)
     await asyncio.sleep(0.01)
-    assert node.snapshots_sending == 0
+    assert len(node.snapshots.senders) == 0
     world.disks[gone].faults.hang = False
     await world.start([gone])
     await world.converge()
@@ -110,7 +110,7 @@ async def test_a_leader_that_steps_down_ends_its_streams_at_once(world: RaftWorl
     node.transfer_leadership(next(other for other in world.ids if other not in (leader, gone)))
     await world.until(lambda: not node.core.is_leader)
     await asyncio.sleep(0.01)
-    assert node.snapshots_sending == 0
+    assert len(node.snapshots.senders) == 0
     world.disks[gone].faults.hang = False
     await world.converge()
 
@@ -128,7 +128,7 @@ async def test_a_snapshot_is_acknowledged_only_when_the_new_base_of_the_log_is_d
     )
     await world.start([late])
     replica = world.replicas[late]
-    original = replica.node._wal.set_base
+    original = replica.node.writer.wal.set_base
     let_go = asyncio.Event()
 
     async def slow(index: int, term: int) -> None:
@@ -136,7 +136,7 @@ async def test_a_snapshot_is_acknowledged_only_when_the_new_base_of_the_log_is_d
             await let_go.wait()
         await original(index, term)
 
-    replica.node._wal.set_base = slow  # type: ignore[method-assign]
+    replica.node.writer.wal.set_base = slow  # type: ignore[method-assign]
     await world.until(lambda: replica.machine.applied.index > 100)
     await asyncio.sleep(5)
     assert not done, "the snapshot is installed, but the log's new base is not durable yet"
@@ -155,7 +155,7 @@ class Held:
     def __init__(self, world: RaftWorld, node: int) -> None:
         self.bytes = 0
         self._replica = world.replicas[node]
-        self._replica.node.receiver._open_sink = self._open
+        self._replica.node.snapshots.receiver._open_sink = self._open
 
     def _open(self, meta: SnapshotMeta) -> SnapshotSink:
         sink = self._replica.open_sink(meta)
@@ -200,7 +200,7 @@ async def test_a_partial_snapshot_is_discarded_when_its_sender_is_gone(world: Ra
     await world.propose("after it", [successor, late])
     await world.converge([successor, late])
     await asyncio.sleep(2 * RECEIVE_TIMEOUT_SECONDS)
-    assert held.bytes == 0 and world.replicas[late].node.receiver.received is None
+    assert held.bytes == 0 and world.replicas[late].node.snapshots.receiver.received is None
 
 
 @pytest.mark.costly
@@ -228,8 +228,8 @@ async def test_a_snapshot_that_would_fill_the_disk_does_not_start_and_the_group_
         return len(state) + spare - held.bytes
 
     watching = asyncio.ensure_future(monitor_disk_space(replica, free, 500_000))
-    await world.until(lambda: replica.node.receiver.rejection_reason)
-    assert "must stay free" in replica.node.receiver.rejection_reason and held.bytes == 0
+    await world.until(lambda: replica.node.snapshots.receiver.rejection_reason)
+    assert "must stay free" in replica.node.snapshots.receiver.rejection_reason and held.bytes == 0
     for n in range(20):
         await world.propose(f"still two of three: {n}")
         await asyncio.sleep(10)

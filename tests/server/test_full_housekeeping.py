@@ -26,7 +26,9 @@ async def set_space(world, processes, space):
     for process in processes:
         process.disk.faults.full = False
         world.set_space(process, space)
-    await eventually(lambda: all(each.raft.node.space is space for each in processes), poll_seconds=0.01)
+    await eventually(
+        lambda: all(each.raft.node.disk_space.level is space for each in processes), poll_seconds=0.01
+    )
     for process in processes:
         process.disk.faults.full = space is Space.FULL
 
@@ -77,7 +79,7 @@ async def test_no_timer_logs_on_a_full_disk_that_still_has_room(world):
     await start_all_timers(world)
     leader = (await world.leader(1)).raft
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(leader.node, "has_room_for", lambda size: True)
+        patch.setattr(leader.node.disk_space, "has_room_for", lambda size: True)
         patch.setattr("shardkv.server.space.ChangeLogTrimmer._has_enough_space", lambda *_: True)
         await set_space(world, world.of(1), Space.FULL)
         last_index = leader.core.log.last_index
@@ -108,12 +110,12 @@ def test_a_full_leader_gives_way_to_low_followers_if_they_can_commit_without_it(
 @in_virtual_time
 async def test_a_full_leader_accepts_an_entry_only_if_it_has_room_for_it():
     async with as_leader() as script:
-        script.node.set_space(Space.FULL, MIN_FREE_BYTES + ENTRY_BYTES)
+        script.node.disk_space.update(Space.FULL, MIN_FREE_BYTES + ENTRY_BYTES)
         await script.commit()
-        script.node.set_space(Space.FULL, MIN_FREE_BYTES + ENTRY_BYTES - 1)
+        script.node.disk_space.update(Space.FULL, MIN_FREE_BYTES + ENTRY_BYTES - 1)
         with pytest.raises(Busy, match="disk is full"):
             await script.commit()
-        script.node.set_space(Space.FULL, FREE_BYTES[Space.FULL])
+        script.node.disk_space.update(Space.FULL, FREE_BYTES[Space.FULL])
         with pytest.raises(Busy, match="disk is full"):
             script.node.change_membership(script.core.membership)
         assert script.core.log.last_index == 2
@@ -124,6 +126,6 @@ async def test_a_full_leader_accepts_an_entry_only_if_it_has_room_for_it():
 async def test_a_full_replica_compacts_a_long_log_only_if_it_has_room_for_the_flush(missing_bytes, base_index):
     async with as_follower(compact_bytes=10 * ENTRY_BYTES) as script:
         await script.append(20)
-        script.node.set_space(Space.FULL, MIN_FREE_BYTES + script.core.log.size_bytes - missing_bytes)
+        script.node.disk_space.update(Space.FULL, MIN_FREE_BYTES + script.core.log.size_bytes - missing_bytes)
         await script.append(0, commit=20)
         assert script.core.log.base_index == base_index

@@ -21,7 +21,9 @@ pytestmark = pytest.mark.costly
 async def fill(world, *processes):
     for process in processes:
         world.set_space(process, Space.FULL)
-    await eventually(lambda: all(each.raft.node.space is Space.FULL for each in processes), poll_seconds=0.01)
+    await eventually(
+        lambda: all(each.raft.node.disk_space.level is Space.FULL for each in processes), poll_seconds=0.01
+    )
 
 
 async def roles(world, gid):

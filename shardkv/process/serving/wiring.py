@@ -108,7 +108,7 @@ async def open_replica(
     )
     transport = interfaces.transport
     transport.on_unreachable = replica.node.report_unreachable
-    transport.on_rejected = replica.node.on_message_rejected
+    transport.on_rejected = replica.node.monitor.on_message_rejected
     transport.on_messages = replica.node.receive
     transport.on_arriving = replica.node.report_arriving
     if interfaces.certificate_seconds is not None:

@@ -102,7 +102,7 @@ class Invariants:
     def on_ready(self, gid: Gid, replica: Replica) -> None:
         """Check Election Safety and Leader Completeness (Figure 3), and that applied entries stay applied."""
         core = replica.core
-        assert not replica.node.rejections.by_sender, f"group {gid}: a message from a correct peer was rejected"
+        assert not replica.node.monitor.rejections, f"group {gid}: a message from a correct peer was rejected"
         applied = replica.machine.applied.index
         assert applied >= self._highest.get(replica, 0), f"replica {core.id} of group {gid} was rolled back"
         self._highest[replica] = applied
@@ -195,7 +195,7 @@ class Invariants:
     def check_bounds(self, replica: Replica) -> None:
         """Every queue is bounded."""
         node = replica.node
-        assert node.queued_writes <= QUEUED_WRITES, "too many writes wait for the disk"
+        assert len(node.writer.jobs) <= QUEUED_WRITES, "too many writes wait for the disk"
         assert len(replica._pending) <= PENDING
         assert replica.reads.waiting <= PENDING
-        assert len(node._senders) <= STREAMS, "too many snapshot streams are open"
+        assert len(node.snapshots.senders) <= STREAMS, "too many snapshot streams are open"

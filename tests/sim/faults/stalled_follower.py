@@ -105,7 +105,7 @@ async def _begin(world: World, victim: Process, fault: str) -> None:
             world.network.blocked_links |= {(victim.address, peer) for peer in peers}
         case "disk full":
             world.set_space(victim, Space.FULL)
-            while victim.raft.node.space is not Space.FULL:
+            while victim.raft.node.disk_space.level is not Space.FULL:
                 await asyncio.sleep(0.1)
         case "disk hangs":
             victim.disk.faults.hang = True

@@ -287,7 +287,7 @@ class RaftWorld:
         assert first == (entry.term, entry.data), f"two entries were committed at index {entry.index}"
 
     def check(self, replica: Replica) -> None:
-        assert not replica.node.rejections.by_sender, "a message from a correct peer was rejected"
+        assert not replica.node.monitor.rejections, "a message from a correct peer was rejected"
         core, log = replica.core, replica.core.log
         ends = (log.base_index, log.durable_index, log.last_index, log.last_term)
         state = (core, core.term, core.is_leader, core.commit_index, core.delivered_index, *ends)
