@@ -12,6 +12,10 @@ bits, and a clerk creates a batcher for each group and lane that it uses:
     BLOCKED_LANE    an operation that keeps meeting an obstacle, such as a locked key or a frozen shard
     GUARDED_LANE    a commit whose guard may be holding back the frames of other lanes (`txn/reservations.py`)
 
+The lanes that only may be slow cannot be one. A call in `TTL_LANE` or `SPANNING_LANE` may be healthy, so it
+must not wait behind the slowed writes of another lane. And the progress of slowed loads must not extend the
+deadline of a blocked one.
+
 The bulk lanes also use a second connection if the dialer has `start_bulk_call`, unless the user has a quota of
 connections (`wire/rpc/dialer.py`).
 

@@ -32,11 +32,14 @@ def test_a_slowed_load_outlasts_a_change_of_its_shard(monkeypatch, change):
     simulate(scenario)
 
 
-def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads():
+@pytest.mark.parametrize("are_slowed", [False, True])
+def test_a_load_that_cannot_find_its_shard_times_out_beside_healthy_loads(are_slowed):
     async def scenario(world, clerk):
         await world.split((await world.config()).lookup(b"a").id, b"b")
         await world.settle()
         clerk._core._router.on_wrong_group = lambda *_: None  # The clerk never learns of the split.
+        if are_slowed:
+            clerk._core.dispatcher.on_slowed(clerk._core.locate(b"0")[0])
         loading, began = asyncio.create_task(load(clerk, "c", 65, ttl=3600)), now()
         while not loading.done():
             assert now() - began < clerk.timeout + 0.5
@@ -116,19 +119,48 @@ def test_an_mget_takes_one_frame_in_the_lane_of_its_largest_value():
     simulate(scenario)
 
 
+def hold_replies(clerk, marker: bytes, seconds: float) -> None:
+    """Delay the frames that contain `marker`, as the write throttle of their group would."""
+
+    def send(address, method, frame, timeout, done):
+        delay = seconds if marker in frame else 0
+        clerk._core.loop.call_later(delay, send_now, address, method, frame, timeout, done)
+
+    dispatcher = clerk._core.dispatcher
+    send_now, dispatcher._send_request = dispatcher._send_request, send
+
+
 def test_a_put_with_a_ttl_in_a_burst_does_not_queue_behind_a_slowed_shard():
     async def scenario(world, clerk):
-        def send(address, method, frame, timeout, done):
-            delay = 2 if address == LEADER and b"a/slowed" in frame else 0
-            core.loop.call_later(delay, send_now, address, method, frame, timeout, done)
-
-        core = clerk._core
-        send_now, core.dispatcher._send_request = core.dispatcher._send_request, send
-        core.dispatcher.on_slowed(core.locate(b"a")[0])
+        hold_replies(clerk, b"a/slowed", 2)
+        clerk._core.dispatcher.on_slowed(clerk._core.locate(b"a")[0])
         keys = [f"{prefix}/{number}" for prefix in ("a/slowed", "0") for number in range(64)]
         others, began = asyncio.gather(*[clerk.put(key, "v") for key in keys]), now()
         await asyncio.create_task(clerk.put("0/session", "v", ttl=60))
         assert now() - began < PROMISED_SECONDS
         await others
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("ttl", [None, 3600], ids=["a slowed shard", "a burst with TTLs"])
+def test_a_transaction_over_healthy_shards_does_not_queue_behind_slowed_puts(monkeypatch, ttl):
+    monkeypatch.setattr(throttle, "OPTIONS", replace(throttle.OPTIONS, assumed_key_seconds=1.5e-3))
+
+    async def scenario(world, _):
+        await world.split((await world.config()).lookup(b"a").id, b"b")
+        await world.settle()
+        clerk = world.clerk(10)
+        await clerk.put("0/small", "v")
+        if ttl is None:
+            hold_replies(clerk, b"a/slowed", 2)
+            clerk._core.dispatcher.on_slowed(clerk._core.locate(b"a")[0])
+        keys = [f"a/slowed/{number}" for number in range(2500 if ttl else 64)]
+        puts = asyncio.gather(*[clerk.put(key, "v", ttl=ttl) for key in keys])
+        await asyncio.sleep(0.1)
+        began = now()
+        await clerk.atomic().put("0/healthy", "v").put("c/healthy", "v").commit()
+        assert now() - began < PROMISED_SECONDS and not puts.done()
+        await puts
 
     simulate(scenario)
