@@ -12,8 +12,9 @@ import asyncio
 from contextlib import suppress
 from typing import Protocol
 
+from shardkv.raft.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.errors import RaftError
-from shardkv.raft.replica import SPACE_POLL_SECONDS, Replica
+from shardkv.raft.replica import Replica
 
 MAX_SLEEP_SECONDS = 10.0  # A timer that must run sooner than this after a change calls `reschedule`.
 RESOLUTION_SECONDS = 1e-5  # A timer is due within this time, since rounding may end a sleep a little early.
@@ -39,7 +40,7 @@ class Timekeeper:
     def on_state_change(self) -> None:
         if not self._is_running and self._replica.is_leader:
             self._is_running = True
-            self._replica.node.spawn(self._run())
+            self._replica.spawn(self._run())
 
     def reschedule(self) -> None:
         """Ask the timers again when they are due."""
@@ -49,7 +50,7 @@ class Timekeeper:
         while self._replica.is_leader:
             timer = min(self._timers, key=lambda each: each.wait_seconds())
             seconds = timer.wait_seconds()
-            if self._replica.node.is_disk_full:
+            if self._replica.is_disk_full:
                 await asyncio.sleep(SPACE_POLL_SECONDS)
             elif seconds > RESOLUTION_SECONDS:
                 self._rescheduled.clear()

@@ -75,8 +75,8 @@ MOVED = {
     "client._async.transactions": "client.transactions",
     "client._async.undo": "client.undo.api",
     "client._former_paths": "_former_paths",
-    "client._sync.clerk": "client.blocking",
-    "client._sync.transactions": "client.blocking_transactions",
+    "client.blocking": "client._sync.clerk",
+    "client.blocking_transactions": "client._sync.transactions",
     "client.coordination.locks": "client.locks",
     "client.coordination.mirror": "client.mirror",
     "client.coordination.watch_iterators": "client.watching",
@@ -166,6 +166,12 @@ MOVED_NAMES = {
     "cli.commands.up.SPLIT_SECONDS": "admin.local_lifecycle",
     "cli.restore_options.describe_newer_archive": "admin.backups",
     "observe.exporting.metrics.certificate_metrics": "observe.exporting.certificates",
+    "raft.replica.RaftStats": "raft.status",
+    "raft.replica.compact_to": "raft.compaction",
+    "raft.replica.monitor_disk_space": "raft.disk_monitor",
+    "raft.replica.raft_stats": "raft.status",
+    "raft.replica.should_compact": "raft.compaction",
+    "raft.replica.status": "raft.status",
     "shardctrler.balance.view.format_mib": "wire.util.text",
 }
 

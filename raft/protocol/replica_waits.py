@@ -2,7 +2,7 @@
 
 The driver (`raft/node.py`) feeds it, and nothing else times the log. It decides nothing. Its readers are the
 handover of a slow leader (`pace.py`), admission control (`shardkv/server/writes/`), and the status
-(`Replica.pace_status`). Each measurement is a `Wait` (`waits.py`).
+(`raft/status.py::pace_status`). Each measurement is a `Wait` (`waits.py`).
 
 The module is pure. All times are seconds on one monotonic clock.
 """
@@ -40,7 +40,7 @@ class ReplicaWaits:
         raft = self._raft
         self.applied = applied
         # Entries count only while applying is blocked, because a follower also lets them accumulate on purpose.
-        if raft.apply_is_blocked:
+        if raft.health.apply_is_blocked:
             self.apply.follow(applied, min(raft.commit_index, raft.log.durable_index), now)
         elif self.apply.goal:
             self.apply.follow(applied, applied, now)

@@ -260,7 +260,7 @@ DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
 MAY_NAME_CLASSES = (
     "client/txn/functions.py",  # It finds the class in which a method was defined.
     *("client/codecs.py", "client/namespaces.py", "client/typed_json.py"),
-    "client/endpoint.py",
+    *("client/clerk.py", "client/_sync/clerk.py", "client/endpoint.py"),
     *("client/errors.py", "client/requests.py"),
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),
 )
@@ -268,7 +268,7 @@ MAY_SLEEP = (
     "shardkv/testing.py",
     "shardkv/admin/",
     "bench/",
-    "client/blocking_transactions.py",
+    "client/_sync/transactions.py",
     "shardkv/celery/",
     "shardkv/cli/",
     "shardkv/load/",
@@ -437,6 +437,8 @@ def _is_set(node: ast.expr) -> bool:
 
 def calls_are_in_the_table(source: Source) -> Iterator[str]:
     """`wire/calls.py` lists every RPC with the permission that it needs. No code may send or serve another."""
+    if source.name == FORMER_PATHS:  # The paths of modules look like the names of RPCs.
+        return
     logger_names: list[ast.expr] = []  # Some of them look like the names of RPCs.
     for node in source.nodes:
         match node:
@@ -484,6 +486,38 @@ def raft_core_stays_private(source: Source) -> Iterator[str]:
         if isinstance(node, ast.Call) and dotted(node.func) in ("getattr", "attrgetter"):
             if any(isinstance(each, ast.Constant) and each.value == "core" for each in node.args):
                 yield f"{ast.unparse(node)} is private to raft/"
+
+
+def raft_core_changes_only_by_events(source: Source) -> Iterator[str]:
+    """The driver may read the Raft core, but only `raft/protocol/` may assign to it or to its parts."""
+    if source.package != "raft" or source.name.startswith("raft/protocol/"):
+        return
+    for node in source.nodes:
+        if isinstance(node, ast.Attribute | ast.Subscript) and not isinstance(node.ctx, ast.Load):
+            owner = node.value
+        elif isinstance(node, ast.Call) and dotted(node.func) == "setattr":
+            owner = node.args[0]
+        else:
+            continue
+        if re.search(r"\b_?(core|role)\b", ast.unparse(owner)):
+            yield f"{ast.unparse(node)} changes the Raft core: add an event to raft/protocol/core.py"
+
+
+def raft_driver_stays_private(source: Source) -> Iterator[str]:
+    """Other packages ask a `Replica`, and not the `Node` behind it. One file connects that to the network."""
+    if source.package == "raft" or source.name == "shardkv/process/serving/wiring.py":
+        return
+    # Elsewhere, `replica.node` is the number of the machine to which a replica is assigned.
+    has_raft_replicas = any(found.file == "raft/replica.py" for found in source.imports)
+    for node in source.nodes:
+        if not isinstance(node, ast.Attribute):
+            continue
+        is_driver = has_raft_replicas and re.search(r"replica\.node$", ast.unparse(node))
+        if is_driver or re.search(r"replica\.node$", ast.unparse(node.value)):
+            yield f"{ast.unparse(node)} is private to raft/"
+        is_assigned = isinstance(node.ctx, ast.Store) and re.search(r"(\b|_)replica(\.|$)", dotted(node.value))
+        if has_raft_replicas and is_assigned:
+            yield f"{ast.unparse(node)} is assigned from outside: use `Replica.attach`"
 
 
 def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
@@ -600,6 +634,8 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     calls_are_in_the_table,
     errors_travel_as_codes,
     raft_core_stays_private,
+    raft_driver_stays_private,
+    raft_core_changes_only_by_events,
     private_names_stay_in_their_file,
     statuses_stay_typed,
     nothing_is_silenced,

@@ -56,6 +56,8 @@ REMOVED = {
     "shardkv.celery.attempts": {"Isolation"},
     "shardkv.celery.pools": {"execute", "keep_tracking", "slots_of"},
     "shardkv.cli.probe": {"check_ready"},
+    "shardkv.client.endpoint": {"name_constructor"},
+    "shardkv.client.transport.direct": {"DirectOwner"},
     "shardkv.load.workload": {"small_range_around"},
     "shardkv.observe.replica_problems": {"format_local_time"},
     "shardkv.process.cluster_wide.process_list": {"every_departed_address"},

@@ -89,11 +89,12 @@ class Process:
         self.changes = []
         self.is_recording = True  # A replay needs no `changes`.
         self.membership = Membership.of({1: address_of(self.gid)})
-        self.node = SimpleNamespace(spare_bytes=None, is_disk_full=False)
+        self.node = SimpleNamespace(spare_bytes=None)
+        self.is_disk_full = False
         self.core = SimpleNamespace(
             id=1,
             role=None,
-            low_on_space=False,
+            health=SimpleNamespace(low_on_space=False),
             membership=self.membership,
             memberships=SimpleNamespace(index=0),
             commit_index=0,

@@ -9,15 +9,12 @@ from unittest import mock
 import pytest
 
 from shardkv.raft import backlog
+from shardkv.raft.compaction import LAGGING_RETENTION_FACTOR, SNAPSHOT_RETENTION_FACTOR
+from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.node import Node
-from shardkv.raft.protocol.ready import Options
+from shardkv.raft.protocol.ready import DriverHealth, Options
 from shardkv.raft.reconfigure import reconfigure
-from shardkv.raft.replica import (
-    LAGGING_RETENTION_FACTOR,
-    SNAPSHOT_RETENTION_FACTOR,
-    monitor_disk_space,
-    status,
-)
+from shardkv.raft.status import status
 from tests.cases import cases
 from tests.sim import raft_soak
 from tests.sim.environment.network import NetworkFaults
@@ -211,10 +208,10 @@ async def test_a_follower_that_applies_slowly_does_not_collect_the_backlog_in_me
     await scene.write(30 * UNIT)
     await world.start([stopped])
     core = world.core(stopped)
-    core.apply_is_paused = True
+    core.report_health(DriverHealth(apply_is_paused=True))
     await asyncio.sleep(5)
     assert 2 * UNIT < core.log.size_bytes < 6 * UNIT
-    core.apply_is_paused = False
+    core.report_health(DriverHealth(apply_is_paused=False))
     await scene.finish()
     assert scene.snapshots == 0
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from unittest import mock
 
 import pytest
 
@@ -14,8 +13,8 @@ from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendReply, InstallSnapshot, InstallSnapshotReply
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import status
 from shardkv.raft.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOptions
+from shardkv.raft.status import corruption_status, status
 from shardkv.raft.wal import Wal
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (
@@ -52,7 +51,7 @@ async def test_the_status_shows_a_snapshot_until_it_is_installed():
         done = InstallSnapshotReply(chunk.last_index, 0, chunk.total, True, chunk.stream)
         for _ in range(2):  # The network duplicates the reply.
             await script.deliver(done, sender=3)
-        assert script.node.snapshots_sending == 0
+        assert len(script.node.snapshots.senders) == 0
         assert not status(script.replica).catching_up
 
 
@@ -63,7 +62,7 @@ async def test_a_stream_ends_as_soon_as_it_is_useless(cause):
     async with as_leader(members=members) as script:
         await request_snapshot(script)
         await script.commit()
-        assert script.node.snapshots_sending == 1
+        assert len(script.node.snapshots.senders) == 1
         if cause == "unreachable":
             script.node.report_unreachable(3)
         elif cause == "removed":
@@ -71,7 +70,7 @@ async def test_a_stream_ends_as_soon_as_it_is_useless(cause):
         else:
             await script.depose()
         await settle()
-        assert script.node.snapshots_sending == 0
+        assert len(script.node.snapshots.senders) == 0
 
 
 @in_virtual_time
@@ -109,7 +108,7 @@ async def test_a_follower_gets_a_new_snapshot_in_a_later_leadership():
         await script.win()
         await request_snapshot(script)
         assert [chunk.last_index for chunk in script.take(InstallSnapshot, 3)] == [1, 2]
-        assert script.progress(3).snapshot_index == 2
+        assert script.progress(3).awaited_index == 2
 
 
 # ---- Receiving
@@ -168,9 +167,9 @@ async def test_an_incomplete_snapshot_is_dropped_when_no_more_chunks_arrive():
     async with as_follower() as script:
         await script.deliver(snapshot_chunk(5, missing_bytes=1))
         await asyncio.sleep(RECEIVE_TIMEOUT_SECONDS - 1)
-        assert script.node.receiver.received is not None
+        assert script.node.snapshots.receiver.received is not None
         await asyncio.sleep(1)
-        assert script.node.receiver.received is None
+        assert script.node.snapshots.receiver.received is None
 
 
 @pytest.mark.parametrize(("left_bytes", "fits"), [(1100, True), (1099, False)])
@@ -179,8 +178,8 @@ async def test_a_snapshot_must_not_make_the_disk_full(left_bytes, fits):
     """With a reserve of 4000 bytes, a disk stops being FULL at 1100 free bytes."""
     async with as_follower() as script:
         chunk = snapshot_chunk(5)
-        script.node.set_space(Space.LOW, chunk.total + left_bytes)
-        script.node.spare_bytes = script.node.free_bytes - 4000
+        script.node.disk_space.update(Space.LOW, chunk.total + left_bytes)
+        script.node.disk_space.spare_bytes = script.node.disk_space.free_bytes - 4000
         await script.deliver(chunk)
         assert acknowledged_snapshots(script) == ([5] if fits else [])
         assert ("must stay free" in status(script.replica).snapshot_rejection) != fits
@@ -235,13 +234,12 @@ async def test_a_lost_state_needs_no_snapshot_if_the_log_is_complete():
 @in_virtual_time
 async def test_a_replica_without_its_state_serves_again_after_the_first_snapshot():
     async with as_follower(disk=await disk_with_snapshot(), state_lost=True) as script:
-        script.replica.on_repaired = mock.AsyncMock()
         with pytest.raises(NotLeader):
             script.replica.check_serving()
         await script.deliver(snapshot_chunk(6))
         script.replica.check_serving()
         await script.deliver(snapshot_chunk(7))
-        script.replica.on_repaired.assert_awaited_once_with(2)
+        script.on_repaired.assert_awaited_once_with(2)
 
 
 @in_virtual_time
@@ -253,9 +251,9 @@ async def test_a_state_that_is_missing_without_a_recorded_corruption_is_an_error
 
 
 async def record_corruption(script: Script) -> None:
-    assert script.replica.corruption_status() is None
+    assert corruption_status(script.replica) is None
     script.replica.corruption_history = CorruptionHistory(script.replica.directory)
-    assert script.replica.corruption_status() is None
+    assert corruption_status(script.replica) is None
     await script.replica.corruption_history.record_found(CorruptState(STATE_FILE, "a bit flipped"), WALL_MS)
 
 
@@ -265,7 +263,7 @@ async def test_a_snapshot_is_shown_as_a_repair_only_while_the_state_is_lost(stat
     async with as_follower(disk=await disk_with_snapshot(), state_lost=state_lost) as script:
         await record_corruption(script)
         await script.deliver(snapshot_chunk(6, missing_bytes=3 * snapshot_chunk(6).total))
-        report = script.replica.corruption_status()
+        report = corruption_status(script.replica)
         assert (report.state_lost, report.leader, report.alone) == (state_lost, 2, False)
         assert (report.repairing_from, report.percent) == progress
 
@@ -274,12 +272,12 @@ async def test_a_snapshot_is_shown_as_a_repair_only_while_the_state_is_lost(stat
 async def test_the_status_says_why_a_repair_was_rejected():
     async with as_follower(disk=await disk_with_snapshot(), state_lost=True) as script:
         await record_corruption(script)
-        script.node.spare_bytes = 0
+        script.node.disk_space.spare_bytes = 0
         await script.deliver(snapshot_chunk(6))
-        assert "must stay free" in script.replica.corruption_status().refused
-        script.node.spare_bytes = None
+        assert "must stay free" in corruption_status(script.replica).refused
+        script.node.disk_space.spare_bytes = None
         await script.deliver(snapshot_chunk(6))
-        assert not script.replica.corruption_status().refused
+        assert not corruption_status(script.replica).refused
 
 
 @in_virtual_time
@@ -287,4 +285,4 @@ async def test_the_status_says_that_a_single_replica_has_nobody_to_repair_it():
     alone = Membership.of({1: "n1:1"})
     async with without_leader(await disk_with_snapshot(), members=alone, state_lost=True) as script:
         await record_corruption(script)
-        assert script.replica.corruption_status().alone
+        assert corruption_status(script.replica).alone

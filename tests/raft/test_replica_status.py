@@ -10,22 +10,20 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.disk import Volume
+from shardkv.raft.disk_monitor import (
+    MAX_FILL_BYTES_PER_SECOND,
+    MAX_SPACE_POLL_SECONDS,
+    SPACE_POLL_SECONDS,
+    monitor_disk_space,
+)
 from shardkv.raft.errors import OutOfSpace
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import TimeoutNow
 from shardkv.raft.protocol.pace import Handover, PaceOptions
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.replica import (
-    MAX_FILL_BYTES_PER_SECOND,
-    MAX_SPACE_POLL_SECONDS,
-    SPACE_POLL_SECONDS,
-    committed_voters,
-    has_space_for,
-    monitor_disk_space,
-    raft_stats,
-    status,
-)
-from tests.raft.bare import TICK
+from shardkv.raft.replica import Hooks, committed_voters, has_space_for
+from shardkv.raft.status import pace_status, raft_stats, status
+from tests.raft.bare import TICK, set_progress
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (
     ADDRESSES,
@@ -98,8 +96,8 @@ async def test_a_committed_joint_membership_has_no_committed_voters():
 async def test_only_a_leader_reports_on_followers():
     async with as_leader() as script:
         await script.commit(2)
-        script.progress(3).is_silent = True
-        script.progress(3).lost_index = 2
+        script.progress(3).health.is_silent = True
+        script.progress(3).health.lost_index = 2
         shown = status(script.replica)
         stats = raft_stats(script.replica)
         assert (shown.role, shown.silent_followers, shown.forgot) == ("leader", [3], {"3": 2})
@@ -116,9 +114,9 @@ async def test_only_a_leader_reports_on_followers():
     [
         ({}, False),
         ({"catching_up": True}, True),
-        ({"failed_snapshots": 1}, True),
+        ({"failures": 1}, True),
         ({"catching_up": True, "match_index": 2}, False),
-        ({"snapshot_in_flight": True, "match_index": 2}, True),
+        ({"in_flight": True, "match_index": 2}, True),
     ],
 )
 @in_virtual_time
@@ -128,7 +126,7 @@ async def test_a_follower_is_shown_as_catching_up_from_its_snapshot_until_it_rea
     async with as_leader() as script:
         await script.commit(2)
         script.node.compact(2)
-        script.core.role.progress[3] = replace(script.progress(3), **progress)
+        set_progress(script.progress(3), **progress)
         assert list(status(script.replica).catching_up) == (["3"] if is_shown else [])
 
 
@@ -139,7 +137,7 @@ async def test_a_link_is_shown_once_its_rtt_has_been_measured_for_some_seconds()
             await script.replica.wait_for_ready()
             await asyncio.sleep(0.01)
             await script.acknowledge(2)
-        links = script.replica.pace_status().links
+        links = pace_status(script.replica).links
         assert list(links) == ["2"]
         assert links["2"].rtt_seconds == pytest.approx(0.01)
 
@@ -148,9 +146,9 @@ async def test_a_link_is_shown_once_its_rtt_has_been_measured_for_some_seconds()
 async def test_a_handover_is_shown_for_as_long_as_it_is_remembered():
     async with as_follower() as script:
         script.node.pace.last_handover = Handover(2, Reason.SYNC, 1.5, at=0.0, repetitions=0, min_rtts={})
-        assert script.replica.pace_status().gave_way.wait_seconds == 1.5
+        assert pace_status(script.replica).gave_way.wait_seconds == 1.5
         await asyncio.sleep(PaceOptions().memory_seconds[0])
-        assert script.replica.pace_status().gave_way is None
+        assert pace_status(script.replica).gave_way is None
 
 
 @pytest.mark.parametrize("is_chunk", [False, True])
@@ -171,7 +169,7 @@ async def test_the_status_shows_how_long_committed_entries_have_waited():
         hold_next_entries(script.replica)
         await script.append(1, commit=1)
         await asyncio.sleep(2.0)
-        assert script.replica.pace_status().apply_seconds == pytest.approx(2.0, abs=0.01)
+        assert pace_status(script.replica).apply_seconds == pytest.approx(2.0, abs=0.01)
 
 
 # ---- Disk space
@@ -182,7 +180,7 @@ async def test_the_status_shows_how_long_committed_entries_have_waited():
 async def test_a_group_has_space_while_a_quorum_has(low):
     async with as_leader() as script:
         replica = script.replica
-        script.node.set_space(Space.LOW if 1 in low else Space.ENOUGH, 1)
+        script.node.disk_space.update(Space.LOW if 1 in low else Space.ENOUGH, 1)
         await script.acknowledge(*low - {1}, low_on_space=True)
         assert replica.has_low_follower == (2 in low)
         assert replica.has_space == has_space_for(replica, 1) == (len(low) < 2)
@@ -197,7 +195,7 @@ async def test_a_group_has_space_while_a_quorum_has(low):
 async def test_a_follower_knows_only_its_own_space_and_leaves_rejections_to_the_leader():
     async with as_follower() as script:
         assert script.replica.has_space
-        script.node.set_space(Space.LOW, 1)
+        script.node.disk_space.update(Space.LOW, 1)
         assert not script.replica.has_space
         script.replica.check_space()
 
@@ -205,7 +203,7 @@ async def test_a_follower_knows_only_its_own_space_and_leaves_rejections_to_the_
 @in_virtual_time
 async def test_a_running_leader_has_space_for_what_fits_above_its_reserve():
     async with as_leader() as script:
-        script.node.spare_bytes = 100
+        script.node.disk_space.spare_bytes = 100
         assert has_space_for(script.replica, 100)
         assert not has_space_for(script.replica, 101)
     assert not has_space_for(script.replica, 100)
@@ -242,10 +240,10 @@ async def test_a_leader_that_runs_low_on_space_notifies_its_service_and_gives_wa
     caplog.set_level(logging.INFO)
     free_bytes = mock.AsyncMock(side_effect=[3000, OSError(), 900, 900, 3000])
     async with as_leader() as script:
-        script.replica.on_low_space = mock.Mock()
+        script.replica.attach(Hooks(on_low_space=mock.Mock()))
         await started(monitor_disk_space(script.replica, free_bytes, RESERVE_BYTES))
         await asyncio.sleep(4 * SPACE_POLL_SECONDS)
-        assert script.replica.on_low_space.call_count == 2
+        assert script.replica.hooks.on_low_space.call_count == 2
         assert script.take(TimeoutNow)
     levels = [record.levelname for record in caplog.records if "bytes are free" in record.message]
     assert levels == ["WARNING", "INFO"]
@@ -254,7 +252,7 @@ async def test_a_leader_that_runs_low_on_space_notifies_its_service_and_gives_wa
 @in_virtual_time
 async def test_a_service_that_has_stopped_during_a_poll_is_not_notified():
     async with as_leader() as script:
-        script.replica.on_low_space = mock.Mock()
+        script.replica.attach(Hooks(on_low_space=mock.Mock()))
         monitor = await started(monitor_disk_space(script.replica, lambda: asyncio.sleep(1, 0), RESERVE_BYTES))
     await monitor
-    script.replica.on_low_space.assert_not_called()
+    script.replica.hooks.on_low_space.assert_not_called()

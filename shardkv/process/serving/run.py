@@ -37,6 +37,7 @@ from shardkv.process.serving.listeners import check_certificate
 from shardkv.process.serving.resources import Resources
 from shardkv.process.serving.wiring import Interfaces, Settings, open_replica, store_of, with_relative_path
 from shardkv.raft.disk import RealDirectory, free_bytes
+from shardkv.raft.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
 from shardkv.raft.file_permissions import (
     GROUP_AND_WORLD_BITS,
@@ -48,7 +49,7 @@ from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
 from shardkv.raft.repair import record_corruption
-from shardkv.raft.replica import SPACE_POLL_SECONDS, Replica, wall_ms
+from shardkv.raft.replica import Replica, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport
 from shardkv.shardctrler import shardctrler_pb2 as ctl_pb
 from shardkv.shardctrler.server import ControllerServer
@@ -195,11 +196,8 @@ def _open_resources(
 
 
 def _connect_replica(replica: Replica, resources: Resources, directory: RealDirectory) -> None:
-    """Pass the events of the network and of the storage engine to the replica, and export its metrics."""
-    transport, metrics = resources.transport, resources.metrics
-    transport.on_rejected = replica.node.on_message_rejected
-    transport.on_messages = replica.node.receive
-    transport.on_arriving = replica.node.report_arriving
+    """Pass the events of the storage engine to the replica, and export its metrics."""
+    metrics = resources.metrics
     if isinstance(replica.machine, ShardMachine):
         engine = replica.machine.engine
         scrub_rate = resources.options.scrub_bytes_per_second
@@ -240,7 +238,7 @@ def record_corruption_when_space_is_free(options: ProcessOptions, corruption: Co
 
 
 def _fail_from_thread(loop: asyncio.AbstractEventLoop, replica: Replica, fault: BaseException) -> None:
-    loop.call_soon_threadsafe(replica.node.fail, fault)
+    loop.call_soon_threadsafe(replica.fail, fault)
 
 
 def _raft_message_sealing(secrets: Secrets, options: ProcessOptions) -> tuple[Sealing, Sealing] | None:
