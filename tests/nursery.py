@@ -16,7 +16,7 @@ import ctypes
 import gc
 import importlib
 import inspect
-import json
+import marshal
 import os
 import pkgutil
 import resource
@@ -58,7 +58,6 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
     """A `subprocess.Popen` whose child is started and reaped by the nursery."""
 
     _line: socket.socket | None = None  # The connection on which the nursery reports the child's exit status.
-    ends_with_caller = False  # Whether the nursery kills the child when that connection closes.
 
     def _execute_child(self, *given: Any) -> None:
         original = REAL_POPEN._execute_child  # type: ignore[attr-defined]
@@ -71,18 +70,18 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
             return
         self._line = line
         arguments, network = _split(popen_arguments["args"])
-        request = json.dumps(
+        request = marshal.dumps(
             {
-                "arguments": arguments,
-                "network": network,
+                "arguments": list(map(str, arguments)),  # `marshal` takes no subclass of `str`.
+                "network": str(network),
                 "directory": os.path.realpath(popen_arguments["cwd"] or "."),
-                "environment": dict(environment),
-                "is_leader": popen_arguments["start_new_session"],
-                "ends_with_caller": self.ends_with_caller,
+                "environment": {str(name): str(value) for name, value in environment.items()},
+                "is_leader": bool(popen_arguments["start_new_session"]),
+                "ends_with_caller": False,  # The child may outlive this connection.
                 "umask": _umask(),
                 "limits": [(limit, resource.getrlimit(limit)) for limit in LIMITS],
             }
-        ).encode()
+        )
         ends = popen_arguments["p2cread"], popen_arguments["c2pwrite"], popen_arguments["errwrite"]
         files = [own if end == -1 else end for own, end in enumerate(ends)]
         socket.send_fds(line, [len(request).to_bytes(4)], files)
@@ -188,7 +187,7 @@ def shell_command() -> list[str]:
     if subprocess.Popen is not FromNursery:
         return OURS[1]
     _start_nursery(OWN_PATH)
-    return [sys.executable, "-S", "-P", __file__, "relay", _addresses[OWN_PATH].hex()]
+    return _relay_command(_addresses[OWN_PATH])
 
 
 def machine_scripts() -> tuple[str, str]:
@@ -198,22 +197,16 @@ def machine_scripts() -> tuple[str, str]:
     uses the nursery on those that have one.
     """
     serve = shlex.join([sys.executable, "-P", __file__, MACHINE, "3", "", " " * PADDING])
-    relay = shlex.join([sys.executable, "-S", "-P", __file__, "relay", MACHINE_ADDRESS.hex()])
+    relay = shlex.join(_relay_command(MACHINE_ADDRESS))
     return (
         f'touch "$HOME/.nursery"; exec {serve} 3<&0 < /dev/null',
         f'[ ! -e "$HOME/.nursery" ] || exec {relay} "$@"\nexec {shlex.join(OURS[1])} "$@"',
     )
 
 
-def _relay(address: str, *arguments: str) -> int:
-    """Run a command with the streams of this process, pass signals on to it, and return its exit status."""
-    _addresses[OWN_PATH] = bytes.fromhex(address)
-    FromNursery.ends_with_caller = True  # SIGKILL cannot be passed on.
-    child = FromNursery([*OURS[1], *arguments])
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda received, _: child.send_signal(received))
-    status = child.wait()
-    return status if status >= 0 else 128 - status
+def _relay_command(address: bytes) -> list[str]:
+    relay = Path(__file__).with_name("nursery_relay.py")
+    return [sys.executable, "-S", "-P", str(relay), address.hex(), str(PADDING)]
 
 
 def _start_nursery(path: str | None) -> None:
@@ -294,7 +287,7 @@ def _serve(listener: socket.socket, life: int, owner: str) -> None:
         if listener.fileno() in ready:
             line = listener.accept()[0]
             size, files, _, _ = socket.recv_fds(line, 4, 3)
-            request = json.loads(line.recv(int.from_bytes(size), socket.MSG_WAITALL))
+            request = marshal.loads(line.recv(int.from_bytes(size), socket.MSG_WAITALL))
             pid = os.fork()
             if not pid:
                 signal.set_wakeup_fd(-1)
@@ -406,8 +399,6 @@ def _exit_without_teardown(statuses: list[int]) -> None:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "relay":
-        sys.exit(_relay(*sys.argv[2:]))
     exit_statuses: list[int] = []
     atexit.register(_exit_without_teardown, exit_statuses)  # The first handler runs last.
     _import_everything()
