@@ -89,7 +89,7 @@ class Process:
         self.changes = []
         self.is_recording = True  # A replay needs no `changes`.
         self.membership = Membership.of({1: address_of(self.gid)})
-        self.node = SimpleNamespace(spare_bytes=None)
+        self.node = SimpleNamespace(disk_space=SimpleNamespace(spare_bytes=None))
         self.is_disk_full = False
         self.core = SimpleNamespace(
             id=1,
