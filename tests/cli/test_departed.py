@@ -165,3 +165,15 @@ async def test_a_departed_group_is_needed_while_a_backup_reads_from_it(world: Wo
     assert left.exit_code == 3 and "still needed for 1 running backup" in left.stderr
     await view.close()
     assert CAN_STOP in (await console.type("status")).stdout
+
+
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3)
+async def test_a_lost_group_that_runs_on_empty_disks_is_not_waited_for(world: World) -> None:
+    console = Console(world)
+    world.wipe_group(2)
+    assert (await console.type("admin", "leave", "2", "--data-is-lost", "--yes")).exit_code == 0
+    await world.start_all()
+    await asyncio.sleep(5)
+    assert CAN_STOP in (await console.type("status")).stdout
+    left = await console.type("admin", "leave", "3", "--wait", "--wait-timeout", "20")
+    assert left.exit_code == 0 and "group 3 has left and is no longer needed" in left.stdout

@@ -122,8 +122,9 @@ async def find_departed(
     everyone = Overview(overview.config, groups=overview.groups | overview.departed)
     gids = (everyone.groups.keys() & addresses.keys()) - overview.config.groups.keys()
     groups = {gid: everyone.groups[gid] for gid in sorted(gids)}
-    # A departed group that does not reply may have been stopped, so the others do not wait for it.
-    running = [gid for gid, replicas in everyone.groups.items() if gid not in gids or reachable(replicas)]
+    # A departed group that does not reply may have been stopped, so the others do not wait for it. Nor do they
+    # wait for one that was started on empty disks, because it learns no map until it joins again.
+    running = [gid for gid, replicas in everyone.groups.items() if gid not in gids or _has_map(replicas)]
     config_num = overview.config.num
     reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
     archiver, silent_seconds = _archiver_record(overview.controllers)
@@ -157,6 +158,11 @@ def _archiver_record(controllers: Statuses) -> tuple[ArchiverRecord, float]:
     current = [status for status in informed if status.backups["archive"].until_ms == archive.until_ms]
     departed_since = {gid for status in current for gid in status.departed_since_archive}
     return ArchiverRecord(departed_since, archive.is_forgotten), archive.silent_ms / 1000
+
+
+def _has_map(replicas: Statuses) -> bool:
+    """Whether a replica that replies has learned any configuration."""
+    return any(status.config_num for status in reachable(replicas).values())
 
 
 def _report(replicas: Statuses, config_num: int) -> GroupReport | None:
