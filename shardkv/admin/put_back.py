@@ -136,7 +136,12 @@ class PutBackRun:
         """Warn of the losses before the chosen time, and of those after it that affect the chosen keys."""
         request = self._request
         holders = {each.group for each in ranges}
-        hint = "" if request.is_before_loss else ". For the latest incident, --before-loss finds the time"
+        hint = (
+            ". That also brings back keys that were deleted on purpose since then, so skip it if the incident "
+            "affected only groups that never held your keys"
+        )
+        if not request.is_before_loss:
+            hint += ". For the latest incident, --before-loss finds the time"
         past = await past_incident_warnings(
             timeline, point, holders, work.is_drained, request.put_back_command, hint
         )

@@ -167,6 +167,7 @@ def test_before_loss_names_the_command_for_an_earlier_loss(simulate):
         done = await operator.run("backup put-back URL --before-loss")
         assert "Its keys come back" in done.stderr
         assert "1 is back" in done.stdout and "(group 3 was lost)" in done.stderr
+        assert "also brings back keys that were deleted on purpose" in done.stderr
         await operator.run(advised(done.stderr))
         assert await operator.clerk.count() == 3
 
