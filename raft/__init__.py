@@ -25,8 +25,9 @@ of retried writes.
                     keeps it from a replica to which clients cannot connect.
     Corruption      `checked_file.py` detects it in whole files, `corruption.py` records it, and `repair.py`
                     restores a corrupt state machine from the other replicas.
-    Health          `health.py` is the leader's view of its group, `readiness.py` says whether the group can
-                    count on a replica, and `stall.py` detects a follower that makes no progress.
+    Health          `protocol/peer_health.py` explains how a leader notices a dead or slow follower, and
+                    `health.py` reports that for a whole group. `readiness.py` says whether the group can count
+                    on a replica. With `stall.py`, a follower notices that it makes no progress.
     Bad links       `bypass.py` lets heartbeats overtake a large message, and `relay/` calls other groups
                     through a third replica.
 """

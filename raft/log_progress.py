@@ -1,4 +1,4 @@
-"""A read-only view of how slowly a leader's followers store its entries, for servers that judge their waits."""
+"""The delay that followers add to a commit, for admission control (`shardkv/server/writes/`)."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from shardkv.raft.replica import Replica
 
 
 def follower_delay(replica: Replica) -> float:
-    """The reported delay of the slowest follower that a quorum needs (`raft/protocol/pace.py`)."""
+    """The reported delay of the slowest follower that a quorum needs (`protocol/peer_health.py`)."""
     core = replica.core
     if not isinstance(core.role, Leader):
         return 0.0

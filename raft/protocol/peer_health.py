@@ -1,17 +1,16 @@
-"""Failure detection: what a leader knows about the health of one follower, all of it from the replies.
+"""Failure detection: what a leader knows about the health of one follower.
 
 A *dead* follower is noticed by a broken connection, or by its silence for a CheckQuorum interval.
 
-A *slow* follower still answers heartbeats at once, so it has to report its own slowness:
+A *slow* follower still answers heartbeats at once, so it has to report its own slowness. It times its syncs,
+its applying and its event loop (`replica_waits.py`), and `Pace._update_delay` adds these up to its *delay*.
+Each acknowledgement carries that to `on_reply`. The leader times the link separately (`rtt`).
 
-1. It times its syncs, its applying and its event loop (`replica_waits.py`). At each tick, `Pace._update_delay`
-   adds these up to its *delay*, which `replication.py::_acknowledgement` puts into each reply.
-2. The leader records the delay here, in `on_reply`. It times the link itself, with heartbeats (`rtt`).
-3. `Pace.is_slow` compares the delay with the leader's own, so that a slow follower is not asked to lead.
-
-A quorum commits without a slow follower, which only falls behind once its window is full (`progress.py`). If
-the quorum needs it, admission control allows for its delay (`raft/log_progress.py`).
-Operators learn of it from the statuses of all replicas (`shardkv/observe/symptoms/slow_parts.py`).
+- Automatic choices of a leader avoid it (`Pace.is_slow`, `Pace.best_successor`). An operator may still name it.
+- A quorum commits without it, and flow control limits what it is sent (`progress.py`). If the quorum needs it,
+  admission control allows for its delay (`raft/log_progress.py`).
+- The follower itself redirects reads to the leader (`Replica.is_slow_follower`, `Replica.is_behind`).
+- Operators learn of it from the statuses of all replicas (`shardkv/observe/symptoms/slow_parts.py`).
 """
 
 from __future__ import annotations

@@ -193,7 +193,6 @@ class World(Inspection):
         process.server = server
         node = server.replica.node
         transport = process.transport
-        transport.on_arriving = node.report_arriving
         self.network.listen(
             host,
             server.handle,
