@@ -17,10 +17,10 @@ from shardkv.cli import options
 from shardkv.cli.main import main
 from shardkv.process.child import portable_environment
 from shardkv.process.local_cluster import Cluster, Process, ServeProcess, free_port_base
+from shardkv.testing import SHARDKV
 from shardkv.wire.util.platform import command_line
 from tests.check.sources import ROOT
 
-SHARDKV = (sys.executable, "-m", "shardkv")
 SMALL = ("--groups", "1", "--replicas", "1", "--controllers", "1")
 
 

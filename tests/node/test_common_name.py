@@ -15,6 +15,7 @@ import redis
 from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
+from tests import nursery
 from tests.node.processes import PORTS, kill_with_children
 from tests.waiting import until
 
@@ -51,6 +52,7 @@ def test_everything_works_behind_a_paused_node_and_one_without_a_cluster(tmp_pat
     name = f"localhost:{port}"
     monkeypatch.chdir(tmp_path)
     Path("sitecustomize.py").write_text(RESOLVER)
+    nursery.add_release(tmp_path)
     Path("secret").write_text(fresh_secret())
     variables = os.environ | {
         "PYTHONPATH": str(tmp_path),
