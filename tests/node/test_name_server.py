@@ -15,6 +15,7 @@ import redis
 from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
+from tests import nursery
 from tests.node.processes import PORTS, kill_with_children
 from tests.waiting import until
 
@@ -66,6 +67,7 @@ def test_clients_and_servers_outlast_a_name_server_that_is_slow_or_hangs(tmp_pat
     port = free_port_base(PORTS + 1)
     monkeypatch.chdir(tmp_path)
     Path("sitecustomize.py").write_text(RESOLVER)
+    nursery.add_release(tmp_path)
     Path("secret").write_text(fresh_secret())
     variables = os.environ | {
         "PYTHONPATH": str(tmp_path),
@@ -92,7 +94,7 @@ def test_clients_and_servers_outlast_a_name_server_that_is_slow_or_hangs(tmp_pat
         return False
 
     def start(*arguments, **pipes):
-        process = stack.enter_context(subprocess.Popen(arguments, env=variables, text=True, **pipes))
+        process = stack.enter_context(subprocess.Popen([*arguments], env=variables, text=True, **pipes))
         stack.callback(lambda: process.poll() is None and kill_with_children(process.pid))
         return process
 
