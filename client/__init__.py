@@ -5,7 +5,7 @@ class.
 
 The API. Begin with `keys.py`, and follow its `put` through the layers below:
 
-    clerk.py            `AsyncShardClerk`, which lists its parts: the next six lines, and the driver
+    clerk.py            `AsyncShardClerk`, with its parts: `keys.py` to `namespace_api.py`, and the driver
     keys.py             get, put, scan and the other calls on keys and ranges
     transactions.py     transactions
     snapshots/api.py    read snapshots
@@ -20,14 +20,15 @@ The API. Begin with `keys.py`, and follow its `put` through the layers below:
     errors.py           the exceptions
     generics.py         the type variables of keys and values
 
-The blocking API is generated from the first seven by `scripts/unasync.py`: it is in `_sync/`, where `clerk.py`
-has `ShardClerk`. Each generated file names the file to edit instead. `_sync/driver.py` is written by hand.
+`scripts/unasync.py` generates the blocking API in `_sync/` from `clerk.py` and its parts, so `ShardClerk` is in
+`_sync/clerk.py`. Each generated file names the file to edit instead. `_sync/driver.py` is written by hand.
 
 The layers below the API, in the order in which a call passes them:
 
-    requests.py         checks the arguments, and builds operations (`operations.py`)
+    requests.py         checks the arguments, and builds operations
+    operations.py       defines an operation, and the sessions by which servers recognize a retried write
     _async/driver.py    passes an operation to the core, and waits for it; `_sync/driver.py` does so for threads
-    core.py             admits the operation, and passes it to the next three
+    core.py             admits the operation, and passes it to the table, the transport and the deadlines
     operation_table.py  keeps it until it ends, and orders the writes to each key
     transport/          routes it, sends it in a frame with others, handles the reply, and retries it
     deadlines.py        times it out

@@ -11,8 +11,8 @@ The class statement below lists the parts of a clerk. Its paths are those of the
 
 *Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
 which the driver passes to the clerk's *core* (`core.py`). The core routes it to the Raft group that has the
-key, batches it with other operations for that group, and retries it. Writes to one key take effect in the order
-of the calls. docs/client.md explains errors, timeouts and cancelled calls.
+key, batches it with other operations for that group, and retries it. `operations.py` explains why writes take
+effect only once, and in order for each key. docs/client.md explains errors, timeouts and cancelled calls.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class AsyncShardClerk(
     AsyncUndo,  # `undo/api.py`: undo.
     AsyncTransactions,  # `transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
     AsyncSnapshots,  # `snapshots/api.py`: snapshot.
-    AsyncDriver,  # `_async/driver.py`: the constructor, close, limits. Its base has from_url and from_env.
+    AsyncDriver,  # `_async/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):
     """The client of a shardkv cluster. It binds to each event loop that uses it.
 

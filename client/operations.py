@@ -2,10 +2,11 @@
 
 An operation is one request to one shard, with its deadline and its waiting caller.
 
-Deduplication of retries: a write gets a sequence number in a session when it is first sent, and keeps it in
-every retry whose outcome is unknown. The shard remembers the numbers that it has applied, until the clerk
-promises never to send them again (`Session.acked_below`). Unlike in the thesis, sessions are not registered,
-and a clerk has one per shard.
+Deduplication of retries: a write gets a sequence number in a session when it is sent. Once an attempt may have
+been applied, all retries keep that number. Until then, each gets a new one (`ReplyHandler.retry`). The shard
+remembers the numbers that it has applied, until the clerk promises never to send them again
+(`Session.acked_below`). Unlike in the thesis, sessions are not registered, and a clerk has one per shard.
+The direct path (`transport/direct.py`) has sessions of its own.
 
 Ordering: a clerk's writes to one key take effect in the order of the calls. Each write links to its
 `predecessor`. It is sent once that write has finished, or behind it in the same section of a frame. Until then
@@ -104,22 +105,20 @@ class Operation:
         self.value = value
         self.deadline = deadline
         self.waiter: Waiter | None = waiter  # It is None once the operation has finished.
-        self.issued_ms = 0  # For a write, the replicated time that the clerk knew when it first sent the write.
+        # For a write, the replicated time that the clerk knew when it numbered the write. By this, a shard
+        # rejects a retry that is so old that its session may have expired.
+        self.issued_ms = 0
         self.shard = 0
         self.lane_bits = 0  # The bits of its lane that it keeps in all further attempts.
         self.seq = 0
         # The session that `seq` belongs to. It is None for reads, and for writes that have no number yet.
         self.session: Session | None = None
-        self.sent = False  # Whether an attempt is in flight, or went unanswered.
-        self.outcome_unknown = (
-            False  # Whether an attempt went unanswered, so that the operation may have been applied.
-        )
-        self.was_unanswered = False  # Whether some attempt went unanswered, or could not be sent.
+        self.sent = False  # Whether an attempt is in flight, or `outcome_unknown` is set.
+        self.outcome_unknown = False  # Whether an attempt that has failed may have been applied, or may yet be.
+        self.was_unanswered = False  # Whether an attempt got no reply. A redirect then keeps that `reason`.
         self.frame = 0  # The number of the last frame that contained the operation.
         self.predecessor: Operation | None = None  # For a write, the clerk's previous write to the same key.
-        self.successor: Operation | None = (
-            None  # The next write to the same key, while it is parked on this one.
-        )
+        self.successor: Operation | None = None  # The next write to the same key, if it is parked on this one.
         # The number of consecutive failed attempts, which determines the backoff.
         self.failures = 0
         self.reason: str | Rejection = ""  # The reason why the last attempt failed.
@@ -232,8 +231,8 @@ class Session:
     """The writes of one clerk to one shard, numbered from 1.
 
     Each shard has its own session, so that an unreachable shard does not hold back the low-water mark
-    (`acked_below`) of the others. If a split or a migration sends a retry elsewhere, the operation keeps its
-    number, because the session entries have moved as well.
+    (`acked_below`) of the others. A retry that keeps its number does so even if a split or a migration sends it
+    elsewhere, because the servers' session entries have moved as well.
     """
 
     __slots__ = ("_done", "_outstanding", "acked_below", "id", "next_seq")
@@ -329,7 +328,7 @@ class TransactionOperation(Operation):
         # The previous write for each key. It is None until the transaction has joined the chains.
         self._predecessors: dict[bytes, Operation | None] | None = None
         self._followers: list[Operation] = []
-        # This sentinel makes the clerk's core check for parked writes when the transaction finishes.
+        # This sentinel makes `OperationTable` check for parked writes when the transaction finishes.
         self.successor = _HAS_SUCCESSORS
 
     def _kind_of(self, body: Body) -> int:
@@ -475,7 +474,7 @@ _HAS_SUCCESSORS.waiter = None
 
 
 class PinnedSession(Session):
-    """A session whose numbers the servers must remember, because this clerk acknowledges none of them."""
+    """A session whose `acked_below` never advances, so the servers remember all its numbers from there on."""
 
     __slots__ = ()
 

@@ -11,8 +11,8 @@ The class statement below lists the parts of a clerk. Its paths are those of the
 
 *Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
 which the driver passes to the clerk's *core* (`core.py`). The core routes it to the Raft group that has the
-key, batches it with other operations for that group, and retries it. Writes to one key take effect in the order
-of the calls. docs/client.md explains errors, timeouts and cancelled calls.
+key, batches it with other operations for that group, and retries it. `operations.py` explains why writes take
+effect only once, and in order for each key. docs/client.md explains errors, timeouts and cancelled calls.
 
 GENERATED from `client/clerk.py` by `scripts/unasync.py`: edit that file, not this one.
 """
@@ -37,7 +37,7 @@ class ShardClerk(
     Undo,  # `undo/api.py`: undo.
     Transactions,  # `transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
     Snapshots,  # `snapshots/api.py`: snapshot.
-    Driver,  # `_sync/driver.py`: the constructor, close, limits. Its base has from_url and from_env.
+    Driver,  # `_sync/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):
     """The blocking client of a shardkv cluster. Any number of threads may share it.
 

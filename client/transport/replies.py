@@ -517,7 +517,7 @@ class ReplyHandler:
         min_delay: float = 0.0,
         cause: WaitCause | None = None,
     ) -> None:
-        """Return operations to the clerk, which routes them again after an exponential backoff.
+        """Return operations to the dispatcher, which routes them again after an exponential backoff.
 
         - `reason` and `cause` replace those of the previous attempt, unless `reason` is empty.
         - `immediately` skips the backoff for the first two retries.
@@ -536,8 +536,8 @@ class ReplyHandler:
                 operation.issued_ms = 0
                 session = operation.session
                 if operation.waiter is not None and session is not None and session.is_ordered:
-                    # Release the sequence number, so that a waiting write does not hold back the low-water
-                    # mark.
+                    # Release the sequence number, so that a waiting write does not hold back `acked_below`.
+                    # The batcher gives the next attempt a new one.
                     session.finish((operation.seq,))
                     operation.session = None
             operation.failures = 0 if made_progress else operation.failures + 1
