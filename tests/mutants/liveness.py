@@ -76,8 +76,7 @@ def status_ignores_departed_groups(patch: pytest.MonkeyPatch) -> None:
 
 def a_redirect_counts_as_the_progress_of_a_load(patch: pytest.MonkeyPatch) -> None:
     def extend_deadline(self, write):
-        progress_at = self._replies.last_served_at if write.has_met_obstacle() else self.flow.last_reply_at
-        write.extend_deadline(progress_at)
+        write.extend_deadline(self.flow.last_reply_at)
 
     patch.setattr(LoadBatcher, "extend_deadline", extend_deadline)
 

@@ -29,7 +29,7 @@ def a_retry_is_a_new_write(patch: pytest.MonkeyPatch) -> None:
     def again(self: ReplyHandler, operations, *rest, **more):  # type: ignore[no-untyped-def]
         for operation in operations:
             if operation.session is not None:
-                operation.seq = operation.session.take()
+                operation.session.assign_numbers([operation])
         original(self, operations, *rest, **more)
 
     patch.setattr(ReplyHandler, "retry", again)

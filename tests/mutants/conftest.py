@@ -1,0 +1,24 @@
+"""Rejects a mutant that was "found" only because its patch no longer fits the production code."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def reject_broken_patches(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """An event loop only reports a callback's error. The scenario then times out, which looks like a find."""
+    original = asyncio.BaseEventLoop.call_exception_handler
+    errors: list[str] = []
+
+    def record(loop: asyncio.BaseEventLoop, context: dict[str, object]) -> None:
+        if isinstance(context.get("exception"), TypeError | AttributeError | NameError):
+            errors.append(repr(context["exception"]))
+        original(loop, context)
+
+    monkeypatch.setattr(asyncio.BaseEventLoop, "call_exception_handler", record)
+    yield
+    assert not errors, f"the mutant's patch is broken: {errors[0]}"
