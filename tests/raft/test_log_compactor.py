@@ -18,7 +18,7 @@ async def compact(compact_bytes: int, flush: mock.AsyncMock) -> SimpleNamespace:
     """Report two applied runs to the compactor of a log with 10 entries of 100 bytes, and return its node."""
     log = Log(0, 0, [Entry(index, 1, EntryKind.COMMAND, bytes(100)) for index in range(1, 11)])
     node = SimpleNamespace(core=SimpleNamespace(log=log, role=None), stopped=False, fail=mock.Mock())
-    node.compact, node.disk_space.has_room_for = log.compact, lambda size: True
+    node.compact, node.disk_space = log.compact, SimpleNamespace(has_room_for=lambda size: True)
     machine = SimpleNamespace(applied=SnapshotMeta(0, 0), flush=flush)
     backlog = SimpleNamespace(retain=mock.AsyncMock(side_effect=lambda index: index))
     compactor = LogCompactor(node, machine, backlog, Random(1), compact_bytes, AgingOptions())

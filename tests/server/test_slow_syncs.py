@@ -246,7 +246,7 @@ async def test_waiting_work_explains_a_slow_commit_only_up_to_two_of_the_leaders
     sync_seconds, work_seconds, subtracted_seconds, monkeypatch
 ) -> None:
     commit_seconds, replica, backlog = 2.0, mock.Mock(), WriteBacklog()
-    waits = replica.node.waits
+    waits = replica.waits
     waits.timers.high.return_value = waits.sync.age.return_value = 0
     waits.sync.high.return_value = sync_seconds
     waits.commit.age.return_value = waits.commit.high.return_value = commit_seconds
