@@ -30,9 +30,9 @@ class Routes:
         self._clerk.delete(self._store.key("exchanges", exchange))
 
     def bind(self, exchange: str, route: Route, ttl: float | None = None) -> None:
-        self._clerk.put(self._key(exchange, route), json.dumps(route), ttl=ttl)
-        if ttl is not None:
+        if ttl is not None:  # This comes first, because `renew_queue` guesses the TTL of an unrecorded binding.
             self._record_ttl(route[2], self._key(exchange, route), ttl)
+        self._clerk.put(self._key(exchange, route), json.dumps(route), ttl=ttl)
 
     def renew(self, exchange: str, route: Route, ttl: float) -> bool:
         """Give a binding a new TTL, and return whether it exists."""

@@ -181,3 +181,17 @@ def test_a_use_never_shortens_a_binding_whose_ttl_is_not_recorded(connection, cl
     clerk.put(BINDING, '["key", "^key$", "mine"]', ttl=ttl)
     queue(no_declare=True)(connection).get()
     assert clerk.ttl(BINDING) == pytest.approx(renewed, rel=0.05)
+
+
+def test_a_renewal_in_the_middle_of_a_binding_keeps_its_ttl(connection, clerk, monkeypatch):
+    routes = connection.default_channel._routes
+    record_ttl = routes._record_ttl
+
+    def renew_and_record(*arguments):
+        monkeypatch.setattr(routes, "_record_ttl", record_ttl)
+        routes.renew_queue("mine", unrecorded_ttl=5400)
+        record_ttl(*arguments)
+
+    monkeypatch.setattr(routes, "_record_ttl", renew_and_record)
+    routes.bind("news", ("key", None, "mine"), ttl=150)
+    assert 100 < clerk.ttl(BINDING) <= 150
