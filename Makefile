@@ -79,7 +79,7 @@ test: $(VENV)/.quick
 test-slow: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal --tier slow --durations 30 $(if $(PART),--part $(PART))
 
-# Runs the further cases of slow tests for which `.ci/run` has no time. tests/release_tier.py lists them.
+# Runs the further cases of slow tests for which `.ci/run` has no time. tests/harness/release_tier.py lists them.
 test-release: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal --tier release
 

@@ -27,13 +27,11 @@ The others span several packages:
     scenarios/    the scripts of the tour, with their recorded output
     containers/   the image, Docker Compose and Kubernetes
     platforms/    the code without the system calls that macOS and Windows lack
+    manual/       the documents, the examples and the deployment files
 
-The test files in this folder check the documents, the examples, the deployment files, the layout and the
-suite's own tools. These are the main helpers that the folders share:
+These support all of them:
 
-    waiting.py    `until` and `eventually`, which wait for a condition
-    cases.py      `cases`, which leaves a test's further cases to `make test-slow`
-    doubles.py    test doubles that reject the calls which the real class would reject
-    dialling.py   `Scripted`, a dialer with which a test decides the outcome of each call
-    refusals.py   `assert_refused`, which checks why a command has failed
+    helpers/      small helpers, such as `until` and `eventually`, which wait for a condition
+    doubles/      test doubles that reject the calls which the real class would reject
+    harness/      the tiers, the order of the tests, their timeouts, and the fork server for their processes
 """

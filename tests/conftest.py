@@ -16,9 +16,9 @@ from hypothesis import HealthCheck, settings
 
 from bench.isolation import ignore_callers_variables
 from shardkv.wire.util.platform import PR_SET_CHILD_SUBREAPER
-from tests import nursery, ordering
+from tests.harness import nursery, ordering
 
-pytest_plugins = ["tests.cpu_timeouts", "tests.tiers"]
+pytest_plugins = ["tests.harness.cpu_timeouts", "tests.harness.tiers"]
 
 # pytest shows the values in a failed assertion only for test modules, and for the helpers in these folders.
 FOLDERS_WITH_HELPERS = ("cli", "cluster", "node", "raft", "server", "state", "wire")

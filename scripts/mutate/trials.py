@@ -27,7 +27,7 @@ import pytest
 
 from scripts.mutate import mutants, startup
 from scripts.mutate.workspace import ROOT, Source, running_pytest, store_code
-from tests import nursery
+from tests.harness import nursery
 
 PLAN_VARIABLE = "MUTATE_TRIALS"  # The file with the pickled `_Plan`.
 MAX_MEMORY_BYTES = 4 << 30  # A mutant's endless loop may allocate memory.

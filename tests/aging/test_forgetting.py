@@ -11,9 +11,9 @@ from shardkv.shardctrler.balance.liveness import Liveness
 from shardkv.shardctrler.balance.options import OPTIONS
 from tests.aging.events import short_lived_node
 from tests.aging.worlds import HIGH, LOW, Cluster, skip
+from tests.helpers.waiting import eventually
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.world import in_world
-from tests.waiting import eventually
 
 SMALL = {"controllers": 1, "replicas": 1, "shards": 2}
 

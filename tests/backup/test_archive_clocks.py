@@ -18,7 +18,7 @@ from shardkv.backup.source import Compacted, read_log
 from shardkv.wire.calls import ok_reply
 from tests.backup.archived_logs import HOUR, START, list_segments, restored
 from tests.backup.in_memory import InMemory
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
 from tests.sim.backups.writers import true_ms
 from tests.sim.world import World, in_world
 

@@ -20,12 +20,12 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import restore
-from tests.cases import cases
 from tests.cluster.sharded_data import rows
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.sim.loop import world_time
 from tests.sim.table_moves import SHARD, owner
 from tests.sim.world import FREE_BYTES, START_MS, in_world
-from tests.waiting import eventually
 
 COMPACT_BYTES = 2000
 # The shard is three times as large as a reader's bound, if the state's size does not raise that.

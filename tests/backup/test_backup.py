@@ -31,7 +31,7 @@ from shardkv.client import BeingRestored
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer
 from tests.backup.object_servers import CREDENTIALS, object_server
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

@@ -29,7 +29,7 @@ from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import chunk_name, compress
 from shardkv.cli.commands.restore import restore
 from shardkv.wire.util.text import format_time
-from tests.cases import examples
+from tests.helpers.cases import examples
 
 Pairs = list[tuple[bytes, bytes]]
 

@@ -37,8 +37,8 @@ from shardkv.state.digests import Digest, Digester, ShardRange
 from shardkv.storage.memory import MemoryEngine, MemoryView
 from shardkv.wire.calls import Dialer, Unreachable
 from tests.backup.in_memory import InMemory
-from tests.cases import cases
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
+from tests.helpers.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.processes import Process
 from tests.sim.world import World, in_world

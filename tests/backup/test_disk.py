@@ -21,8 +21,8 @@ from shardkv.backup.stores.encryption import BackupKey, EncryptedStore
 from shardkv.backup.stores.store import DirectoryStore, Store, chunk_name
 from shardkv.shardctrler.client import ControllerUnavailable
 from tests.backup.archived_logs import list_segments
-from tests.cases import cases
-from tests.power import Killed, Power
+from tests.helpers.cases import cases
+from tests.helpers.power import Killed, Power
 from tests.sim.world import World, in_world
 
 

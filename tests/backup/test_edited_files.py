@@ -22,7 +22,7 @@ from shardkv.wire.security.tls import BadCertificate, Tls, TlsFiles
 from tests.check.sources import ROOT
 from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import OneGroup
-from tests.saved_files import FORMS, forms
+from tests.helpers.saved_files import FORMS, forms
 from tests.wire.certificates import certify, write_revocations
 
 TOKEN, SECRETS = "UB0t6dMCV3Pe3yNToqRzxvhSQKiCQxfuw2N0Izaydq0", ["s" * 43, "t" * 43 + "="]

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes
 from shardkv.raft.protocol.clock import SLEW, ReplicatedClock
 from tests.backup.archived_logs import time_of
-from tests.cases import examples
+from tests.helpers.cases import examples
 
 START = 1_700_000_000_000
 HOUR = 3_600_000

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from shardkv.backup.restoring.cluster_writer import locked_cluster
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.network import SimDialer
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world

@@ -23,7 +23,7 @@ from shardkv.shardctrler.shardctrler_pb2 import ExportedState
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 

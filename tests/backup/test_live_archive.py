@@ -14,7 +14,7 @@ from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.retention import catalog
 from tests.backup.archived_logs import Cluster, Log, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
-from tests.cases import cases
+from tests.helpers.cases import cases
 
 
 class Racing(InMemory):

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from bench.live import LiveCluster
-from tests.live_files import table_bytes
+from tests.helpers.live_files import table_bytes
 
 pytestmark = pytest.mark.processes
 

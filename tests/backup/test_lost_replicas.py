@@ -18,9 +18,9 @@ from shardkv.server import state_views
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import Run, check_writes, fill, keep_writing, simulated_backups
 from tests.backup.in_memory import InMemory
-from tests.cases import cases
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.sim.world import in_world
-from tests.waiting import eventually
 
 one_group = in_world(groups=(1,), controllers=1, shards=1)
 

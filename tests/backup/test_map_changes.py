@@ -26,12 +26,12 @@ from tests.backup.busy_cluster import (
     simulated_backups,
 )
 from tests.backup.restoring import NEW, restore
-from tests.cases import cases
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.server.migrations import partition
 from tests.sim.loop import world_time
 from tests.sim.table_moves import SMALL_TABLES
 from tests.sim.world import START_MS, in_world
-from tests.waiting import eventually
 
 two_groups = in_world(controllers=1, replicas=1, shards=2)
 

@@ -17,7 +17,7 @@ from shardkv.state import commands
 from shardkv.state.ownership import State
 from tests.backup.archived_logs import CLUSTER, HOUR, ONE, TWO, Log, made, restored
 from tests.backup.in_memory import InMemory
-from tests.cases import cases
+from tests.helpers.cases import cases
 
 MOVED = Change(2, moves=(Move(2, b"m", b"", TWO, ONE),))
 LEFT = Change(3, left=(2,))

@@ -30,8 +30,8 @@ from tests.backup.restoring import (
     interrupted_restore,
     restore,
 )
-from tests.cases import cases
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
+from tests.helpers.cases import cases
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

@@ -29,7 +29,7 @@ from shardkv.wire.kv.transactions import (
 )
 from tests.backup.archived_logs import START, Log, made, restored
 from tests.backup.in_memory import InMemory
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

@@ -11,8 +11,8 @@ import redis
 from kombu import Connection
 
 from tests.celery.site import CLAIM_TTL, WAIT
-from tests.real_redis import free_port, redis_server
-from tests.waiting import until
+from tests.helpers.real_redis import free_port, redis_server
+from tests.helpers.waiting import until
 
 QUEUE = "main"
 TIMEOUT = 5  # The timeout of the clerks, in seconds.

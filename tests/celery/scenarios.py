@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from tests.celery.brokers import QUEUE, TIMEOUT, Redis, paused
 from tests.celery.site import CLAIM_TTL, WAIT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 # A broker's fault outlasts both a request and a claim. No result depends on how much longer it is.
 FAULT_SECONDS = max(TIMEOUT, CLAIM_TTL) + 2

@@ -13,7 +13,7 @@ from pathlib import Path
 from shardkv import QueueStats
 from tests.celery.application import make_app, runs
 from tests.check.sources import ROOT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 CELERY = [sys.executable, "-m", "celery", "-A", "tests.celery.worker_app"]
 CLAIM_TTL = 4

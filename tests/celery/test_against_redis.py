@@ -22,7 +22,7 @@ from tests.celery.brokers import Redis, ShardKV
 from tests.celery.scenarios import Fate, Run
 from tests.celery.site import CLAIM_TTL, WAIT, Site
 from tests.check.sources import ROOT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 ONCE = Fate(1, "SUCCESS")
 TWICE = Fate(2, "SUCCESS")

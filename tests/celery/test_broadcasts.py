@@ -16,7 +16,7 @@ from shardkv.celery.broadcasts import SeenKeys
 from shardkv.celery.options import TUNING
 from tests.celery.helpers import Receiver, keys, stats
 from tests.celery.site import WAIT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -19,7 +19,7 @@ from shardkv.celery.outbox import Outbox
 from shardkv.celery.prefetch import Prefetch
 from tests.celery.helpers import keys
 from tests.celery.site import WAIT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 LONG = 10 * WAIT
 

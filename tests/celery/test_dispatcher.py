@@ -20,7 +20,7 @@ from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.options import TUNING
 from tests.celery.helpers import keys, stats
 from tests.celery.site import WAIT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 

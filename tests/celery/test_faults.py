@@ -17,7 +17,7 @@ from bench.live import SHARDKV, LiveCluster
 from shardkv import PermissionDenied
 from tests.celery.application import make_app
 from tests.celery.site import WAIT, Site
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

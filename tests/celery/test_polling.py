@@ -12,7 +12,7 @@ from shardkv.celery import replies
 from tests.celery.application import make_app
 from tests.celery.helpers import Receiver, reply, send, stats
 from tests.celery.site import WAIT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.testing import ThrowawayCluster
 from tests.celery.site import WAIT, Site
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.versions]
 

@@ -23,7 +23,7 @@ from shardkv.celery.prefetch import Prefetch
 from shardkv.celery.routes import Routes
 from tests.celery.helpers import Receiver, inside_task, keys, stats
 from tests.celery.site import WAIT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 

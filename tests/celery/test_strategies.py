@@ -11,7 +11,7 @@ import pytest
 from shardkv.celery import starts
 from shardkv.celery.worker import WorkerStep
 from tests.celery.helpers import keys, stats
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -12,7 +12,7 @@ from shardkv import Unavailable
 from shardkv.celery import temporary_queues
 from shardkv.celery.routes import Routes
 from tests.celery.helpers import Receiver
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 

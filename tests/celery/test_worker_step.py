@@ -20,7 +20,7 @@ from shardkv.celery.worker import WorkerStep
 from tests.celery.application import runs
 from tests.celery.helpers import Receiver, keys, stats
 from tests.celery.site import WAIT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -14,7 +14,7 @@ from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
 from shardkv.celery import TaskBuried, TooLarge
 from shardkv.testing import ThrowawayCluster
 from tests.celery.site import CLAIM_TTL, ROOT, WAIT, Site
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 
@@ -199,7 +199,7 @@ if sys.argv[2] == "greenlets":
     gevent.monkey.patch_all()
 from tests.celery.application import make_app
 from tests.celery.helpers import WAIT, reply, send
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 app = make_app(sys.argv[1], Path("unused"), result_backend="rpc://")
 backends = weakref.WeakSet()

@@ -1,6 +1,6 @@
 """`make chaos`, a Jepsen-style test that injects faults into real processes under load, and checks the history.
 
-This folder is a program, whose parts `tests/test_chaos.py` tests. Begin with `run.py`, its entry point.
+This folder is a program, whose parts `tests/chaos/test_chaos.py` tests. Begin with `run.py`, its entry point.
 
     site.py     the cluster, whose processes are reachable only through proxies
     proxy.py    the TCP proxies, which inject partitions

@@ -1,7 +1,7 @@
 """Architecture rules for layering and purity. Each rule reads one source file, and yields its violations.
 
-`tests/test_architecture.py` applies every rule to every file, and checks with planted violations that each rule
-detects them.
+`tests/check/test_architecture.py` applies every rule to every file, and checks with planted violations that
+each rule detects them.
 
 The packages, from the lowest to the highest, are wire, raft, shardctrler, client, shardkv and bench. A package
 may import only from lower ones.

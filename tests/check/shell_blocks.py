@@ -20,8 +20,8 @@ from textwrap import dedent
 
 from shardkv.process.local_cluster import Cluster, free_port_base
 from shardkv.wire.util.address import HTTP_PORT
-from tests import nursery
 from tests.check.sources import ROOT
+from tests.harness import nursery
 
 # A block is indented if it belongs to a step of a numbered list.
 FENCE = re.compile(r"^ *```(\S*)\n(.*?)^ *```$", re.MULTILINE | re.DOTALL)

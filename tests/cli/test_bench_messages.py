@@ -11,7 +11,7 @@ from shardkv.load.idle_groups import explain_idle_groups
 from shardkv.load.results import Interval, RunResults
 from shardkv.load.workload import WORKLOADS, Workload
 from shardkv.shardctrler.shard_map import Config, Group, Shard
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 
 # Group 3 has no printable keys, and group 4 has no shard.
 SHARDS = [Shard(1, b"", b"O", 1, 1, 1), Shard(2, b"O", b"\x80", 2, 1, 2), Shard(3, b"\x80", b"", 3, 1, 3)]

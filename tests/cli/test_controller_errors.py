@@ -14,7 +14,7 @@ from shardkv.client import Unavailable
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import NOT_A_CONTROLLER, Code, Unreachable, ok_reply, reject
-from tests.dialling import Scripted, gone
+from tests.doubles.dialling import Scripted, gone
 from tests.sim.loop import run
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world

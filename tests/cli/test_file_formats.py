@@ -24,7 +24,7 @@ from shardkv.interchange.records import BadRecord, Columns, Report, dumped_ttl, 
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.util import text_files
 from shardkv.wire.util.text_files import UnreadableText
-from tests.saved_files import FORMS, forms
+from tests.helpers.saved_files import FORMS, forms
 
 data = st.binary(min_size=1, max_size=9) | st.text("a1 ,;\"'\n\r\t\0é{=+-@", min_size=1, max_size=9).map(
     str.encode

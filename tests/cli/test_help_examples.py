@@ -1,4 +1,4 @@
-"""The help of every command has an example. `tests/test_docs.py` checks that the examples can be parsed."""
+"""The help of every command has an example. `tests/manual/test_docs.py` checks that each can be parsed."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from shardkv import ShardClerk
 from shardkv.cli.main import main
 from tests.doubles import double_of
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.ttl import MAX_TTL_MS
 from shardkv.wire.security.auth import NodeName
 from tests.cli.commands import run
-from tests.real_redis import free_port, redis_server
+from tests.helpers.real_redis import free_port, redis_server
 from tests.wire.own_ca import new_ca, new_leaf, write_files
 
 pytestmark = pytest.mark.processes

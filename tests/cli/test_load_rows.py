@@ -18,7 +18,7 @@ from shardkv.interchange.records import BadRecord, Columns, Report
 from shardkv.interchange.row_keys import RowKeys
 from shardkv.testing import SHARDKV
 from tests.cli.commands import run
-from tests.saved_files import FORMS, forms
+from tests.helpers.saved_files import FORMS, forms
 
 TABLE = "id,Name\n007,Zoë\n8,\n"
 ROWS = {b"007": {"id": "007", "Name": "Zoë"}, b"8": {"id": "8", "Name": ""}}

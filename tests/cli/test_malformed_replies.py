@@ -13,7 +13,7 @@ from shardkv.admin.undecided import query_undecided
 from shardkv.observe.collecting.backup_times import forget_archiver
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.wire.calls import ok_reply
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
 from tests.sim.loop import run
 
 LEADER = "leader:7411"

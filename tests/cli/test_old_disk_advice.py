@@ -19,8 +19,8 @@ from shardkv.shardctrler.nodes_pb2 import Assignment, NodeList
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, Rejection
 from shardkv.wire.status import DiskIdentities, HostedReplica, Members, NodeReport, ReplicaStatus
-from tests.cases import cases
 from tests.cli.status_output import problem_lines, status
+from tests.helpers.cases import cases
 from tests.sim.nodes.machine import FIRST_PORT
 from tests.sim.nodes.node_world import NodeWorld, with_nodes
 from tests.sim.workloads.console import Console

@@ -18,8 +18,8 @@ from shardkv.wire.security.renewal_advice import certificate_advice
 from shardkv.wire.security.tls import Tls, TlsFiles
 from tests.check.shell_blocks import shell_blocks
 from tests.cli.commands import forget
+from tests.helpers.waiting import until
 from tests.node.command_line import assert_fails, run
-from tests.waiting import until
 
 NEW_CA = (
     "openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 999 "

@@ -29,7 +29,7 @@ from shardkv.state import commands
 from shardkv.storage import tables
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv.features import Feature
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 

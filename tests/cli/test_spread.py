@@ -12,7 +12,7 @@ import pytest
 from shardkv.admin import spread
 from shardkv.admin.spread import midpoint
 from shardkv.client import Unavailable
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
 

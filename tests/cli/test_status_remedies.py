@@ -43,9 +43,9 @@ from shardkv.wire.security.tls import TlsFiles
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import host_of
 from tests.backup.restoring import interrupted_restore
-from tests.cases import cases
 from tests.cluster.sharded_data import fill, shards_of
 from tests.doubles import inline
+from tests.helpers.cases import cases
 from tests.observe.stale_owner import leave_a_stale_owner
 from tests.sim.environment.name_server import OUTAGE, NameServer
 from tests.sim.environment.network import SimDialer

@@ -12,7 +12,7 @@ from shardkv.cli.main import main
 from shardkv.client.undo import plan
 from shardkv.testing import ThrowawayCluster
 from tests.cli.commands import forget
-from tests.timing import next_millisecond
+from tests.helpers.timing import next_millisecond
 
 pytestmark = pytest.mark.processes
 

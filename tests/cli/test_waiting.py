@@ -12,7 +12,7 @@ from shardkv.admin.map_wait import MapWait
 from shardkv.observe.collecting.overview import AwaitedShards
 from shardkv.observe.diagnosing.migrations import MoveProgress, describe_migrations
 from shardkv.shardctrler.shard_map import Config, Group, Shard
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.observe.statuses import overview_of
 from tests.sim import loop
 from tests.sim.world import in_world

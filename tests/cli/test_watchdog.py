@@ -13,7 +13,7 @@ import pytest
 
 from shardkv.process.local_cluster import Cluster
 from shardkv.process.watchdog import Watchdog
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

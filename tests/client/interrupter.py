@@ -17,7 +17,7 @@ from shardkv.client import ShardClerk
 from shardkv.client.waiting import Wakeup
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from tests.client import interrupted_calls
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 calls = interrupted_calls.blocking()
 EVERY_WAIT, EVERY_LINE, EVERY_STACK = "every wait", "every line", "every stack"

@@ -17,7 +17,7 @@ from shardkv.shardctrler.codec import config_to_pb
 from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.kv import frames
-from tests.dialling import Scripted, gone
+from tests.doubles.dialling import Scripted, gone
 from tests.sim.loop import run
 
 

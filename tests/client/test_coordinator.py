@@ -36,8 +36,8 @@ from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import PREPARE, PUT, SETTLE, Status
 from shardkv.wire.kv.transactions import Body, ParticipantStatus, ResolveAction, fingerprint_of_pairs
-from tests.cases import cases
 from tests.client.one_group import NOW_MS, OneGroup
+from tests.helpers.cases import cases
 from tests.sim.loop import run
 
 LEFT, RIGHT = Shard(1, b"", b"m", 1), Shard(2, b"m", b"", 2)

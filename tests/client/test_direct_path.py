@@ -38,7 +38,7 @@ from shardkv.process.certificates import Authority
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.security.auth import NodeName
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -36,7 +36,7 @@ from shardkv.wire.kv.transactions import (
 )
 from shardkv.wire.kv.ttl import pack_hold, pack_renew, pack_ttl
 from shardkv.wire.status import ReplicaStatus
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import in_world
 from tests.state.expiring_group import Group

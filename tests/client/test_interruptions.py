@@ -19,7 +19,6 @@ from shardkv.client import OutcomeUnknown, ShardClerk, TransactionConflict, Tran
 from shardkv.client._sync import driver, transactions
 from shardkv.client.transport.options import DirectOptions
 from shardkv.testing import ThrowawayCluster
-from tests.cases import cases
 from tests.check.sources import ROOT
 from tests.client.interrupted_calls import AT_MOST_ONCE, HIGH, LOCK, LOW, NAMES, Calls, take_counters
 from tests.client.interrupter import (
@@ -34,8 +33,9 @@ from tests.client.interrupter import (
 )
 from tests.client.one_group import DONE, MUTE, OneGroup
 from tests.client.timed_calls import CALLS
+from tests.helpers.cases import cases
+from tests.helpers.waiting import until
 from tests.sim.world import in_world
-from tests.waiting import until
 
 ERRORS = TimeLimit, TimeoutError, KeyboardInterrupt
 

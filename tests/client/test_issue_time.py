@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.client.errors import Claim
 from shardkv.wire.calls import Code, Unreachable
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.world import START_MS, in_world
 
 LOW, HIGH = b"\x01", b"\xfe"  # With two shards, these keys lie in different groups.

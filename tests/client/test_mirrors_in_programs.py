@@ -15,7 +15,7 @@ import pytest
 
 from shardkv import ANY_VERSION, JSON, ClerkClosed, Mirror, ShardClerk
 from shardkv.testing import ThrowawayCluster
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

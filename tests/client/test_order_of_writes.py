@@ -12,9 +12,9 @@ from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, op
 from shardkv.client.operations import Session
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON
-from tests.cases import cases
 from tests.client.one_clerk import against_one_group, fates
 from tests.client.one_group import DONE, LATE, LOST, MUTE, OneGroup, operations
+from tests.helpers.cases import cases
 from tests.sim.loop import run
 from tests.sim.world import World, in_world
 

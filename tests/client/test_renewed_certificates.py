@@ -20,7 +20,7 @@ from shardkv import (
     Unavailable,
 )
 from shardkv.process.certificates import Authority
-from tests.waiting import until
+from tests.helpers.waiting import until
 from tests.wire.certificates import certify, flags
 
 pytestmark = pytest.mark.processes

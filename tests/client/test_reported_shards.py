@@ -10,8 +10,8 @@ from shardkv.client.transport.reported_shards import ReportedShards, differing_s
 from shardkv.client.transport.router import STALE_SECONDS
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import ReplicaStatus
+from tests.helpers.waiting import eventually
 from tests.sim.world import World, in_world
-from tests.waiting import eventually
 
 LOW, HIGH, LAST = Shard(1, b"c", b"f", 1), Shard(2, b"f", b"k", 1), Shard(3, b"t", b"", 2)
 

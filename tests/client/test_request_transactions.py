@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 import pytest
 
 from tests.check.sources import ROOT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.versions]
 

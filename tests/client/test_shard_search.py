@@ -20,8 +20,8 @@ from shardkv.client.transport.router import (
 )
 from shardkv.shardctrler import previous_owners, shard_search
 from shardkv.shardctrler import shardctrler_pb2 as controller_pb
-from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, leader, service_at
+from tests.helpers.cases import cases
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world

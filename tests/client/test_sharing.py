@@ -15,7 +15,7 @@ import pytest
 
 from shardkv import JSON, AsyncShardClerk, ClaimLost, LockTimeout, TransactionClosed, TransactionMisused
 from shardkv.testing import ThrowawayCluster
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 
 pytestmark = pytest.mark.processes
 

@@ -12,7 +12,6 @@ from shardkv.client import AsyncShardClerk, ShardClerk, requests
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.keys import AsyncBatch
 from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
-from tests.cases import cases
 from tests.client.timed_calls import (
     CALLS,
     HIGH,
@@ -21,6 +20,7 @@ from tests.client.timed_calls import (
     WITH_OWN_TIMEOUT,
     Call,
 )
+from tests.helpers.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 

@@ -38,7 +38,7 @@ from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, PUT, Limits, Status
 from tests.client.one_group import DONE, LATE, OneGroup
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 from tests.server.four_shards import A, B, C, D, against_one_group
 
 

@@ -18,10 +18,10 @@ from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PREPARE, Status
 from shardkv.wire.kv.transactions import Body
-from tests.cases import cases
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LATE, LOST, MUTE, Fate, OneGroup, operations
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
+from tests.helpers.cases import cases
 from tests.sim.loop import run
 
 LOW, HIGH = b"\x01", b"\xf0"

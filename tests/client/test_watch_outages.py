@@ -6,8 +6,8 @@ import subprocess
 import pytest
 
 from bench.live import SHARDKV, LiveCluster
+from tests.helpers.waiting import eventually
 from tests.sim.world import in_world
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.costly
 

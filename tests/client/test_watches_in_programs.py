@@ -16,7 +16,7 @@ import pytest
 
 from shardkv import AsyncShardClerk, DeadlineExceeded, Mirror, Reset, ShardClerk, ShardKVError, Stale, Synced
 from shardkv.testing import ThrowawayCluster
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

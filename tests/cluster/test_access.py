@@ -24,9 +24,9 @@ from shardkv.process.secret_file import read_secrets
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from shardkv.wire.security.secrets import key_id
-from tests.live_files import contents
-from tests.refusals import assert_refused
-from tests.waiting import until
+from tests.helpers.live_files import contents
+from tests.helpers.refusals import assert_refused
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

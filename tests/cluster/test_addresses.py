@@ -20,7 +20,7 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.state.ownership import Ownership
 from shardkv.wire.calls import Code, ok_reply, reject
-from tests.dialling import Scripted, gone
+from tests.doubles.dialling import Scripted, gone
 from tests.sim.environment.network import SimDialer
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world

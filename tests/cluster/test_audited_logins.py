@@ -33,8 +33,8 @@ from shardkv.wire.security.auth import (
 from shardkv.wire.security.rejected_certificates import PresentedCertificate, first_certificate
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, Tls
-from tests.audit_search import lines_with_serial
 from tests.cluster.audited_replica import HEALTH, MEMBER, USERS, WATCH, run_replica
+from tests.helpers.audit_search import lines_with_serial
 from tests.wire.acceptor_scene import RecordingAudit
 from tests.wire.certificates import certified
 

@@ -12,8 +12,6 @@ import pytest
 from bench.live import Appenders, LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.process.local_cluster import Process
-from tests import bad_sectors
-from tests.bad_sectors import BadSectors
 from tests.check.procedures import Procedure
 from tests.cluster.corrupted_replicas import (
     corrupt_table,
@@ -23,6 +21,8 @@ from tests.cluster.corrupted_replicas import (
     until_found,
     until_repaired,
 )
+from tests.helpers import bad_sectors
+from tests.helpers.bad_sectors import BadSectors
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -25,8 +25,8 @@ from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.secrets import Secrets
 from tests.cluster.real_processes import joining, serve
+from tests.helpers.waiting import until
 from tests.sim.loop import run
-from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -20,11 +20,11 @@ from shardkv.raft.protocol.waits import RoundTrips
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.rpc.status import fetch_status
 from tests.backup.in_memory import InMemory
+from tests.helpers.timing import seconds_of
 from tests.sim.environment.network import NetworkFaults, three_sites
 from tests.sim.raft.group import RaftWorld
 from tests.sim.raft.group import in_world as in_group
 from tests.sim.world import World, in_world
-from tests.timing import seconds_of
 
 pytestmark = pytest.mark.costly
 

@@ -12,11 +12,11 @@ from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.reconfigure import transfer_before_stop, transfer_leadership
 from tests.cluster.expired_certificates import REPORT_SECONDS, expire
+from tests.helpers.waiting import eventually
 from tests.sim.faults.slow_parts import hung_read, slow_syncs
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import in_world
-from tests.waiting import eventually
 
 with_certificates = in_world(groups=[1], certificates=True)
 

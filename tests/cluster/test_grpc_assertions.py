@@ -25,7 +25,7 @@ from shardkv.wire.security.auth import AssertedLogin, NodeName, certificate_id
 from shardkv.wire.security.tls import Tls
 from tests.cluster.grpc_calls import SECONDS, trailers_of
 from tests.compat.releases import code_of
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

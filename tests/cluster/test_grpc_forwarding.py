@@ -15,7 +15,6 @@ from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.gateway.service import KVService
 from shardkv.shardctrler.client import AdminRefused
-from tests.cases import cases
 from tests.cluster.grpc_world import (
     HERE,
     THERE,
@@ -27,6 +26,7 @@ from tests.cluster.grpc_world import (
     servers,
     service_at,
 )
+from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.world import World, in_world
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.cluster.quiet_streams import KV_WATCH, listening
 from tests.cluster.silent_proxy import SilentProxy
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.streams import run_scenario
 
 pytestmark = pytest.mark.costly

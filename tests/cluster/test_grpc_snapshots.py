@@ -8,8 +8,8 @@ from itertools import cycle
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from tests.cases import cases
 from tests.cluster.grpc_world import HERE, THERE, Context, failure, follower, identity, servers, service_at
+from tests.helpers.cases import cases
 from tests.sim.world import World, in_world
 
 

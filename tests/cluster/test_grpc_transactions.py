@@ -13,7 +13,6 @@ from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
 from shardkv.wire.kv.features import RELEASE_LEVELS
 from shardkv.wire.status import ReplicaStatus
-from tests.cases import cases
 from tests.cluster.grpc_world import (
     HERE,
     THERE,
@@ -27,6 +26,7 @@ from tests.cluster.grpc_world import (
     request,
     service_at,
 )
+from tests.helpers.cases import cases
 from tests.sim.world import World, in_world
 
 

@@ -18,7 +18,7 @@ import pytest
 
 from bench.live import SHARDKV
 from tests.cluster.hosts import Hosts, ip, pytestmark  # noqa: F401 (pytest reads the marks)
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 
 HOSTS = 3
 CONTROLLER, WEB = 7400, 7500

@@ -8,8 +8,8 @@ import pytest
 from shardkv.admin.errors import UNREACHABLE
 from shardkv.client import DeadlineExceeded
 from shardkv.wire.util.address import host_of
-from tests.cases import cases
 from tests.cluster.sharded_data import shards_of
+from tests.helpers.cases import cases
 from tests.majority.cells import Condition, Kind
 from tests.majority.cluster import CommandFailed
 from tests.majority.simulated import CLIENT, SimulatedByHand

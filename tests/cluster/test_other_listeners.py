@@ -33,7 +33,7 @@ from shardkv.wire.kv.user_sessions import user_session, with_user_sessions
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Member, NoAudit
 from shardkv.wire.security.secrets import Secrets
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.timeout(180)
 SESSION = b"s" * 16

@@ -60,11 +60,11 @@ from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.snapshots import Action, SnapshotReply, SnapshotRequest
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets, Verifier
-from tests.cases import cases
 from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.cluster.grpc_world import FrontEnd, RpcFailure
 from tests.doubles import replica_double
+from tests.helpers.cases import cases
 from tests.http.clients import ConnectClient
 
 

@@ -18,7 +18,7 @@ from bench.live import LiveCluster, attempt
 from shardkv.raft.file_permissions import restrict_permissions, warn_if_open
 from shardkv.wire.rpc import listener
 from shardkv.wire.rpc.listener import PrivateSocket
-from tests.live_files import read_each, sizes
+from tests.helpers.live_files import read_each, sizes
 
 pytestmark = pytest.mark.timeout(180)
 

@@ -36,7 +36,7 @@ from shardkv.process.local_cluster import Cluster
 from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.rpc.stream import CALL, PROTOCOL_VERSION, RECORD, pack_hello
 from tests.cluster.real_processes import serve
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 from tests.wire.raw_records import anonymous_hello
 
 pytestmark = pytest.mark.timeout(180)

@@ -20,7 +20,7 @@ from shardkv.client import PermissionDenied, ShardClerk
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util.address import split_address
 from tests.cluster.real_processes import until_it_accepts
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 

@@ -18,8 +18,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient
 from shardkv.wire.calls import ok_reply
-from tests.cases import cases
 from tests.doubles import dialer_double
+from tests.helpers.cases import cases
 from tests.sim.faults import stalled_follower
 from tests.sim.faults.replacement import change_users, replace, replace_everyone
 from tests.sim.loop import run, world_time

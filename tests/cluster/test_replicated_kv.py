@@ -13,7 +13,7 @@ from shardkv.client.errors import DeadlineExceeded, KeyTooLarge, OutcomeUnknown,
 from shardkv.state import layout
 from shardkv.wire.calls import NOT_CONFIRMED, Code, Unreachable, reject
 from shardkv.wire.kv import frames
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults, SimDialer
 from tests.sim.processes import Process
 from tests.sim.workloads.mixed import Workload

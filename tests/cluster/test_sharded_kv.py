@@ -12,8 +12,8 @@ from shardkv.client.errors import DeadlineExceeded
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import layout
 from shardkv.state.ownership import State
-from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
+from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World, in_world

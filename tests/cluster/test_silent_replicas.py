@@ -31,12 +31,12 @@ from shardkv.wire.kv import frames
 from shardkv.wire.rpc.attempts import SKIP_SECONDS
 from tests.backup.in_memory import InMemory
 from tests.backup.restoring import NEW, restore
-from tests.dialling import Scripted
 from tests.doubles import controller_double
+from tests.doubles.dialling import Scripted
+from tests.helpers.timing import seconds_of
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import run, world_time
 from tests.sim.world import World, in_world
-from tests.timing import seconds_of
 
 one_group = in_world(groups=(1,), controllers=1, shards=1)
 

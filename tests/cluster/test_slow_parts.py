@@ -21,7 +21,7 @@ from shardkv.shardctrler.nodes.reports import report_members
 from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.security.auth import AllowAll
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.faults import slow_parts as parts
 from tests.sim.scenarios.slow_group import FAULTS, saturated_cpu, simulate
 from tests.sim.slow_sweep import TRANSFERS, prepare_transfer, run_pair, run_transfer, simulate_transfer

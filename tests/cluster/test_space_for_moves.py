@@ -10,7 +10,7 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

@@ -12,7 +12,7 @@ from bench.live import SHARDKV
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts, ip, pytestmark  # noqa: F401 (the same conditions)
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 SERVERS, ADMIN = (0, 1, 2), 3
 # Replacements for what a real machine has and a test lacks. `systemctl` runs the units' commands, and returns

@@ -24,7 +24,7 @@ from shardkv.server import transaction_recovery
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.frames import APPEND, FORBIDDEN, SETTLE, Status, overwrite_kinds
 from shardkv.wire.kv.transactions import Body, ResolveAction
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import dead_groups
 from tests.sim.world import World, in_world
 

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import nursery
 from tests.check.sources import ROOT
+from tests.harness import nursery
 
 # The releases, oldest first.
 COMMITS = {

@@ -16,7 +16,7 @@ from shardkv.shardctrler import oldest_member
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, POLICY_LEVEL
 from tests.check.sources import ROOT
 from tests.compat.releases import code_of, run_with
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

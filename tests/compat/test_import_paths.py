@@ -82,7 +82,11 @@ SAMPLE_IMPORTS = {
     "0.11": {"import shardkv.web.verdict", "from shardkv.resp.run import run_proxy"},
     "0.12": {"import shardkv.proxy.run", "from shardkv.observe.exporting.log_output import rotate_if_long"},
 }
-WRITTEN_FOR_EARLIER_RELEASES = ("tests/compat/stored/", "tests/compat/test_import_paths.py", "tests/nursery.py")
+WRITTEN_FOR_EARLIER_RELEASES = (
+    "tests/compat/stored/",
+    "tests/compat/test_import_paths.py",
+    "tests/harness/nursery.py",
+)
 
 
 @pytest.mark.parametrize("path", FORMER_PATHS)

@@ -8,7 +8,7 @@ import pytest
 
 from bench.live import LiveCluster
 from tests.compat.releases import code_of
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

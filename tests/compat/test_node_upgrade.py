@@ -13,9 +13,9 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
 from tests.compat.releases import code_of, run_with
+from tests.helpers.refusals import assert_refused
+from tests.helpers.waiting import until
 from tests.node.workload import KEYS
-from tests.refusals import assert_refused
-from tests.waiting import until
 
 PORTS = 23  # A node with one slot has this many.
 NODE_FILES = ["--tls-cert", "pki/127.0.0.1/node.pem", "--tls-key", "pki/127.0.0.1/node.key"]

@@ -7,7 +7,7 @@ import pytest
 from bench.live import LiveCluster
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import code_of
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

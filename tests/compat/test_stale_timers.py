@@ -9,7 +9,7 @@ from bench.live import LiveCluster, attempt
 from shardkv.state.timers import MAX_KEYS_WITHOUT_SWEEP
 from tests.compat.feature_levels import upgrade
 from tests.compat.releases import code_of
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

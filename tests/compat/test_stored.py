@@ -18,7 +18,7 @@ from tests.compat.stored_clusters import (
     unpack,
     up,
 )
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 

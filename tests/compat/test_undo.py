@@ -8,7 +8,7 @@ from bench.live import LiveCluster
 from shardkv import ChangesLost
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import code_of, run_with
-from tests.timing import next_millisecond
+from tests.helpers.timing import next_millisecond
 
 pytestmark = pytest.mark.processes
 

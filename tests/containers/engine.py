@@ -19,9 +19,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import nursery
 from tests.check.sources import ROOT
-from tests.waiting import until
+from tests.harness import nursery
+from tests.helpers.waiting import until
 
 DOCKERFILE = (ROOT / "Dockerfile").read_text()
 USER, GROUP = map(int, re.search(r"useradd .*--uid (\d+) --gid (\d+)", DOCKERFILE).groups())

@@ -9,8 +9,8 @@ import subprocess
 import pytest
 from cryptography import x509
 
-from tests import nursery
 from tests.containers.kubernetes.reader import blocks
+from tests.harness import nursery
 
 pytestmark = pytest.mark.processes
 

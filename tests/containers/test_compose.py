@@ -18,7 +18,7 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.containers.engine import OWNED_DIRECTORIES, USER, Engine, run_offline
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

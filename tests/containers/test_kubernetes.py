@@ -12,7 +12,7 @@ from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.containers.engine import Engine, run_offline
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

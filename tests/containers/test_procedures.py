@@ -11,7 +11,7 @@ from tests.containers.kubernetes.cluster import start_cluster
 from tests.containers.kubernetes.image import built_image
 from tests.containers.kubernetes.reader import DOMAIN, FIRST_LOCATION, MANIFESTS, Application, Reader, blocks
 from tests.containers.kubernetes.sandbox import S3_BUCKET, S3_ENDPOINT
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(1200)]
 

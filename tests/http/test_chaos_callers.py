@@ -8,8 +8,8 @@ import pytest
 
 from tests.chaos.http_callers import KEY_POLICIES, REPEATED_AFTER_DEATH, HttpCallers
 from tests.check.linearizability import NotLinearizable
+from tests.helpers.waiting import eventually
 from tests.sim.workloads.mixed import Workload
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.processes
 

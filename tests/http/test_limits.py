@@ -19,10 +19,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from shardkv.gateway import open_calls
 from shardkv.http import exchange
 from shardkv.testing import ThrowawayCluster
+from tests.helpers.waiting import until
 from tests.http import clients
 from tests.http.clients import CONNECT, Client, Reply, http_proxy
 from tests.http.stepped_proxy import SteppedProxy
-from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -23,8 +23,8 @@ from shardkv.wire.calls import GRPC_PERMISSIONS
 from shardkv.wire.kv.transactions import MAX_KEYS
 from tests.check.sources import ROOT
 from tests.cluster.call_matrix import ADMIN, ALLOWED, READER, WRITER
+from tests.helpers.waiting import eventually, until
 from tests.http.clients import CONNECT, ENVELOPE, METHODS, Client, ConnectClient, curl, http_proxy
-from tests.waiting import eventually, until
 
 pytestmark = pytest.mark.processes
 MIB = 1 << 20

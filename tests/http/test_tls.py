@@ -8,8 +8,8 @@ from click.testing import CliRunner
 
 from shardkv.cli.main import main
 from shardkv.testing import ThrowawayCluster
+from tests.helpers.waiting import until
 from tests.http.clients import curl, http_proxy
-from tests.waiting import until
 
 
 @pytest.mark.processes

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 from shardkv.cli.main import main
 from shardkv.client import ShardClerk
 from tests.cli.commands import forget
+from tests.helpers.waiting import until
 from tests.majority.cells import Condition, Kind
-from tests.waiting import until
 
 # The data set. Its halves are in different groups, if there are two.
 KEYS = [b"data/%02d" % n for n in range(40)]

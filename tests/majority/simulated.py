@@ -17,6 +17,7 @@ from shardkv.client.waiting import Wakeup
 from shardkv.raft.reconfigure import transfer_leadership
 from shardkv.server.migration import tasks
 from shardkv.wire.kv.features import Feature
+from tests.helpers.waiting import eventually
 from tests.majority.cells import LINK_BYTES_PER_SECOND, LOOKUP_SECONDS, Condition, Kind
 from tests.majority.cluster import Cluster
 from tests.shardctrler.older_controllers import UNMARKED, founded_by_an_earlier_release
@@ -27,7 +28,6 @@ from tests.sim.nodes.machine import host_of
 from tests.sim.nodes.node_world import NodeWorld
 from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.world import CLUSTER, START_MS, World
-from tests.waiting import eventually
 
 CLIENT = "client:1"
 MAX_WAIT_SECONDS = 90.0  # A client that waits longer than this hangs.

@@ -34,6 +34,7 @@ from tests.client import (
 from tests.client import test_transaction_bodies as bodies
 from tests.client.one_group import OneGroup
 from tests.cluster import test_replaced_members as replaced
+from tests.helpers.power import Power
 from tests.mutants import (
     batching,
     disks,
@@ -48,7 +49,6 @@ from tests.mutants import (
     transactions,
     watches,
 )
-from tests.power import Power
 from tests.raft import (
     test_clocks,
     test_disk_hangs,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.mutants import versions
 from tests.sim import version_soak
 from tests.sim.workloads.versions import ConditionIgnored, NotExactlyOnce, VersionFell

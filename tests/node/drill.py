@@ -22,11 +22,11 @@ from urllib.request import HTTPSHandler, ProxyHandler, Request, build_opener
 import pytest
 import yaml
 
-from tests import nursery
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
-from tests.waiting import until
+from tests.harness import nursery
+from tests.helpers.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

@@ -9,9 +9,9 @@ import psutil
 
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
+from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS, has_exited
-from tests.waiting import until
 
 HOSTS = [f"127.0.64.{n}" for n in range(1, 5)]
 

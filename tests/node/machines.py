@@ -8,7 +8,7 @@ import subprocess
 from contextlib import suppress
 
 from shardkv import __version__
-from tests import nursery
+from tests.harness import nursery
 
 ADMIN = 5
 WHEEL, OLD_WHEEL = (f"shardkv-{version}-py3-none-any.whl" for version in (__version__, "0.7.1"))

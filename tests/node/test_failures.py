@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 import pytest
 
+from tests.helpers.waiting import until
 from tests.node import drill as drills
 from tests.node.drill import ADMIN, Drill
 from tests.node.manual import steps
-from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 

@@ -30,9 +30,9 @@ from shardkv.wire.rpc.handoff import HandoffReceiver
 from shardkv.wire.rpc.listener import is_grpc
 from shardkv.wire.util.platform import raise_open_file_limit
 from tests.cluster.grpc_example import counted, install_node_client
+from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS
-from tests.waiting import until
 from tests.wire.raw_records import anonymous_hello
 
 RETRY = {"maxAttempts": 5, "initialBackoff": "0.1s", "maxBackoff": "1s", "backoffMultiplier": 2}

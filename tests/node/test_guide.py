@@ -18,11 +18,11 @@ from tests.cluster.grpc_example import counted, install_node_client
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
 from tests.compat.stored_clusters import as_bytes, expected, unpack
+from tests.helpers.waiting import until
 from tests.node.machines import ADMIN, WHEEL, Machines
 from tests.node.manual import blocks
 from tests.node.placement import is_settled
 from tests.node.workload import KEYS
-from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(400), needs_namespaces[-1]]
 

@@ -13,9 +13,9 @@ import pytest
 from shardkv import AsyncShardClerk, Operator, ShardClerk, ShardKVError, Tls
 from shardkv.process.secret_file import fresh_secret
 from tests.compat.releases import code_of, run_with
+from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.loopback_nodes import HOSTS, Nodes
-from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

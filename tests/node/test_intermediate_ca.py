@@ -19,10 +19,10 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
 from tests.cli.commands import forget
+from tests.helpers.refusals import assert_refused
+from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS
-from tests.refusals import assert_refused
-from tests.waiting import until
 from tests.wire.own_ca import new_ca, new_leaf, new_user, write_files
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]

@@ -20,14 +20,14 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login
 from tests.cli.json_fields import NEEDS_NODES, described, fields
 from tests.compat.releases import code_of, run_with
+from tests.harness.nursery import REAL_POPEN
+from tests.helpers.waiting import until
 from tests.node.command_line import (
     assert_fails,
     elsewhere,  # noqa: F401
     run,
 )
 from tests.node.processes import PORTS, has_exited
-from tests.nursery import REAL_POPEN
-from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 

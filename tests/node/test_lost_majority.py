@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 
 import pytest
 
+from tests.helpers.waiting import until
 from tests.node import drill as drills
 from tests.node.drill import ADMIN, DATA, Drill
 from tests.node.machines import WHEEL
 from tests.node.manual import steps
-from tests.waiting import until
 
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 

@@ -15,9 +15,9 @@ import redis
 from shardkv.process.local_cluster import free_port_base
 from shardkv.process.secret_file import fresh_secret
 from shardkv.testing import SHARDKV
-from tests import nursery
+from tests.harness import nursery
+from tests.helpers.waiting import until
 from tests.node.processes import PORTS, kill_with_children
-from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

@@ -12,12 +12,12 @@ from shardkv import ShardClerk, ShardKVError
 from shardkv.client.internal import dialer_of
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
+from tests.helpers.waiting import until
 from tests.node.command_line import assert_fails, elsewhere, files, run, succeed, tls  # noqa: F401
 from tests.node.processes import (
     PORTS,
     kill_with_children,
 )
-from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

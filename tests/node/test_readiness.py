@@ -17,10 +17,10 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.shardkv_pb2_grpc import KVStub
 from shardkv.testing import SHARDKV
 from tests.check.sources import ROOT
+from tests.helpers.refusals import assert_refused
+from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS
-from tests.refusals import assert_refused
-from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 

@@ -12,10 +12,10 @@ import psutil
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts, ip
 from tests.cluster.hosts import pytestmark as needs_namespaces
+from tests.helpers.waiting import until
 from tests.node.machines import ADMIN, Machines
 from tests.node.processes import has_exited
 from tests.node.workload import KEYS
-from tests.waiting import until
 from tests.wire.certificates import expire
 
 pytestmark = needs_namespaces

@@ -13,9 +13,9 @@ import pytest
 
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
+from tests.helpers.waiting import until
 from tests.node.command_line import assert_fails, run
 from tests.node.processes import PORTS
-from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 

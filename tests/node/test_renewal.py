@@ -19,9 +19,9 @@ import pytest
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
+from tests.helpers.waiting import until
 from tests.node.machines import ADMIN, Machines
 from tests.node.manual import blocks
-from tests.waiting import until
 from tests.wire.certificates import expire
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), needs_namespaces[-1]]

@@ -10,9 +10,9 @@ import pytest
 
 from tests.cluster.hosts import Hosts
 from tests.cluster.hosts import pytestmark as needs_namespaces
+from tests.helpers.waiting import until
 from tests.node.machines import WHEEL, Machines
 from tests.node.manual import blocks
-from tests.waiting import until
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, write_files
 
 pytestmark = needs_namespaces

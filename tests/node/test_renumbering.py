@@ -10,9 +10,9 @@ import pytest
 from tests.check.procedures import Procedure
 from tests.cluster.hosts import Hosts, ip
 from tests.cluster.hosts import pytestmark as needs_namespaces
+from tests.helpers.waiting import until
 from tests.node.machines import ADMIN, Machines
 from tests.node.manual import blocks, steps
-from tests.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400), needs_namespaces[-1]]
 

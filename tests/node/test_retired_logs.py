@@ -16,8 +16,8 @@ from shardkv.node.machine import RealMachine
 from shardkv.node.options import SupervisorOptions
 from shardkv.node.retired_logs import MIN_FILE_BYTES, retire, trim_retired, without_repetitions
 from shardkv.shardctrler import nodes_pb2 as pb
-from tests.audit_search import lines_with_serial
-from tests.waiting import eventually
+from tests.helpers.audit_search import lines_with_serial
+from tests.helpers.waiting import eventually
 
 REPLICA = pb.Assignment(gid=0, replica=4, incarnation=0xAB)
 

@@ -23,9 +23,9 @@ from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Login
 from tests.cli.commands import forget
+from tests.helpers.waiting import until
 from tests.node.command_line import assert_fails, files, run, succeed, tls
 from tests.node.processes import PORTS, kill_with_children
-from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

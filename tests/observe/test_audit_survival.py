@@ -15,9 +15,9 @@ from shardkv.access import repetitions
 from shardkv.access.audit import AuditLog
 from shardkv.access.repetitions import LOGIN_BURST, ROUTINE_BURST, SUMMARY_SECONDS, Line, Repetitions
 from shardkv.wire.security.auth import Caller, Member, Origin
-from tests.audit_search import lines_with_serial, rejections
+from tests.helpers.audit_search import lines_with_serial, rejections
+from tests.helpers.waiting import until
 from tests.observe.audit_files import lines
-from tests.waiting import until
 
 WHOLE = b'{"time": "2026-01-01T00:00:00.000+00:00", "kind": "denied", "allowed": false, "serial": "0BAD"}\n'
 PART = WHOLE[:50]

@@ -28,8 +28,8 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.state import layout
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.calls import Code, parse_reply, reject
-from tests.cases import cases
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
+from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import run
 from tests.sim.workloads.mixed import Workload

@@ -41,8 +41,8 @@ from shardkv.load.workload import (
     bench_key,
     parse_mix,
 )
-from tests.refusals import assert_refused
-from tests.waiting import until
+from tests.helpers.refusals import assert_refused
+from tests.helpers.waiting import until
 
 PRECISION = 2.0**-FRACTION_BITS
 

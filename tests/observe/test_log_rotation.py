@@ -20,7 +20,7 @@ PROXY = """
 import os, sys
 from shardkv.cli.commands.serve import serve
 from shardkv.proxy import run
-from tests.waiting import until
+from tests.helpers.waiting import until
 run.run_proxy = lambda *arguments, **options: None
 serve.main(["{}", "--controllers", "127.0.0.1:1"], standalone_mode=False)
 sys.stderr.write("first\\n")  # An audit line is written like this.

@@ -45,7 +45,7 @@ from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import BUCKETS, USERS_NOT_LOADED, Code, HandshakeFailed, ok_reply, reject
 from shardkv.wire.rpc.status import fetch_status
 from tests.check.sources import ROOT
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
 from tests.observe.scraping import scrape
 from tests.observe.statuses import overview_of, parsed
 from tests.sim.loop import run as in_virtual_time

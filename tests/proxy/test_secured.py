@@ -24,11 +24,11 @@ from shardkv.proxy.tls_files import ProxyTlsFiles
 from shardkv.resp.proxy import RedisProxy
 from shardkv.testing import SHARDKV, ThrowawayCluster
 from shardkv.wire.security.tls import Tls
+from tests.helpers.live_files import contents
+from tests.helpers.redis_proxy import wait_until_listening
+from tests.helpers.waiting import until
 from tests.http.clients import Client
-from tests.live_files import contents
-from tests.redis_proxy import wait_until_listening
 from tests.resp.raw_client import RawClient, encode_commands
-from tests.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -15,7 +15,7 @@ from shardkv.raft.node import Node
 from shardkv.raft.protocol.ready import DriverHealth, Options
 from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.status import status
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import raft_soak
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world

@@ -27,13 +27,13 @@ from shardkv.raft.wal import open_wal
 from shardkv.storage.checksums import Scrub
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import classify_error, no_throttle
-from tests import bad_sectors
-from tests.bad_sectors import BadSectors
+from tests.helpers import bad_sectors
+from tests.helpers.bad_sectors import BadSectors
+from tests.helpers.waiting import until
 from tests.raft.repairs import fill, history_of
 from tests.sim.raft.group import RaftWorld, in_world
 from tests.storage.engine_reads import READS
 from tests.storage.rocks_files import filled, stream_into, table_of
-from tests.waiting import until
 
 real = pytest.mark.skipif(not bad_sectors.can_be_made, reason="a loop device takes root")
 

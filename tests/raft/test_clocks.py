@@ -10,7 +10,7 @@ from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.raft.protocol.clock import SLEW
 from shardkv.raft.sessions import MAX_AHEAD_MS, SessionClock
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from tests.cases import cases, examples
+from tests.helpers.cases import cases, examples
 from tests.raft.manual_clocks import START_MS, Clocks
 from tests.sim.world import World, in_world
 

@@ -12,7 +12,7 @@ from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol.messages import InstallSnapshot
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.wal import NEWEST_SEGMENT_FILE
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.raft.bare import Core
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world

@@ -9,7 +9,7 @@ import asyncio
 import pytest
 
 from shardkv.raft.node import NodeOptions
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.raft.distant_group import RTT, in_group
 from tests.sim.loop import world_time
 from tests.sim.processes import Process

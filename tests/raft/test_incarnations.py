@@ -27,7 +27,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.reconfigure import reconfigure
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.raft.envelopes import ASK, HEARTBEAT, THREE, envelope, known
 from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run

@@ -26,7 +26,7 @@ from shardkv.raft.reconfigure import MAX_LEARNER_LAG_ENTRIES, reconfigure
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.replica import ReplicaOptions, open_replica
 from shardkv.raft.wal import open_wal
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.raft.bare import Core
 from tests.sim.environment.disk import SimDirectory, SimDisk
 from tests.sim.environment.network import NetworkFaults, SimNetwork, SimTransport

@@ -26,7 +26,7 @@ from shardkv.raft.protocol.messages import (
     TimeoutNow,
 )
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
-from tests.cases import examples
+from tests.helpers.cases import examples
 from tests.raft.bare import Core
 
 pytestmark = pytest.mark.costly

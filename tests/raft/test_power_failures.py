@@ -21,7 +21,7 @@ from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, EntryKind, Envelope, HardState
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.raft.wal import NEWEST_SEGMENT_FILE, RecoveredLog, open_wal
-from tests.power import Killed, Power, eio, kill
+from tests.helpers.power import Killed, Power, eio, kill
 
 T = TypeVar("T")
 FIRST = "wal-0000000000000001.log"

@@ -9,7 +9,7 @@ import asyncio
 import pytest
 
 from shardkv.raft.reconfigure import reconfigure
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.raft.group import RaftWorld, in_world
 
 THREE = (1, 2, 3)

@@ -19,7 +19,7 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.snapshot import SnapshotSource
 from shardkv.raft.status import corruption_status
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.raft.repairs import fill, history_of
 from tests.sim import loop
 from tests.sim.environment.disk import SimDirectory, SimDisk

@@ -24,7 +24,7 @@ from shardkv.raft.wal import (
     _header_checksum,
     open_wal,
 )
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.checks.durability import recover
 from tests.sim.environment.disk import SimDisk, last_batch

@@ -12,7 +12,7 @@ from shardkv.resp.read_budget import ReadBudget
 from shardkv.server.reads.budget import Budget
 from shardkv.server.reads.reader import Reader
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import SimulatedProxy
 from tests.sim.world import in_world

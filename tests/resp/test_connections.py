@@ -16,7 +16,7 @@ from shardkv.resp.proxy import RedisProxy
 from shardkv.resp.session import SESSION_COMMANDS
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.rpc import acceptor
-from tests.live_files import contents
+from tests.helpers.live_files import contents
 from tests.resp.raw_client import RawClient, encode_commands
 from tests.sim.environment.network import SimDialer
 from tests.sim.world import in_world

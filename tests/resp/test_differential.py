@@ -10,7 +10,7 @@ import pytest
 from shardkv.resp.commands.floats import add_floats
 from shardkv.resp.dispatch import COMMANDS
 from shardkv.resp.replies import CommandError
-from tests.real_redis import redis_server
+from tests.helpers.real_redis import redis_server
 from tests.resp.raw_client import RawClient
 
 VALUES = ["0", "7", "-3", "007", "1.5", " 1", "", "text", b"\0\xff\r\n", 2**63 - 1, -(2**63)]

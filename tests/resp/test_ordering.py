@@ -10,7 +10,7 @@ import pytest
 from shardkv.client.txn import reservations
 from shardkv.resp import clerk, connection, pipeline
 from shardkv.resp.commands import expiration
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.raw_client import encode_commands
 from tests.resp.simulated import SimulatedProxy

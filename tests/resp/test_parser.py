@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from shardkv.resp import parser
 from shardkv.resp.commands.keyspace import glob
 from shardkv.resp.parser import TOO_LARGE, Parser, ProtocolError, split_line
-from tests.cases import examples
+from tests.helpers.cases import examples
 
 COMMANDS = st.lists(st.lists(st.binary(max_size=40), min_size=1, max_size=5), max_size=8)
 

@@ -14,7 +14,7 @@ from redis.retry import Retry
 from shardkv.process.local_cluster import REDIS_PROXY, free_port_base
 from shardkv.testing import ClusterFailed, ThrowawayCluster
 from shardkv.wire.util.address import split_address
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -7,8 +7,8 @@ import asyncio
 from shardkv.client import AsyncShardClerk
 from shardkv.state.ownership import State
 from tests.cluster.sharded_data import KEYS, fill, rows, shards_of
+from tests.helpers.waiting import eventually
 from tests.sim.world import World
-from tests.waiting import eventually
 
 
 def state_at(world: World, gid: int, shard: int) -> set[State]:

@@ -18,7 +18,7 @@ from shardkv.state import commands
 from shardkv.state.codec import items_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.loop import CURRENT, world_time
 from tests.sim.world import World, in_world
 

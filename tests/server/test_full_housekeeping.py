@@ -10,12 +10,12 @@ import pytest
 from shardkv.raft.errors import Busy
 from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.space import MIN_FREE_BYTES, Space
+from tests.helpers.waiting import eventually
 from tests.raft.scripted_replica import ENTRY_BYTES, as_follower, as_leader
 from tests.server.retained_changes import retain
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import FREE_BYTES, in_world
-from tests.waiting import eventually
 
 AGING = AgingOptions(interval_seconds=10, replay_entries=2, kept_entries=2)
 short_timers = in_world(groups=(1,), shards=1, session_ttl_ms=60_000, aging=AGING)

@@ -10,10 +10,10 @@ import pytest
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, Unavailable
 from shardkv.raft.protocol import allowance
 from shardkv.raft.protocol.space import Space
-from tests.cases import cases
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import in_world
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.costly
 

@@ -19,7 +19,7 @@ from shardkv.wire.calls import Code
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, DELETE, GET, INCR, PUT, WITH_TTL, Limits, SectionStatus, Status
 from shardkv.wire.kv.ttl import pack_with_ttl
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.faults.schedule import Faults
 from tests.sim.loop import world_time
 from tests.sim.processes import Process

@@ -18,8 +18,8 @@ from shardkv.shardctrler.machine import Claims
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move
 from shardkv.state.ownership import Ownership, State
-from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
+from tests.helpers.cases import cases
 from tests.sim.workloads.mixed import Workload
 from tests.sim.world import World, in_world
 

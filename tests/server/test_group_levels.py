@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.server.feature_levels import join_as_old_group, request_level, settled_levels, supporting
 from tests.sim.world import World, in_world
 

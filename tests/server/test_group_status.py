@@ -21,13 +21,13 @@ from shardkv.state import change_buffer
 from shardkv.state.ownership import RestoreLock, ShardDescriptor, State
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
 from shardkv.wire.status import ReplicaStatus, ShardStatus
+from tests.helpers.waiting import eventually
 from tests.server.one_replica import OneReplica
 from tests.server.retained_changes import retain
 from tests.sim.loop import world_time
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 from tests.state.one_machine import TWO
-from tests.waiting import eventually
 
 SERVING = ShardDescriptor(1, State.SERVING)
 

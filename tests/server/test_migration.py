@@ -23,15 +23,15 @@ from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.state import commands
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Unreachable
-from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, rows, shards_of
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.server.migrations import freeze, partition, state_at
 from tests.sim import world as sim
 from tests.sim.cluster.hosts import service_of
 from tests.sim.environment.network import SimDialer
 from tests.sim.scenarios import take_back
 from tests.sim.world import World, in_world
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.costly
 

@@ -14,7 +14,7 @@ from shardkv.server.migration.options import DEFAULT_OPTIONS, MigrationOptions
 from shardkv.server.migration.pipeline import ChunkPipeline
 from shardkv.state import commands, deduplication, layout
 from shardkv.state.ownership import DATA, JOURNAL, Cursor
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.world import World, in_world
 

@@ -13,7 +13,7 @@ from bench.live import LiveCluster, attempt, free_port_base
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
 from tests.check.procedures import Procedure
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.processes
 

@@ -16,7 +16,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardkv_pb2 import PullRequest
 from shardkv.state.ownership import JOURNAL, State
 from shardkv.wire.calls import Code, reject
-from tests.cases import cases
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.sim.cluster.hosts import service_of
 from tests.sim.loop import world_time
 from tests.sim.scenarios.outrunning import (
@@ -33,7 +34,6 @@ from tests.sim.scenarios.outrunning import (
     random_key,
 )
 from tests.sim.world import World, in_world
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.costly
 

@@ -23,7 +23,7 @@ from shardkv.server.writes.backpressure import LATE_SECONDS, Outcome, WriteBackl
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import frames
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.server.slow_leaders import CAPACITY, slow_down, work_slowly
 from tests.sim.environment.network import SimDialer
 from tests.sim.loop import Host, world_time

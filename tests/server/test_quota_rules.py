@@ -27,7 +27,7 @@ from shardkv.wire.rpc.fairness import FairLock, FairSlots
 from shardkv.wire.security.auth import NoAudit
 from shardkv.wire.status import ReplicaStatus, Throttling
 from shardkv.wire.util.limits import TokenBucket
-from tests.cases import examples
+from tests.helpers.cases import examples
 
 
 @settings(max_examples=examples(200), deadline=None)

@@ -40,9 +40,9 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import DELETE_RANGE, INCR, PUT, Limits, MalformedFrame, Status
 from shardkv.wire.kv.user_sessions import with_user_sessions
 from shardkv.wire.util.time_slice import SLICE_MS, TimeSlice
-from tests.cases import examples
 from tests.client.one_group import DONE, MUTE, NOW_MS, Fate, OneGroup
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
+from tests.helpers.cases import examples
 from tests.server.four_shards import against_one_group
 from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run

@@ -23,8 +23,8 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv.key_ranges import EVERY_KEY, KeyRanges
 from shardkv.wire.kv.snapshots import IDLE_SECONDS, Action, Outcome, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
-from tests.cases import cases
 from tests.cluster.grpc_world import Context, follower, identity, service_at
+from tests.helpers.cases import cases
 from tests.server.barriers import KEYS, before_release, fill
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world

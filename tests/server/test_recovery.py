@@ -24,8 +24,8 @@ from shardkv.state import commands
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.features import AUTOMATIC_LEVEL, LEVEL
-from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, RpcFailure, identity, service_at
+from tests.helpers.cases import cases
 from tests.mutants import recoveries
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor, is_last_chunk, survivor_with_uncommitted

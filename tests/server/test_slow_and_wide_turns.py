@@ -19,8 +19,8 @@ from shardkv.wire.kv.frames import PUT, MalformedFrame
 from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome, Request
 from shardkv.wire.kv.transactions import MAX_KEYS, Body, unpack
 from shardkv.wire.rpc.fairness import CONNECTION
-from tests.cases import cases
 from tests.cluster.grpc_world import Context, leader, service_at
+from tests.helpers.cases import cases
 from tests.resp.simulated import SimulatedProxy
 from tests.server.contention import crowd, in_small_world, request
 from tests.sim.contention import MAX_OVERTAKES, ONE_GROUP, TWO_GROUPS, Contention, accounts_in, run_wide

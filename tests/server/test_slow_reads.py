@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.storage.prefetch import TRIAL_KEYS
 from shardkv.wire.kv.frames import SLICE_PAIRS
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.world import World, in_world
 from tests.state.one_machine import value_at

@@ -15,8 +15,8 @@ from shardkv.client.operations import BULK_LANE, WRITE_TRAFFIC
 from shardkv.server.writes.backpressure import WriteBacklog
 from shardkv.server.writes.base_latency import BaseLatencyMonitor
 from shardkv.wire.kv import frames
-from tests.cases import cases
 from tests.cluster.grpc_world import FrontEnd, service_at
+from tests.helpers.cases import cases
 from tests.server.slow_leaders import work_slowly
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time

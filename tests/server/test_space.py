@@ -16,10 +16,10 @@ from shardkv.client import ShardClerk
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
 from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space, spare_bytes
 from shardkv.wire.status import ReplicaStatus
-from tests.cases import cases
 from tests.check.procedures import Procedure
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.sim.world import World, in_world
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.timeout(120)
 

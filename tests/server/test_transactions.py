@@ -57,8 +57,8 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
-from tests.cases import cases
 from tests.client.one_group import DONE, LATE, LOST, MUTE, Fate, OneGroup
+from tests.helpers.cases import cases
 from tests.server.four_shards import A, B, C, D, against_one_group
 from tests.sim.loop import run
 from tests.state.moving_group import CLOSE_RIGHT, MIGRATE_RIGHT, SPLIT, Group, dump

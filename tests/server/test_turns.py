@@ -14,8 +14,8 @@ from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv import reservations
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.reservations import TURN_SECONDS, Action, Outcome
-from tests.cases import cases
 from tests.cluster.grpc_world import Context, identity, leader, service_at
+from tests.helpers.cases import cases
 from tests.resp.simulated import SimulatedProxy
 from tests.server.contention import WORKERS, crowd, in_small_world, request
 from tests.sim import contention, loop

@@ -12,8 +12,8 @@ from shardkv.server.writes import reservations
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import GET, PREPARE, PUT, READ, SETTLE, WRITE, Limits, Status
 from shardkv.wire.kv.transactions import Body, ParticipantList, ParticipantStatus, Prepare, pack, pack_prepare
-from tests.cases import cases
 from tests.cluster.grpc_world import Context, leader, service_at
+from tests.helpers.cases import cases
 from tests.sim.loop import run
 from tests.sim.workloads.starvation import BLOCKED_CALLS, HIGH, LOW, MAX_COMMITS, TransactionLoop
 from tests.sim.world import World, in_world

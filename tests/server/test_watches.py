@@ -29,8 +29,8 @@ from shardkv.wire.kv.watches import (
     unpack_token,
     unpack_updates,
 )
-from tests.cases import cases
 from tests.client.one_group import NOW_MS, OneGroup
+from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.workloads import watches as watching
 from tests.sim.world import World, in_world

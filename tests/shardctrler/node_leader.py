@@ -8,7 +8,7 @@ from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.wire.calls import ok_reply, parse_reply
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
 from tests.sim.loop import run
 
 

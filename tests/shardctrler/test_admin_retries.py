@@ -8,7 +8,7 @@ import pytest
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerClient, ControllerUnavailable
 from shardkv.wire.calls import Unreachable, ok_reply
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
 from tests.sim.loop import run
 from tests.sim.world import in_world
 

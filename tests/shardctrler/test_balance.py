@@ -24,7 +24,7 @@ from shardkv.shardctrler.shard_map import Group, Shard
 from shardkv.state import shard_load as measured
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import NO_SESSION, SCAN_OP, Section
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.shardctrler.load_reports import HOUR, MB
 from tests.sim.models.balance_model import START_MS, BalanceModel, Load
 

@@ -15,11 +15,11 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import DRY_RUN, ON
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.shard_map import Group
+from tests.helpers.waiting import eventually
 from tests.shardctrler.balance_scenes import Scene, disk_at
 from tests.shardctrler.load_reports import MB, START_MS, balancer_of
 from tests.sim import balance_soak, loop
 from tests.sim.world import in_world
-from tests.waiting import eventually
 
 HOT = [1000] * 20
 IDLE = [0]

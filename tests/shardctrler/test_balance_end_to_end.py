@@ -14,7 +14,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF, ON
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.shard_map import Change
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.processes import CONTROLLER, Settings
 from tests.sim.soak import small_bounds

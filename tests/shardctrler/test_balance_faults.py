@@ -21,7 +21,7 @@ from shardkv.shardctrler.balance.rules import ClusterStatistics, decide
 from shardkv.shardctrler.balance.state import DRY_RUN, OFF, ON, BalancerState, OperationRecord
 from shardkv.shardctrler.machine import plan_operation
 from shardkv.shardctrler.shard_map import Config, Group, Shard, successor_key
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.shardctrler.load_reports import (
     MB,
     UNEVEN,

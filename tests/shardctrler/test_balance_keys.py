@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from shardkv.load.workload import SHAPES, SPREAD
 from shardkv.shardctrler.balance.view import ClusterView
-from tests.cases import examples
+from tests.helpers.cases import examples
 from tests.sim.models.balance_keys import KeyModel
 
 shapes = st.sampled_from([name for name in SHAPES if name != SPREAD])

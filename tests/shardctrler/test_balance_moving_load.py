@@ -16,7 +16,7 @@ from shardkv.shardctrler.balance.split_keys import find_split_key, has_sequentia
 from shardkv.shardctrler.balance.state import ON
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.kv.frames import after_prefix
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.world import World, in_world
 
 # ---- Splits by load

@@ -11,7 +11,7 @@ from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.rpc.candidates import Candidate
 from shardkv.wire.status import ReplicaStatus
-from tests.dialling import Scripted, gone
+from tests.doubles.dialling import Scripted, gone
 from tests.sim.loop import run
 
 CONFIG = ok_reply(config_to_pb(Config()).SerializeToString())

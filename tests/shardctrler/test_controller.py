@@ -22,9 +22,9 @@ from shardkv.shardctrler.shard_map import Change, Config, Group
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.util.steps import run_at_once
-from tests.cases import examples
-from tests.dialling import Scripted, gone
 from tests.doubles import dialer_double
+from tests.doubles.dialling import Scripted, gone
+from tests.helpers.cases import examples
 from tests.shardctrler.machines import AppliedRequests
 from tests.shardctrler.sample_messages import LONG_ADDRESSES, far_group
 from tests.sim.environment.network import SimDialer

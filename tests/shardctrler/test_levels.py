@@ -15,7 +15,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, MOVE_RATE_LEVEL
 from shardkv.wire.status import ReplicaStatus
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.shardctrler.older_controllers import once_old
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world

@@ -14,14 +14,14 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, reject
-from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
 from tests.doubles import dialer_double
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.server.migrations import freeze, state_at
 from tests.sim.faults.disasters import Operator
 from tests.sim.faults.lost_data import give_up
 from tests.sim.world import World, in_world
-from tests.waiting import eventually
 
 
 @pytest.mark.costly

@@ -14,8 +14,8 @@ from shardkv.shardctrler.client import AdminRefused
 from shardkv.shardctrler.machine import ControllerMachine, Join
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.security.secrets import Verifier
-from tests.cases import cases
 from tests.cluster.sharded_data import KEYS, all_there, fill, shards_of
+from tests.helpers.cases import cases
 from tests.shardctrler.sample_messages import plan
 from tests.sim.environment.disk import SimDisk
 from tests.sim.faults.lost_data import rebuild_map

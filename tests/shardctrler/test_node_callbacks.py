@@ -8,7 +8,7 @@ from shardkv.shardctrler.nodes.callbacks import call_back
 from shardkv.shardctrler.nodes.monitor import Callee, Monitor
 from shardkv.shardctrler.nodes.options import NodeOptions
 from shardkv.wire.calls import HandshakeFailed, ok_reply
-from tests.dialling import Scripted, gone
+from tests.doubles.dialling import Scripted, gone
 
 
 def expired(address, method, payload):

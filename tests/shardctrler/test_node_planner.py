@@ -15,7 +15,7 @@ from shardkv.shardctrler.nodes.monitor import Monitor
 from shardkv.shardctrler.nodes.options import OPTIONS, SKIPPED_NUMBERS
 from shardkv.shardctrler.nodes.state import NodeTable, changed
 from shardkv.shardctrler.shard_map import Config, Group
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.shardctrler.node_models import DEAD, fix_groups, joining, loads, running, settled
 
 

@@ -12,7 +12,7 @@ from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.nodes.state import checksum_of
 from shardkv.wire.calls import NEW_LEADER, Code, ok_reply, parse_reply, reject
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
 from tests.shardctrler.node_leader import with_leader
 from tests.shardctrler.node_scenes import State, one_group
 from tests.sim.loop import run

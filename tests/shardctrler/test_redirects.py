@@ -22,7 +22,7 @@ from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL, REASSIGNM
 from shardkv.shardctrler.shard_map import Change, Move, VoidedChain
 from shardkv.state.ownership import State
 from shardkv.wire.kv.features import Feature
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
 from tests.server.migrations import freeze, state_at
 from tests.server.retained_changes import listed, passed_time, retain

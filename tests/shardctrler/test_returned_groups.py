@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import ON
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 

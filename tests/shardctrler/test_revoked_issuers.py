@@ -12,8 +12,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.security.tls import MAX_REPORTED_AUTHORITIES, TlsFiles
-from tests.dialling import Scripted, gone
 from tests.doubles import admin_session
+from tests.doubles.dialling import Scripted, gone
 from tests.shardctrler.sample_messages import request
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, new_user, write_files
 

@@ -21,8 +21,8 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Code, ok_reply, parse_reply
-from tests.dialling import Scripted
 from tests.doubles import replica_double
+from tests.doubles.dialling import Scripted
 from tests.sim.world import World, in_world
 
 

@@ -15,8 +15,8 @@ from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused, Control
 from shardkv.shardctrler.server import OPTIONS, ControllerServer
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.status import ReplicaStatus
-from tests.cases import cases
 from tests.doubles import dialer_double
+from tests.helpers.cases import cases
 from tests.shardctrler.sample_messages import request as revocation_of
 from tests.sim.cluster.hosts import SimGroupHost, group_handler
 from tests.sim.loop import world_time

@@ -20,6 +20,7 @@ from shardkv.client.transport.overflow import Overflow
 from shardkv.raft.log_aging import AgingOptions
 from shardkv.server.expiry import ticks
 from shardkv.server.migration.options import MigrationOptions
+from tests.helpers.waiting import eventually
 from tests.sim import loop
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.faults.schedule import Faults
@@ -30,7 +31,6 @@ from tests.sim.workloads.lanes import Lanes
 from tests.sim.workloads.returning_shard import ReturningShard
 from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
-from tests.waiting import eventually
 
 STEPS = 25
 FEW_OUTSTANDING_OPERATIONS = 150

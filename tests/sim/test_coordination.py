@@ -18,7 +18,7 @@ from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.timers import EXPIRY_ENTRY
 from shardkv.wire.kv.frames import RELEASE, RENEW
 from shardkv.wire.kv.ttl import pack_release
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import coord_model
 from tests.sim.coord_model import Violation
 

@@ -48,7 +48,7 @@ from shardkv.wire.kv.transactions import (
 from shardkv.wire.kv.ttl import pack_hold, pack_ttl, pack_with_ttl
 from shardkv.wire.status import ReplicaStatus
 from tests.backup.restoring import KEYS, restore
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import lateness, loop
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world

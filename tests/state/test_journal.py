@@ -33,7 +33,7 @@ from shardkv.wire.kv.transactions import (
     pack_resolve,
 )
 from shardkv.wire.kv.ttl import pack_ttl, pack_with_ttl
-from tests.cases import examples
+from tests.helpers.cases import examples
 from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import SMALL_CHUNKS
 from tests.state.one_machine import CREATED, LOST, entry, learn, write

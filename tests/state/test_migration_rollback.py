@@ -13,7 +13,7 @@ import pytest
 
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state.ownership import Ownership, State
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.models import migration_chain
 
 ONE, TWO = Group(1, ("a:1",), 1), Group(2, ("b:1",), 1)

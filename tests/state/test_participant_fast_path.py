@@ -26,7 +26,7 @@ from shardkv.wire.kv.transactions import (
     pack_prepare,
     pack_resolve,
 )
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.disk import SimDisk
 from tests.state.histories import SEEDS, Operation, digest, history
 from tests.state.one_machine import CREATED, entry, learn, member

@@ -18,8 +18,8 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage import ingest, sst
 from shardkv.storage.rocks import RocksEngine
 from tests.backup.restoring import NEW, everything, interrupted_restore, restore
-from tests.dialling import Scripted
-from tests.live_files import copy_open_database
+from tests.doubles.dialling import Scripted
+from tests.helpers.live_files import copy_open_database
 from tests.server.feature_levels import join_as_old_group
 from tests.sim.world import in_world
 from tests.state.ingested_tables import accept_tables

@@ -15,7 +15,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import SectionStatus, Status
 from shardkv.wire.kv.transactions import Body, ParticipantList, Prepare, fingerprint, pack, pack_prepare
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.state.one_machine import CREATED, ONE, TWO, entry, learn, member

@@ -31,7 +31,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PUT, Status
-from tests.cases import cases, examples
+from tests.helpers.cases import cases, examples
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 

@@ -17,7 +17,7 @@ from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.txn.participant import Participant, ParticipantState, ShardParticipants
 from shardkv.state.txn.single_group import evaluate
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import tx_walk
 from tests.sim.models import two_phase_commit
 

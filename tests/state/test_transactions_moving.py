@@ -14,7 +14,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.kv import frames, transactions
 from shardkv.wire.kv.frames import APPEND, PUT, Status
 from shardkv.wire.kv.transactions import Body, fingerprint
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.disk import SimDisk
 from tests.state.moving_group import CLOSE_RIGHT, MERGE, MIGRATE_RIGHT, SPLIT, Group, Number, dump
 from tests.state.one_machine import ONE, TWO, entry, learn, member

@@ -16,7 +16,7 @@ from shardkv.wire.kv.frames import APPEND, DELETE, DELETE_RANGE, EXPIRE, HOLD, I
 from shardkv.wire.kv.transactions import PUT_KEEP_TTL, Body
 from shardkv.wire.kv.ttl import TAKES_OVER, pack_hold, pack_ttl, pack_with_ttl
 from shardkv.wire.kv.versions import ANY_VERSION, fingerprint_of_version, pack_if_version
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.state.versioned_groups import Groups, Replica
 
 IMITATIONS = [MARKER, MARKER + b"\1", HEADER.pack(MARKER, 1 << 62) + b"x", HEADER.pack(MARKER, ANY_VERSION)]

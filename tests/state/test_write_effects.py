@@ -42,7 +42,7 @@ from shardkv.wire.kv.transactions import (
     without_ttl,
 )
 from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, pack_with_ttl
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.state import released_writes
 from tests.state.expiring_group import Group, prepared
 from tests.state.one_machine import value_at

@@ -31,9 +31,9 @@ from shardkv.storage.engine import ViewGone
 from shardkv.storage.reclaim import rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.wire.util import scratch
+from tests.helpers.waiting import until
 from tests.storage.logged_options import options_in_use
 from tests.storage.rocks_files import META, filled, stream_into, table_of
-from tests.waiting import until
 
 TEMPORARY = {"target_file_size_base": "1234567", "max_compaction_bytes": "7654321"}
 SMALL_CACHE = RocksOptions(block_cache_bytes=24 << 20)

@@ -20,8 +20,8 @@ from shardkv.storage import rocks
 from shardkv.storage.engine import Engine, Range, WriteBatch
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
-from tests.cases import examples
-from tests.live_files import table_bytes
+from tests.helpers.cases import examples
+from tests.helpers.live_files import table_bytes
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 

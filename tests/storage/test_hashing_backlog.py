@@ -15,8 +15,8 @@ from shardkv.storage.checksums import Checksums
 from shardkv.storage.reclaim import EVERYTHING, rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables
+from tests.helpers.waiting import until
 from tests.storage.rocks_files import META, filled, flip, stream_into
-from tests.waiting import until
 
 
 def write_table(engine, step=1):

@@ -24,7 +24,7 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.reclaim import STEP_BYTES, CompactionLimit, rewrite
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables
-from tests.live_files import copy_open_database
+from tests.helpers.live_files import copy_open_database
 from tests.sim.environment.disk import SimDisk
 from tests.storage.rocks_files import check_all, filled, flip, stream_into
 from tests.storage.sample_tables import END, EVERYTHING, START, pairs_of, table_of

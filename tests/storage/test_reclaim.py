@@ -16,9 +16,9 @@ from shardkv.storage import rocks
 from shardkv.storage.engine import WriteBatch
 from shardkv.storage.reclaim import DeletedSpans
 from shardkv.storage.rocks import RocksEngine
-from tests.live_files import table_bytes
+from tests.helpers.live_files import table_bytes
+from tests.helpers.waiting import until
 from tests.storage.rocks_files import META, check_all
-from tests.waiting import until
 
 KEYS = [b"d%04d" % n for n in range(400)]
 MB = 1_000_000

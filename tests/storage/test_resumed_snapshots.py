@@ -14,7 +14,7 @@ from shardkv.raft.snapshot import SnapshotReceiver, SnapshotSender, StreamOption
 from shardkv.server.space import SpaceReclaimer
 from shardkv.storage.rocks import RocksEngine
 from tests.doubles import replica_double
-from tests.live_files import sizes
+from tests.helpers.live_files import sizes
 from tests.storage.rocks_files import check_all, flip
 
 TABLE_BYTES = 200_000

@@ -17,9 +17,9 @@ from shardkv.storage import rocks
 from shardkv.storage.checksums import Checksums, Scrub, is_covered
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables, read_durable_value
+from tests.helpers.waiting import until
 from tests.storage.engine_reads import READS
 from tests.storage.rocks_files import check_all, filled, flip, reopened_after, stream_into, table_of
-from tests.waiting import until
 
 pytestmark = pytest.mark.versions
 

@@ -30,10 +30,10 @@ from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables, no_throttle
 from shardkv.wire.kv import frames
 from shardkv.wire.util.files import replace_durably
-from tests.live_files import copy_open_database
-from tests.power import Power
+from tests.helpers.live_files import copy_open_database
+from tests.helpers.power import Power
+from tests.helpers.waiting import until
 from tests.storage.rocks_files import META, filled, flip, reopened_after, stream_into, table_of
-from tests.waiting import until
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from shardkv.storage import rocks, tables, tombstones
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tombstones import EmptyRanges, TooManyTombstones
-from tests.cases import cases
+from tests.helpers.cases import cases
+from tests.helpers.waiting import until
 from tests.sim.world import World, in_world
 from tests.storage.rocks_files import META, filled, stream_into
-from tests.waiting import until
 
 
 def put(engine, changes):

@@ -8,7 +8,7 @@ from shardkv.wire.calls import HandshakeFailed, Unreachable
 from shardkv.wire.rpc.abandoned_replicas import PREFIX, AbandonedReplicas, announcement_of
 from shardkv.wire.rpc.dialer import Connection, TcpDialer
 from shardkv.wire.security.auth import Member
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.founded_controllers import call, dialer_and_servers
 from tests.wire.streams import A, node, run_scenario
 

@@ -23,7 +23,7 @@ from shardkv.wire.rpc.stream import (
 )
 from shardkv.wire.security.auth import AuthState
 from shardkv.wire.security.tls import Tls
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.acceptor_scene import (
     LoginAuthorizer,
     Scene,

@@ -18,7 +18,7 @@ from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import AssertedLogin, Caller, NodeName, certificate_id
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, TlsFiles
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire import acceptor_scene
 from tests.wire.certificates import certified
 from tests.wire.streams import A, Memory, Server, cut, dialled, run_scenario

@@ -18,7 +18,7 @@ from shardkv.wire.rpc.retries import MAX_STALL_FACTOR, CallResult, ReplicaCaller
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util.address import LeaderTracker
-from tests.dialling import Scripted
+from tests.doubles.dialling import Scripted
 from tests.sim.loop import run
 from tests.wire.cable import Cable
 

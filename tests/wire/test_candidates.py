@@ -28,7 +28,7 @@ from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import Login, Member, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import Tls
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.streams import SECRET, TOKEN, USERS, A, run_scenario
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback")

@@ -16,7 +16,7 @@ from shardkv.wire.security import client_expiry
 from shardkv.wire.security.client_contexts import ClientContexts
 from shardkv.wire.security.validity import validities_in
 from shardkv.wire.status import Certificates
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.own_ca import new_ca, new_leaf, new_user, revocation_list, write_files
 from tests.wire.real_loop import on_a_real_loop
 from tests.wire.tls_process import ROOT, Process

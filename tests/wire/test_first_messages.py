@@ -32,7 +32,7 @@ from shardkv.wire.rpc.stream import (
     pack_hello,
 )
 from shardkv.wire.security.auth import LOGIN, LoginKind
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.acceptor_scene import Scene, run_scenario
 from tests.wire.certificates import certify
 from tests.wire.raw_records import anonymous_hello

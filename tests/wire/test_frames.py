@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from shardkv.raft.protocol.membership import Membership, VoteResult, majority, quorum_index, tally
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MalformedFrame, Status, forbid, only_touches
-from tests.cases import examples
+from tests.helpers.cases import examples
 
 # ---- Frames
 

@@ -36,7 +36,7 @@ from shardkv.wire.kv.frames import APPEND, CAS_OP, DELETE, GET, PUT, SCAN_OP, Li
 from shardkv.wire.rpc.handshake import Hello, Welcome
 from shardkv.wire.rpc.stream import CALL, RECORD, MalformedStream, Parser
 from shardkv.wire.security.auth import Member
-from tests.cases import examples
+from tests.helpers.cases import examples
 from tests.sim.environment.disk import SimDisk
 from tests.sim.world import World, in_world
 from tests.wire.raw_records import anonymous_hello, damage

@@ -12,7 +12,7 @@ import pytest
 from shardkv.wire.rpc import handoff
 from shardkv.wire.rpc.handoff import HandoffReceiver, HandoffSender
 from shardkv.wire.rpc.stream import MAGIC
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire import streams
 from tests.wire.acceptor_scene import Scene, run_scenario
 from tests.wire.raw_records import anonymous_hello

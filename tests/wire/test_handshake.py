@@ -36,7 +36,7 @@ from shardkv.wire.security.auth import (
     node_names_in,
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, client_proof
-from tests.cases import examples
+from tests.helpers.cases import examples
 from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, B, cut
 
 

@@ -17,7 +17,7 @@ import uvloop
 from shardkv.process.local_cluster import free_port_base
 from shardkv.wire.rpc.acceptor import OPTIONS as ACCEPTOR_OPTIONS
 from shardkv.wire.rpc.acceptor import ListeningSockets
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.acceptor_scene import fill_up
 
 

@@ -20,8 +20,8 @@ from shardkv.wire.rpc.listener import Listener
 from shardkv.wire.security.auth import Member
 from shardkv.wire.util import ready_probe
 from tests.cli.commands import forget
+from tests.helpers.refusals import assert_refused
 from tests.node.command_line import run
-from tests.refusals import assert_refused
 from tests.wire.own_ca import SERVER, new_ca, new_leaf, write_files
 from tests.wire.raw_records import anonymous_hello
 

@@ -20,7 +20,7 @@ from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import CALL, MESSAGE, PING, RECORD, SMALL_PAYLOAD_BYTES, Parser
 from shardkv.wire.security.auth import LOGIN, AllowAll, AuthState, Caller, Credentials, Login
 from shardkv.wire.security.secrets import Secrets
-from tests.cases import examples
+from tests.helpers.cases import examples
 from tests.sim.loop import logging_disabled, run
 from tests.wire.raw_records import anonymous_hello, damage
 from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, Memory, node

@@ -25,7 +25,7 @@ from shardkv.wire.security.auth import (
     Operator,
 )
 from shardkv.wire.security.secrets import Secrets, Verifier, key_id
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.streams import (
     EVERYBODY,
     SECRET,

@@ -13,7 +13,7 @@ from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake
 from shardkv.wire.rpc.stream import HELLO
 from shardkv.wire.security.auth import Login, Member, NodeLogin, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 from tests.wire.certificates import certified
 from tests.wire.streams import SECRET, TOKEN, USERS, A, B, Server, Wire, dialled, node, run_scenario
 

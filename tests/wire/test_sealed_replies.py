@@ -24,8 +24,8 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.auth import Member, NodeLogin, Operator
 from shardkv.wire.security.sealing import seal, sealed_verifier, unseal
 from shardkv.wire.security.secrets import Secrets, Verifier
+from tests.helpers.waiting import eventually
 from tests.sim.world import World, in_world
-from tests.waiting import eventually
 from tests.wire.streams import SECRET, Server, node, run_scenario
 
 

@@ -20,9 +20,9 @@ from shardkv.wire.security.auth import NodeLogin
 from shardkv.wire.security.sealing import unseal
 from shardkv.wire.security.secret_rotation import RotationFailed, SecretRotation, Step, secrets_after
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets, key_id
-from tests.cases import cases
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.sim.loop import run
-from tests.waiting import eventually
 from tests.wire.streams import B, Server, run_scenario
 
 

@@ -5,7 +5,7 @@ import codecs
 import pytest
 
 from shardkv.wire.util.text_files import UnreadableText, decode_text, read_entries, read_text
-from tests.saved_files import FORMS, forms
+from tests.helpers.saved_files import FORMS, forms
 
 TEXT = 'put a 1\n# ü €\nput "ö" 2\n'
 

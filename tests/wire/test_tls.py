@@ -17,7 +17,7 @@ from bench.live import SHARDKV, LiveCluster, free_port_base
 from shardkv import shardkv_pb2 as pb
 from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.client import BadCertificate, ShardClerk, Tls, Unavailable
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 from tests.wire.certificates import certify, flags
 from tests.wire.raw_records import anonymous_hello
 

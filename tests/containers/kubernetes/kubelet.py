@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from tests.containers.kubernetes.api import POLL_SECONDS, path_of
 from tests.containers.kubernetes.pod_inputs import Waiting
 from tests.containers.kubernetes.runtime import GATEWAY
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 
 PORT = 10250
 ZONES = {"machine-1": "a", "machine-2": "b", "machine-3": "c", "machine-4": "a", "machine-5": "b"}

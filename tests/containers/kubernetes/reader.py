@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
 from tests.containers.kubernetes.sandbox import IMAGE_NAME
+from tests.helpers.waiting import until
 from tests.node.placement import is_settled
-from tests.waiting import until
 
 DOMAIN = "shardkv.default.svc"
 MANIFESTS = "deploy/kubernetes-nodes"

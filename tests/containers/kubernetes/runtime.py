@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.containers.kubernetes.api import POLL_SECONDS
-from tests.waiting import eventually
+from tests.helpers.waiting import eventually
 
 SUBNET = "10.88.0"
 GATEWAY = f"{SUBNET}.1"  # The address of the bridge, at which pods and the API server reach the sandbox.

@@ -12,8 +12,8 @@ import pytest
 
 from bench.isolation import proxies_for_downloads
 from shardkv.testing import ThrowawayCluster
+from tests.helpers.waiting import until
 from tests.http.clients import Client, http_proxy
-from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

@@ -10,8 +10,8 @@ from http.client import IncompleteRead
 import pytest
 
 from shardkv.process.local_cluster import free_port_base
+from tests.helpers.waiting import until
 from tests.http.clients import Client, http_proxy
-from tests.waiting import until
 
 pytestmark = [
     pytest.mark.processes,

@@ -9,11 +9,11 @@ import asyncio
 
 from shardkv.raft.protocol.space import Space
 from shardkv.state.ownership import State
+from tests.helpers.waiting import eventually
 from tests.majority.liveness.operations import Operation
 from tests.majority.liveness.situation import CLIENT, OPERATOR, Situation
 from tests.majority.liveness.soak import GRACE_SECONDS, LivenessRun, Unavailability
 from tests.sim.processes import CONTROLLER
-from tests.waiting import eventually
 
 ELECTION_SECONDS = 3.0  # By then, a group has a new leader, or has noticed that its disks are full.
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.state.ownership import State
+from tests.helpers.waiting import eventually
 from tests.majority.liveness import probes
 from tests.majority.liveness.cells import admin, cut, leader_and_followers, strike
 from tests.majority.liveness.situation import CLIENT, Situation
 from tests.majority.liveness.soak import LivenessRun
 from tests.sim.processes import CONTROLLER
-from tests.waiting import eventually
 
 COLLECTION_SECONDS = 70.0  # By then, the groups have deleted the participants of the probes' transactions.
 TTL_SECONDS = 100.0  # A key comes due after its group's disks have filled up.

@@ -31,6 +31,7 @@ from shardkv.wire.calls import Code, HandshakeFailed, Unreachable, ok_reply, par
 from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ReplicaStatus
+from tests.helpers.waiting import eventually
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.network import SimDialer
@@ -50,7 +51,6 @@ from tests.sim.nodes.machine import (
 from tests.sim.nodes.rules import NodeRules
 from tests.sim.processes import CONTROLLER, Process, Settings
 from tests.sim.world import CLUSTER, World
-from tests.waiting import eventually
 
 OPTIONS = NodeOptions(
     heartbeat_seconds=0.4,

@@ -26,11 +26,11 @@ from shardkv.raft.protocol.state import Leader
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.repair import open_or_repair
 from shardkv.raft.replica import Replica, ReplicaOptions, membership_of
+from tests.helpers.waiting import eventually
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.network import NetworkFaults, SimNetwork, SimTransport
 from tests.sim.loop import Host
-from tests.waiting import eventually
 
 
 class ListMachine(InMemoryMachine):

@@ -17,9 +17,9 @@ from shardkv.client.requests import DEFAULT_TIMEOUT
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code
+from tests.helpers.waiting import eventually
 from tests.sim.loop import world_time
 from tests.sim.world import World
-from tests.waiting import eventually
 
 LINK_BYTES_PER_SECOND = 200_000
 SCALED = MigrationOptions(

@@ -17,7 +17,6 @@ from time import process_time
 
 import pytest
 
-from tests.cases import cases
 from tests.check.linearizability import (
     NO_NUMBER,
     READS,
@@ -28,6 +27,7 @@ from tests.check.linearizability import (
     key_is_linearizable,
     step,
 )
+from tests.helpers.cases import cases
 
 KEY = b"k"
 

@@ -13,7 +13,7 @@ from shardkv.shardctrler.nodes import corrupt_logs
 from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.nodes.corrupt_logs import find_corrupt_logs
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.nodes import node_world
 from tests.sim.nodes.node_world import OPTIONS, with_nodes
 from tests.sim.processes import CONTROLLER

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import lock_order
 
 pytestmark = pytest.mark.costly

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.faults.schedule import Faults
 from tests.sim.workloads.lone_clerks import start_lone_clerks
 from tests.sim.workloads.mixed import Workload

@@ -10,7 +10,7 @@ import pytest
 
 from shardkv import AsyncMirror, AsyncShardClerk
 from shardkv.shardctrler.client import AdminRefused
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly

@@ -10,7 +10,7 @@ from shardkv.cli.commands import nodes as node_commands
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes import service
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.faults.lost_data import give_up
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.nodes.refusals import refusal

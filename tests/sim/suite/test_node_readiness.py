@@ -11,7 +11,7 @@ from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.wire.calls import Code, ok_reply, reject
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.node_soak import run_seed
 from tests.sim.nodes.node_world import NodeWorld, with_nodes

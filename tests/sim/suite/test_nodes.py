@@ -26,9 +26,9 @@ from shardkv.shardctrler.nodes.state import changed
 from shardkv.shardctrler.recovery.foreign_groups import fetch_holdings
 from shardkv.wire.calls import Unreachable, ok_reply, parse_reply
 from shardkv.wire.security.secrets import Verifier
-from tests.cases import cases
 from tests.cluster.sharded_data import all_there, fill
 from tests.doubles import dialer_double
+from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 from tests.sim.faults.lost_data import give_up

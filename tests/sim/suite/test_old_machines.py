@@ -12,8 +12,8 @@ from shardkv.process.file_names import RECOVERED_MEMBERS, REINSTATED
 from shardkv.shardctrler.nodes.state import directory_name
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.secrets import Verifier
-from tests.cases import cases
 from tests.cli.status_output import problem_lines, status
+from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.node_soak import run_seed
 from tests.sim.nodes import old_machines

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.client.requests import DEFAULT_TIMEOUT
 from shardkv.shardctrler.shard_map import Shard
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.processes import Process
 from tests.sim.world import World, in_world

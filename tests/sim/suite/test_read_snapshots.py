@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cases import cases
+from tests.helpers.cases import cases
 from tests.sim import snapshotting
 
 pytestmark = pytest.mark.costly

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cases import cases
 from tests.check.sources import ROOT
+from tests.helpers.cases import cases
 from tests.sim import loop, raft_soak, raft_walk, soak
 
 pytestmark = pytest.mark.timeout(300)

@@ -21,8 +21,9 @@ from shardkv.storage.sst import read_pairs
 from shardkv.wire.kv.features import Feature
 from tests.backup.archived_logs import restored
 from tests.backup.in_memory import InMemory
-from tests.cases import cases
 from tests.cluster.sharded_data import rows
+from tests.helpers.cases import cases
+from tests.helpers.waiting import eventually
 from tests.server.migrations import partition
 from tests.sim import table_moves
 from tests.sim.cluster.engine import SimEngine, SimTableWriter, pack_table, unpack_table
@@ -30,7 +31,6 @@ from tests.sim.loop import world_time
 from tests.sim.nodes.machine import older_release
 from tests.sim.table_moves import KEYS, SHARD, SMALL_TABLES, Contents, check_replicas, owner
 from tests.sim.world import START_MS, World, in_world
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.costly
 

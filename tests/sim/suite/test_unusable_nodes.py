@@ -17,8 +17,8 @@ from shardkv.shardctrler.nodes.state import NodeTable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.kv.features import LEVEL, RELEASE_LEVELS
-from tests.cases import cases
 from tests.cluster.sharded_data import all_there, fill
+from tests.helpers.cases import cases
 from tests.sim.nodes import node_world
 from tests.sim.nodes.node_world import OPTIONS, REPLACE_AFTER, with_nodes
 from tests.sim.processes import CONTROLLER

@@ -13,10 +13,10 @@ from shardkv.client import AsyncShardClerk
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state.machine import ShardMachine
 from shardkv.state.timers import MAX_KEYS_WITHOUT_SWEEP
+from tests.helpers.waiting import eventually
 from tests.sim.checks.timer_rules import check_timers
 from tests.sim.loop import world_time
 from tests.sim.world import World
-from tests.waiting import eventually
 
 PREFIX = b"\x7f/expiring/"  # No split of `faults/schedule.py` divides these keys.
 KEY_COUNT = MAX_KEYS_WITHOUT_SWEEP + 1

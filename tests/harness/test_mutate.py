@@ -17,7 +17,7 @@ import pytest
 from scripts.mutate import mutants, probes, startup, workspace
 from scripts.mutate.coverage import Coverage, FileCoverage, Record
 from tests.check.sources import ROOT
-from tests.waiting import until
+from tests.helpers.waiting import until
 
 
 def changes(body, function="f"):
@@ -54,7 +54,7 @@ def test_a_constructor_keeps_its_attributes():
 
 def test_generated_code_and_tests_are_left_out():
     assert workspace.is_source("raft/wal.py") and workspace.is_source("client/keys.py")
-    left_out = "client/_sync/keys.py", "shardkv/kv_pb2.py", "shardkv/kv_pb2_grpc.py", "tests/cases.py"
+    left_out = "client/_sync/keys.py", "shardkv/kv_pb2.py", "shardkv/kv_pb2_grpc.py", "tests/helpers/cases.py"
     assert not any(map(workspace.is_source, left_out))
 
 
@@ -188,14 +188,14 @@ def test_slow():
     assert sample.never_called(1)
 """
 # The fork server's cleanup works without the product's modules, which it would import.
-CONFTEST = "from tests import nursery; nursery.install()\n"
+CONFTEST = "from tests.harness import nursery; nursery.install()\n"
 
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     """A repository with our layout and tool, and with uncommitted changes to its only source file."""
     shutil.copytree(ROOT / "scripts", tmp_path / "scripts", ignore=shutil.ignore_patterns("__pycache__"))
-    nursery = (ROOT / "tests/nursery.py").read_text().replace("\n    _import_everything()", "")
+    nursery = (ROOT / "tests/harness/nursery.py").read_text().replace("\n    _import_everything()", "")
     files = {
         ".gitignore": "build/\n__pycache__/\n",
         "pytest.ini": "[pytest]\nmarkers = processes\n",
@@ -204,7 +204,7 @@ def project(tmp_path, monkeypatch):
         "raft/sample.py": OLD_SOURCE,
         "tests/__init__.py": "",
         "tests/conftest.py": CONFTEST + "from hypothesis import settings; settings.register_profile('quick')\n",
-        "tests/nursery.py": nursery,
+        "tests/harness/nursery.py": nursery,
         "tests/test_sample.py": dedent(TESTS),
     }
     for path, text in files.items():

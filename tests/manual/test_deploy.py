@@ -21,9 +21,9 @@ from packaging.requirements import Requirement
 from bench.live import SHARDKV, LiveCluster, free_port_base
 from shardkv.cli import options as cli_options
 from shardkv.cli.main import main
-from tests.refusals import assert_refused
+from tests.helpers.refusals import assert_refused
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 REQUIREMENTS = DEPLOY / "requirements.txt"
 

@@ -12,7 +12,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.check.sources import ROOT
-from tests.cpu_timeouts import CpuBudget
+from tests.harness.cpu_timeouts import CpuBudget
 
 TESTS = """
 import pytest
@@ -70,10 +70,10 @@ def test_the_jobs_of_the_workflow_add_up_to_the_ci_script_and_the_release_tier()
 # ---- Tiers
 
 OF_BOTH_TIERS = """
-import time, pytest, tests.tiers
+import time, pytest, tests.harness.tiers
 from hypothesis import given, strategies
 
-tests.tiers.MAX_CPU_SECONDS = 500
+tests.harness.tiers.MAX_CPU_SECONDS = 500
 
 def test_cheap(): pass
 
@@ -125,7 +125,7 @@ import signal, time, pytest
 
 @pytest.mark.parametrize("used", [0, 50, 100, pytest.param(51, marks=pytest.mark.processes)])
 def test_alarm(used, monkeypatch):
-    monkeypatch.setattr("tests.cpu_timeouts.process_time", lambda: time.process_time() + used)
+    monkeypatch.setattr("tests.harness.cpu_timeouts.process_time", lambda: time.process_time() + used)
     signal.raise_signal(signal.SIGALRM)
 """
 

@@ -20,7 +20,7 @@ from shardkv.http.metrics import ProxyMetrics
 from shardkv.wire.security.auth import Origin
 from tests.check.sources import sources
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 
 
 def page(name: str) -> str:

@@ -22,10 +22,10 @@ REPEATED = f"^Before you begin|^A machine is dead|(?!{RESTORE})^The whole cluste
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
 NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
-    ("docs/tutorial.md", "", "tests/test_tutorial.py runs it, together with its Python blocks."),
+    ("docs/tutorial.md", "", "tests/manual/test_tutorial.py runs it, together with its Python blocks."),
     ("docs/by-hand.md", r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
     ("docs/containers.md", "", "`make containers` and tests/containers/test_compose.py run it."),
-    ("docs/deploy.md", "^Run proxies", "It installs services. tests/test_deploy.py checks their files."),
+    ("docs/deploy.md", "^Run proxies", "It installs services. tests/manual/test_deploy.py checks their files."),
     ("docs/deploy.md", "^(?!One machine|Run proxies)", GUIDE),
     ("docs/backups.md", "^Schedule backups|^Restore drill", GUIDE),
     ("docs/failures.md", f"^All controllers lost|^Rebuild the map|{RESTORE}", GUIDE),

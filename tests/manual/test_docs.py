@@ -22,7 +22,7 @@ from shardkv.cli.main import main
 from shardkv.state.ownership import TRANSITIONS
 from tests.check.sources import sources
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "examples/README.md"])
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")

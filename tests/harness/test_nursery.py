@@ -14,8 +14,8 @@ import pytest
 
 from bench.live import SHARDKV, free_port_base
 from tests.check.sources import ROOT
-from tests.nursery import FromNursery, environment_of, shell_command
-from tests.waiting import until
+from tests.harness.nursery import FromNursery, environment_of, shell_command
+from tests.helpers.waiting import until
 
 pytestmark = [
     pytest.mark.processes,
@@ -78,7 +78,7 @@ def test_the_environment_of_a_process_is_found_right_after_its_start() -> None:
 
 WORKER = """
 import subprocess, sys
-from tests import nursery
+from tests.harness import nursery
 nursery.install()
 ours = [sys.executable, "-m", nursery.MODULE, "serve", "controller", "--id", "1", "--peers", sys.argv[2]]
 for command in ([*ours, "--data", sys.argv[1]], ["sleep", "1000"]):

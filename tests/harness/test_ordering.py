@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.check.sources import ROOT
-from tests.ordering import BUSY, LONG, start_long_tests_first
+from tests.harness.ordering import BUSY, LONG, start_long_tests_first
 
 
 def item(nodeid, *marks):

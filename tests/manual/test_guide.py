@@ -23,19 +23,19 @@ from google.protobuf import json_format, message_factory
 
 from shardkv import ClerkClosed, ShardClerk, shardkv_pb2, shardkv_pb2_grpc
 from shardkv.testing import ThrowawayCluster
-from tests.redis_proxy import redis_proxy
-from tests.waiting import until
+from tests.helpers.redis_proxy import redis_proxy
+from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 
-DOCS = Path(__file__).parent.parent / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 GRPCURL = re.compile(
     r"^\$ grpcurl -plaintext -d '([^']+)'[\s\\]+\S+ shardkv\.shardkv\.KV/(\w+)\n(\{\n.*?^\})", re.M | re.S
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EVENT = re.compile(r"[A-Z]\w+\(.*\)")  # A comment such as `Reset(start=…)` shows a repr.
-# tests/test_tutorial.py runs the tutorial, tests/cli/test_tour.py the README, and tests/node/test_guide.py the
-# gRPC client. Generated pages show signatures.
+# tests/manual/test_tutorial.py runs the tutorial, tests/cli/test_tour.py the README, and
+# tests/node/test_guide.py the gRPC client. Generated pages show signatures.
 PAGES = [
     page
     for page in sorted(DOCS.glob("*.md"))

@@ -21,8 +21,8 @@ from shardkv import ShardClerk
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ThrowawayCluster
 from tests.check.sources import ROOT
-from tests.redis_proxy import redis_proxy, wait_until_listening
-from tests.waiting import until
+from tests.helpers.redis_proxy import redis_proxy, wait_until_listening
+from tests.helpers.waiting import until
 
 EXAMPLES = ROOT / "examples"
 SERVICE = EXAMPLES / "fastapi_service.py"

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from hypothesis import is_hypothesis_test
 
-from tests.release_tier import RELEASE_TEST
+from tests.harness.release_tier import RELEASE_TEST
 
 SLOW_MARKS = ("processes", "costly", "more_cases")
 # A quick test is reported if all of its cases together need more CPU time than this. The limit leaves room for
