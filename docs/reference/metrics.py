@@ -57,7 +57,7 @@ SECTIONS = [
     Section(
         "Connections and quotas",
         "Every replica and controller exports these metrics. They cover only its main port.",
-        ["acceptor_metrics", "Metrics.export_quotas"],
+        ["acceptor_metrics", "quota_metrics"],
     ),
     Section(
         "Certificates",
@@ -69,8 +69,8 @@ SECTIONS = [
         "The replicas of groups export these metrics. All replicas of a group apply the same writes, so a sum "
         "over them counts each write several times.",
         [
-            *("_group_metrics", "Metrics.export_resolved", "Metrics.export_batching"),
-            *("Metrics.export_throttle", "Metrics.export_watches", "Metrics.export_read_snapshots"),
+            *("_group_metrics", "resolver_metrics", "batching_metrics"),
+            *("throttle_metrics", "watch_metrics", "read_snapshot_metrics"),
         ],
     ),
     Section(
@@ -81,7 +81,7 @@ SECTIONS = [
     Section(
         "Controllers",
         "Every controller exports these metrics.",
-        ["_controller_metrics", "Metrics.export_backups"],
+        ["_controller_metrics", "backup_metrics"],
     ),
     Section(
         "The controllers' leader",

@@ -66,10 +66,7 @@ LATENCY_KINDS = {"kv.write": "writes", "kv.read": "reads", "kv.any": "reads"}
 
 
 class Metrics:
-    """The metrics registry of one process, and its histograms.
-
-    Call the `export_*` methods on the event loop that owns the state which they export.
-    """
+    """The metrics registry of one process, and its histograms."""
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
@@ -105,154 +102,8 @@ class Metrics:
         }
 
     def export(self, gather: Callable[[], Iterable[Metric]]) -> None:
+        """Add the metrics of `gather` to each scrape. Call this on the event loop that owns their state."""
         self.registry.register(_LoopCollector(asyncio.get_running_loop(), gather))
-
-    def export_quotas(self, rejected: Mapping[str, int]) -> None:
-        """Export the number of operations that quotas rejected, by the kind of quota."""
-        self.export(
-            lambda: [
-                _labeled_counter(
-                    "quota_refusals",
-                    "Operations and gRPC calls rejected by the quota of a `user` or a `prefix`",
-                    "whose",
-                    {owner: float(rejected.get(owner, 0)) for owner in ("user", "prefix")},
-                )
-            ]
-        )
-
-    def export_resolved(self, resolved: Mapping[str, int]) -> None:
-        """Export the number of abandoned transactions that this replica resolved as the leader."""
-        outcomes = {"done": "COMMIT", "undone": "ABORT"}
-        self.export(
-            lambda: [
-                _labeled_counter(
-                    "transactions_resolved",
-                    "Transaction participants that this replica committed (`done`) or aborted (`undone`) "
-                    "because their clerks did not",
-                    "outcome",
-                    {outcome: float(resolved.get(action, 0)) for outcome, action in outcomes.items()},
-                )
-            ]
-        )
-
-    def export_watches(self, watches: WatchService) -> None:
-        """Export the state of watches."""
-        self.export(
-            lambda: [
-                _gauge("watchers", "Clerks waiting here for watch events", watches.waiting),
-                _gauge(
-                    "watch_window_seconds",
-                    "Age of the oldest change in this replica's change buffer",
-                    watches.window_seconds,
-                ),
-                _counter(
-                    "watch_resets",
-                    "Pages of current pairs that watchers read because the earlier changes were "
-                    "unavailable to them",
-                    watches.resets,
-                ),
-            ]
-        )
-
-    def export_batching(self, commits: GroupCommit, gets: BatchedGets) -> None:
-        """Export how many frames share a log entry or a read barrier."""
-        self.export(
-            lambda: [
-                _counter(
-                    "group_commit_frames", "Small write frames that were committed in batches", commits.frames
-                ),
-                _counter(
-                    "group_commit_entries",
-                    "Log entries that hold batches of small write frames",
-                    commits.entries,
-                ),
-                _counter(
-                    "batched_get_frames", "Frames with a single get that were served in batches", gets.frames
-                ),
-                _counter(
-                    "batched_get_barriers", "Read rounds that served batches of single gets", gets.barriers
-                ),
-            ]
-        )
-
-    def export_throttle(self, throttle: WriteThrottle) -> None:
-        """Export how much writers were slowed, and why."""
-        self.export(
-            lambda: [
-                _labeled_counter(
-                    "write_throttle_seconds",
-                    "Time for which replies to write frames were held, because `migration`, `expiry` or "
-                    "`compaction` could not keep up",
-                    "reason",
-                    {reason.value: seconds for reason, seconds in throttle.held_seconds.items()},
-                ),
-                _labeled_counter(
-                    "write_throttle_rejections",
-                    "Write frames rejected as busy, because `migration`, `expiry` or `compaction` could not "
-                    "keep up",
-                    "reason",
-                    {reason.value: float(count) for reason, count in throttle.rejections.items()},
-                ),
-            ]
-        )
-
-    def export_read_snapshots(self, snapshots: SnapshotService) -> None:
-        """Export the open read snapshots, and the write barriers that took them."""
-
-        def gather() -> list[Metric]:
-            store, bounds = snapshots.store, [*map(str, BUCKETS), "+Inf"]
-            return [
-                _gauge("read_snapshots", "Read snapshots that are open at this replica", len(store.open)),
-                _gauge(
-                    "read_snapshot_held_bytes",
-                    "Overwritten data that open read snapshots keep alive",
-                    store.held_bytes,
-                ),
-                _counter(
-                    "read_snapshots_evicted",
-                    "Read snapshots that this replica closed because of their idle time, size or number",
-                    store.evicted,
-                ),
-                HistogramMetricFamily(
-                    "shardkv_write_barrier_seconds",
-                    "Time for which this leader rejected writes to take a read snapshot",
-                    buckets=list(zip(bounds, accumulate(snapshots.barrier_counts), strict=True)),
-                    sum_value=snapshots.barrier_seconds,
-                ),
-            ]
-
-        self.export(gather)
-
-    def export_backups(self, backup_times: BackupTimes) -> None:
-        """Export the times of the latest backup and of the archive."""
-
-        def gather() -> Iterator[Metric]:
-            yield _gauge(
-                "backup_time_seconds",
-                "Time of the latest complete backup, or 0 if none is known",
-                backup_times.until_ms["backup"] / 1000,
-            )
-            yield _gauge(
-                "archive_time_seconds",
-                "Time up to which the archive is complete, or 0 if none is known",
-                backup_times.until_ms["archive"] / 1000,
-            )
-            statuses = backup_times.status()
-            ages = {kind: status.age_ms / 1000 for kind, status in statuses.items() if status.has_succeeded}
-            if "backup" in ages:
-                yield _gauge(
-                    "backup_age_seconds",
-                    "Age of the latest complete backup; absent if none is known",
-                    ages["backup"],
-                )
-            if "archive" in ages:
-                yield _gauge(
-                    "archive_age_seconds",
-                    "Time since the archive was last complete; absent if it never was",
-                    ages["archive"],
-                )
-
-        self.export(gather)
 
 
 class _LoopCollector(Collector):
@@ -332,6 +183,122 @@ def acceptor_metrics(status: Connections) -> Iterator[Metric]:
     yield _counter(
         "accept_failures", "Accepts that failed for lack of a file descriptor", status.accept_failures
     )
+
+
+def quota_metrics(rejected: Mapping[str, int]) -> Iterator[Metric]:
+    """The number of operations that quotas rejected, by the kind of quota."""
+    yield _labeled_counter(
+        "quota_refusals",
+        "Operations and gRPC calls rejected by the quota of a `user` or a `prefix`",
+        "whose",
+        {owner: float(rejected.get(owner, 0)) for owner in ("user", "prefix")},
+    )
+
+
+def resolver_metrics(resolved: Mapping[str, int]) -> Iterator[Metric]:
+    """The number of abandoned transactions that this replica resolved as the leader."""
+    outcomes = {"done": "COMMIT", "undone": "ABORT"}
+    yield _labeled_counter(
+        "transactions_resolved",
+        "Transaction participants that this replica committed (`done`) or aborted (`undone`) "
+        "because their clerks did not",
+        "outcome",
+        {outcome: float(resolved.get(action, 0)) for outcome, action in outcomes.items()},
+    )
+
+
+def watch_metrics(watches: WatchService) -> Iterator[Metric]:
+    """The state of watches."""
+    yield _gauge("watchers", "Clerks waiting here for watch events", watches.waiting)
+    yield _gauge(
+        "watch_window_seconds",
+        "Age of the oldest change in this replica's change buffer",
+        watches.window_seconds,
+    )
+    yield _counter(
+        "watch_resets",
+        "Pages of current pairs that watchers read because the earlier changes were unavailable to them",
+        watches.resets,
+    )
+
+
+def batching_metrics(commits: GroupCommit, gets: BatchedGets) -> Iterator[Metric]:
+    """How many frames share a log entry or a read barrier."""
+    yield _counter("group_commit_frames", "Small write frames that were committed in batches", commits.frames)
+    yield _counter(
+        "group_commit_entries",
+        "Log entries that hold batches of small write frames",
+        commits.entries,
+    )
+    yield _counter("batched_get_frames", "Frames with a single get that were served in batches", gets.frames)
+    yield _counter("batched_get_barriers", "Read rounds that served batches of single gets", gets.barriers)
+
+
+def throttle_metrics(throttle: WriteThrottle) -> Iterator[Metric]:
+    """How much writers were slowed, and why."""
+    yield _labeled_counter(
+        "write_throttle_seconds",
+        "Time for which replies to write frames were held, because `migration`, `expiry` or "
+        "`compaction` could not keep up",
+        "reason",
+        {reason.value: seconds for reason, seconds in throttle.held_seconds.items()},
+    )
+    yield _labeled_counter(
+        "write_throttle_rejections",
+        "Write frames rejected as busy, because `migration`, `expiry` or `compaction` could not keep up",
+        "reason",
+        {reason.value: float(count) for reason, count in throttle.rejections.items()},
+    )
+
+
+def read_snapshot_metrics(snapshots: SnapshotService) -> Iterator[Metric]:
+    """The open read snapshots, and the write barriers that took them."""
+    store, bounds = snapshots.store, [*map(str, BUCKETS), "+Inf"]
+    yield _gauge("read_snapshots", "Read snapshots that are open at this replica", len(store.open))
+    yield _gauge(
+        "read_snapshot_held_bytes",
+        "Overwritten data that open read snapshots keep alive",
+        store.held_bytes,
+    )
+    yield _counter(
+        "read_snapshots_evicted",
+        "Read snapshots that this replica closed because of their idle time, size or number",
+        store.evicted,
+    )
+    yield HistogramMetricFamily(
+        "shardkv_write_barrier_seconds",
+        "Time for which this leader rejected writes to take a read snapshot",
+        buckets=list(zip(bounds, accumulate(snapshots.barrier_counts), strict=True)),
+        sum_value=snapshots.barrier_seconds,
+    )
+
+
+def backup_metrics(backup_times: BackupTimes) -> Iterator[Metric]:
+    """The times of the latest backup and of the archive."""
+    yield _gauge(
+        "backup_time_seconds",
+        "Time of the latest complete backup, or 0 if none is known",
+        backup_times.until_ms["backup"] / 1000,
+    )
+    yield _gauge(
+        "archive_time_seconds",
+        "Time up to which the archive is complete, or 0 if none is known",
+        backup_times.until_ms["archive"] / 1000,
+    )
+    statuses = backup_times.status()
+    ages = {kind: status.age_ms / 1000 for kind, status in statuses.items() if status.has_succeeded}
+    if "backup" in ages:
+        yield _gauge(
+            "backup_age_seconds",
+            "Age of the latest complete backup; absent if none is known",
+            ages["backup"],
+        )
+    if "archive" in ages:
+        yield _gauge(
+            "archive_age_seconds",
+            "Time since the archive was last complete; absent if it never was",
+            ages["archive"],
+        )
 
 
 def _raft_metrics(replica: Replica) -> Iterator[Metric]:

@@ -15,7 +15,7 @@ from shardkv.gateway.controller_handlers import ControllerHandlers
 from shardkv.gateway.health import CONTROLLER
 from shardkv.observe.collecting.backup_times import BackupTimes, inherit_from_peers
 from shardkv.observe.collecting.controller_view import ControllerView
-from shardkv.observe.exporting.metrics import placement_metrics
+from shardkv.observe.exporting.metrics import backup_metrics, placement_metrics
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.cluster_wide.problem_metrics import ProblemExporter
 from shardkv.process.cluster_wide.secret_renewal import renew
@@ -101,7 +101,7 @@ class ControllerProcess(ServerProcess):
 
     def _export_metrics(self) -> None:
         metrics, replica, nodes = self._resources.metrics, self._replica, self.server.nodes
-        metrics.export_backups(self._backups)
+        metrics.export(partial(backup_metrics, self._backups))
         metrics.export(lambda: placement_metrics(replica, nodes.node_list()) if replica.is_leader else ())
         problems = ProblemExporter(replica, partial(self._view.checked_overview, with_sizes=False))
         metrics.export(problems.gather)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from shardkv.access.audit import AuditLog
@@ -12,7 +13,7 @@ from shardkv.access.authorizer import AccessControl
 from shardkv.gateway.health import Health
 from shardkv.gateway.interceptor import AccessInterceptor
 from shardkv.gateway.server import GrpcServer
-from shardkv.observe.exporting.metrics import acceptor_metrics
+from shardkv.observe.exporting.metrics import acceptor_metrics, quota_metrics
 from shardkv.process.file_names import REINSTATED
 from shardkv.process.serving.listeners import Listeners, build_greeter
 from shardkv.process.serving.resources import Resources
@@ -91,7 +92,7 @@ class Frontend:
 
         acceptor = self.listener.acceptor
         metrics.export(lambda: acceptor_metrics(acceptor.status()))
-        metrics.export_quotas(quotas.rejected)
+        metrics.export(partial(quota_metrics, quotas.rejected))
         if certificates is not None:
             certificates.audit = audit
             certificates.on_revocations = lambda: acceptor.evict_all("the revocation list changed")

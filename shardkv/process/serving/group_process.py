@@ -14,6 +14,13 @@ from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.logins import max_logins
 from shardkv.gateway.server import pool_size
 from shardkv.gateway.service import KVService
+from shardkv.observe.exporting.metrics import (
+    batching_metrics,
+    read_snapshot_metrics,
+    resolver_metrics,
+    throttle_metrics,
+    watch_metrics,
+)
 from shardkv.process.serving.cpu_usage import CpuSampler
 from shardkv.process.serving.frontend import Frontend, GrpcServices
 from shardkv.process.serving.resources import Resources
@@ -70,11 +77,11 @@ class GroupProcess(ServerProcess):
             controls_nodes=lambda: False,
         )
 
-        metrics.export_resolved(server.resolver.decided)
-        metrics.export_batching(server.group_commit, server.batched_gets)
-        metrics.export_throttle(server.throttle)
-        metrics.export_watches(server.watches)
-        metrics.export_read_snapshots(server.snapshots)
+        metrics.export(partial(resolver_metrics, server.resolver.decided))
+        metrics.export(partial(batching_metrics, server.group_commit, server.batched_gets))
+        metrics.export(partial(throttle_metrics, server.throttle))
+        metrics.export(partial(watch_metrics, server.watches))
+        metrics.export(partial(read_snapshot_metrics, server.snapshots))
 
     def _add_grpc_services(self, grpc_server: Any) -> None:
         kv = KVService(self.server, self._gateway, lambda: self._authorizer.admits_clients)
