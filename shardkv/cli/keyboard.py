@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from shardkv.wire.util.platform import IS_POSIX
+from shardkv.wire.util.tasks import cancel_and_wait
 
 # The keyboard is polled, because an event loop would make the terminal non-blocking for the output too.
 POLL_SECONDS = 0.1
@@ -62,9 +63,7 @@ async def run_until_quit(work: Coroutine[Any, Any, None], wants_to_quit: Callabl
     try:
         await asyncio.wait((working, quitting), return_when=asyncio.FIRST_COMPLETED)
     finally:
-        working.cancel()
-        quitting.cancel()
-        await asyncio.gather(working, quitting, return_exceptions=True)
+        await cancel_and_wait(working, quitting)
     if not working.cancelled():
         working.result()
 

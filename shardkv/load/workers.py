@@ -80,13 +80,11 @@ class Job:
             return total // self.processes + (worker < total % self.processes)
 
         plan = self.plan
-        return LoadPlan(
-            portion(plan.callers),
-            None if plan.operations is None else portion(plan.operations),
-            plan.seconds,
-            None if plan.rate is None else plan.rate / self.processes,
-            plan.warm_up_seconds,
-            plan.consistency,
+        return replace(
+            plan,
+            callers=portion(plan.callers),
+            operations=None if plan.operations is None else portion(plan.operations),
+            rate=None if plan.rate is None else plan.rate / self.processes,
         )
 
 
