@@ -17,10 +17,9 @@ This replica's own invariants are assertions in the other modules. If one of tho
 
 from __future__ import annotations
 
-from typing import Protocol, assert_never
+from typing import assert_never
 
 from shardkv.raft.errors import PeerFault
-from shardkv.raft.protocol.log import Log
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
     MAX_NODE,
@@ -29,7 +28,6 @@ from shardkv.raft.protocol.messages import (
     AppendReply,
     EntryKind,
     Envelope,
-    Index,
     InstallSnapshot,
     InstallSnapshotReply,
     NodeId,
@@ -37,10 +35,9 @@ from shardkv.raft.protocol.messages import (
     ReadIndexReply,
     RequestVote,
     RequestVoteReply,
-    Term,
     TimeoutNow,
 )
-from shardkv.raft.protocol.state import Leader, Role
+from shardkv.raft.protocol.state import Leader, RaftState
 
 MAX_NUMBER = (1 << 62) - 1  # This bounds terms, indexes, read rounds, sizes and offsets.
 # A message's term may exceed ours by at most this. No real group gets that far, since an election takes about a
@@ -137,24 +134,7 @@ def _membership_defect(data: bytes) -> str | None:
 # ---- Checking a message against this replica's state
 
 
-class KnownState(Protocol):
-    """The state against which messages are checked. `Raft` implements it."""
-
-    @property
-    def term(self) -> Term: ...
-    @property
-    def term_leader(self) -> NodeId:
-        """The leader of this term, or `NO_NODE` if this replica has not seen one."""
-
-    @property
-    def role(self) -> Role: ...
-    @property
-    def log(self) -> Log: ...
-    @property
-    def commit_index(self) -> Index: ...
-
-
-def check_against_state(core: KnownState, envelope: Envelope) -> None:
+def check_against_state(core: RaftState, envelope: Envelope) -> None:
     """Raise PeerFault for a message that no healthy peer can have sent to this replica."""
     message = envelope.message
     if core.term and envelope.term > core.term + MAX_TERM_JUMP:
@@ -179,7 +159,7 @@ def check_against_state(core: KnownState, envelope: Envelope) -> None:
             pass
 
 
-def _check_committed(core: KnownState, sender: NodeId, message: AppendEntries) -> None:
+def _check_committed(core: RaftState, sender: NodeId, message: AppendEntries) -> None:
     """Check that an append agrees with our committed entries (Leader Completeness, State Machine Safety)."""
     if message.prev_log_index >= core.commit_index:
         first = message.prev_log_index == core.commit_index
@@ -195,7 +175,7 @@ def _check_committed(core: KnownState, sender: NodeId, message: AppendEntries) -
             )
 
 
-def _check_reply(core: KnownState, leader: Leader, sender: NodeId, reply: AppendReply) -> None:
+def _check_reply(core: RaftState, leader: Leader, sender: NodeId, reply: AppendReply) -> None:
     """Check that a follower is not ahead of its leader, and acknowledges or rejects only what was sent."""
     last = core.log.last_index
     if reply.match_index > last:

@@ -64,6 +64,7 @@ REMOVED = {
     "shardkv.raft.idle_sessions": {"expire_idle_sessions"},
     "shardkv.raft.log_aging": {"last_index_an_interval_ago"},
     "shardkv.raft.node": {"RejectionCounter"},
+    "shardkv.raft.protocol.message_checks": {"KnownState"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
     "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
     "shardkv.shardctrler.codec": {"config_from_pb"},
