@@ -535,32 +535,6 @@ class Acceptor:
         self.users = users or UserRules()
         self.divert = divert
 
-    @classmethod
-    def of(
-        cls,
-        name: str,
-        factory: Factory,
-        descriptors: DescriptorBudget,
-        audit: Audit | None,
-        signatures: tuple[ProtocolSignature, ...],
-        users: UserRules | None = None,
-        divert: Diverter | None = None,
-    ) -> Acceptor:
-        unauthenticated = descriptors.unauthenticated
-        clients = descriptors.clients
-        peers = descriptors.peers
-        return cls(
-            name,
-            factory,
-            unauthenticated,
-            clients,
-            peers,
-            audit,
-            signatures=signatures,
-            users=users,
-            divert=divert,
-        )
-
     async def open(self, host: str, port: int, context: Callable[[], ssl.SSLContext] | None = None) -> None:
         """Listen, or raise OSError. `context` returns the TLS context for the next connection."""
         self._context = context

@@ -486,14 +486,16 @@ class Listener:
         self.pipes = pipes or GrpcConnections()
         self.proxy_tasks: set[asyncio.Task[None]] = set()
         descriptors = descriptors or DescriptorBudget.divide(20_000)
-        self.acceptor = Acceptor.of(
+        self.acceptor = Acceptor(
             "main",
             lambda inbound: _PendingConnection(self, inbound),
-            descriptors,
+            descriptors.unauthenticated,
+            descriptors.clients,
+            descriptors.peers,
             audit,
-            (ProtocolSignature(MAGIC, hello_size), HTTP2, READY_PROBE, LIVENESS_PROBE),
-            users,
-            divert,
+            signatures=(ProtocolSignature(MAGIC, hello_size), HTTP2, READY_PROBE, LIVENESS_PROBE),
+            users=users,
+            divert=divert,
         )
 
     async def open(self, host: str, port: int, context: Callable[[], ssl.SSLContext] | None = None) -> None:
