@@ -138,11 +138,11 @@ async def test_only_the_first_fault_is_reported_even_to_a_late_callback(is_set_l
         faults = []
         first = OSError("first")
         if not is_set_late:
-            script.node.on_fault = faults.append
+            script.replica.report_fault_to(faults.append)
         script.node.fail(first)
         script.node.fail(OSError("second"))
         if is_set_late:
-            script.node.on_fault = faults.append
+            script.replica.report_fault_to(faults.append)
         assert faults == [first]
 
 

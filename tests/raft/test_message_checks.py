@@ -173,7 +173,7 @@ async def test_a_replica_stops_on_an_internal_assertion(world: RaftWorld) -> Non
     node = await world.leader()
     replica = world.replicas[node]
     faults: list[BaseException] = []
-    replica.node.on_fault = faults.append
+    replica.report_fault_to(faults.append)
     sound = replica.core.step
 
     def broken(envelope: Envelope) -> None:

@@ -325,12 +325,12 @@ def test_a_snapshot_with_an_unreadable_shard_descriptor_is_rejected_before_it_re
 @in_world(3)
 async def test_a_fault_callback_that_is_set_after_the_fault_is_called(world: RaftWorld) -> None:
     """A replica may fail between the start of its tasks and the registration of the callback."""
-    node = world.replicas[1].node
-    node.on_fault = lambda error: None
+    replica = world.replicas[1]
+    replica.report_fault_to(lambda error: None)
     fault = OSError("the disk failed")
-    node.fail(fault)
+    replica.fail(fault)
     faults: list[BaseException] = []
-    node.on_fault = faults.append
+    replica.report_fault_to(faults.append)
     assert faults == [fault]
 
 

@@ -141,7 +141,7 @@ class ModelMachine:
         )
         server = wiring.build_controller_server(replica, name, interfaces, settings, SimControllerHost())
         server.nodes.executor.options = self._cluster.node_options
-        replica.node.on_fault = self._cluster.failures.append
+        replica.report_fault_to(self._cluster.failures.append)
         self._cluster.steps.watch(host)
         self.controller = server
         try:
