@@ -23,7 +23,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
@@ -36,7 +36,7 @@ from shardkv.raft.node import Node
 from shardkv.raft.protocol.log import Log, payload_bytes
 from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.protocol.progress import Progress
-from shardkv.raft.protocol.state import Leader
+from shardkv.raft.protocol.state import followers_of
 from shardkv.raft.retention import RetentionLeases
 from shardkv.raft.wal import pack_entries, unpack_entries
 from shardkv.wire.util.text import format_size
@@ -152,7 +152,7 @@ class Backlog:
 
         The caller must compact before it awaits anything else. Raises OSError.
         """
-        if self._followers() or self.leases.positions():
+        if followers_of(self._node.core) or self.leases.positions():
             entries = self._log.slice(self._log.base_index + 1, index + 1, FILE_BYTES)
             last_index = entries[-1].index
             needed = self._trim(entries)
@@ -182,10 +182,6 @@ class Backlog:
             self._obsolete.append(name)
         self._start()
 
-    def _followers(self) -> Mapping[NodeId, Progress]:
-        role = self._node.core.role
-        return role.progress if isinstance(role, Leader) else {}
-
     def _position(self, index: Index) -> int:
         """The position of the file that has the entry after `index`, or the number of files if none has."""
         return bisect_right(self._files, index, key=attrgetter("last_index"))
@@ -208,7 +204,7 @@ class Backlog:
         # The backlog will end here. Whoever needs only later entries costs no space, and so exceeds no bound.
         end = arriving[-1].index if arriving else self._log.base_index
         kept = []  # This has the position of each follower and reader that is within its bounds.
-        for node, peer in self._followers().items():
+        for node, peer in followers_of(self._node.core).items():
             needed = peer.needed_after(self._log.oldest_index)
             if needed is None:
                 continue
@@ -274,7 +270,7 @@ class Backlog:
         """Supply the followers with entries, and remove obsolete files, until no file is left."""
         while self._files or self._obsolete:
             self._trim()
-            for node, peer in list(self._followers().items()):
+            for node, peer in list(followers_of(self._node.core).items()):
                 await self._supply(node, peer)
             if self._obsolete:
                 names = self._obsolete[:REMOVE_BATCH_FILES]
@@ -286,7 +282,7 @@ class Backlog:
                 await self._wait_for_ready()
             else:  # A follower whose every `Ready` is awaited could not apply its entries in batches.
                 await asyncio.sleep(TRIM_SECONDS)
-        for peer in self._followers().values():
+        for peer in followers_of(self._node.core).values():
             peer.retained = None
         self._is_running = False
 

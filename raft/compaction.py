@@ -10,7 +10,7 @@ unreachable, the entries go to the backlog on disk (`backlog.py`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from math import inf
 from random import Random
 from typing import Any
@@ -19,11 +19,10 @@ from shardkv.raft.backlog import Backlog
 from shardkv.raft.log_aging import AgingOptions, is_costly_to_replay, last_aged_index
 from shardkv.raft.machine import StateMachine
 from shardkv.raft.node import Node
-from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.log import Log
-from shardkv.raft.protocol.messages import Index, NodeId
+from shardkv.raft.protocol.messages import Index
 from shardkv.raft.protocol.progress import Mode, Progress
-from shardkv.raft.protocol.state import Leader
+from shardkv.raft.protocol.state import followers_of
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # These factors are multiples of `compact_bytes`. Followers delay compaction until the log has this size.
@@ -64,11 +63,6 @@ def compact_to(durable: Index, log: Log, compact_bytes: int, followers: Iterable
             if needed_after is not None:
                 last = min(last, needed_after)
     return last
-
-
-def followers_of(core: Raft) -> Mapping[NodeId, Progress]:
-    """What a leader knows about each follower. It is empty on any other replica."""
-    return core.role.progress if isinstance(core.role, Leader) else {}
 
 
 class LogCompactor:

@@ -6,11 +6,10 @@ import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from shardkv.raft.compaction import followers_of
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import NO_NODE, Index, NodeId, Term
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.protocol.state import Leader
+from shardkv.raft.protocol.state import Leader, followers_of
 from shardkv.raft.replica import Replica
 from shardkv.wire.status import CatchUp, Damage, GaveWay, LinkStatus, PaceStatus, ReplicaStatus
 
