@@ -29,13 +29,9 @@ class ReplicatedClock:
 
     def __init__(self, wall_ms: Callable[[], int], monotonic: Callable[[], float]) -> None:
         """`wall_ms` returns milliseconds since the epoch, and may be wrong. `monotonic` returns seconds."""
-        self._wall_ms, self._monotonic = wall_ms, monotonic
+        self.wall_ms, self._monotonic = wall_ms, monotonic
         self._now_ms = 0.0
         self._read_at = monotonic()
-
-    def wall_ms(self) -> int:
-        """Return this machine's wall time, which may be wrong."""
-        return self._wall_ms()
 
     def now_ms(self, applied_ms: int) -> int:
         """Return the group's current time, or 0 before its first timestamp.
@@ -53,7 +49,7 @@ class ReplicatedClock:
         at = self._monotonic()
         elapsed_ms = max(0.0, (at - self._read_at) * 1000)
         self._read_at = at
-        wall_ms = self._wall_ms()
+        wall_ms = self.wall_ms()
         before_ms = max(self._now_ms, applied_ms)
         if not before_ms:  # The group has no timestamp yet.
             self._now_ms = min(wall_ms, client_ms) if client_ms else wall_ms
