@@ -36,7 +36,6 @@ async def force_single_voter(
     applied: SnapshotMeta,
     known: Membership,
     command: Callable[[Sequence[Entry]], bytes] = lambda entries: b"",
-    check: Callable[[Membership], None] = lambda before: None,
     is_recovering: bool = False,
     unproven: Callable[[Sequence[Entry]], Iterable[tuple[int, ...]]] = lambda tail: (),
 ) -> tuple[Index, Membership]:
@@ -46,7 +45,6 @@ async def force_single_voter(
     - If `address` is empty, the replica keeps the address that the group had for it.
     - `applied` is the last entry that its state machine has applied, and `known` the membership stored there.
     - `command` is given the log's entries, and returns a timestamped command to append next, or nothing.
-    - `check` is called with the previous membership before anything is written.
     - `is_recovering` sets that flag of the membership, for a group that will clear it again.
     - `unproven` is given the entries after `applied`, and returns what to add to that field of the membership.
 
@@ -59,7 +57,6 @@ async def force_single_voter(
             await wal.set_base(applied.index, applied.term)
         entries = recovered.entries
         before = MembershipHistory(applied.index, known, entries).current
-        check(before)
         address = address or before.addresses.get(id, "")
         if not address:
             raise ValueError("the log does not have this replica's address")

@@ -64,15 +64,11 @@ async def test_a_log_that_a_snapshot_has_replaced_continues_after_that_snapshot(
 
 
 @in_virtual_time
-async def test_nothing_is_written_without_an_address_or_after_a_failed_check():
+async def test_nothing_is_written_without_an_address():
     disk = await disk_with_log()
     files = disk.files
     with pytest.raises(ValueError, match="does not have this replica's address"):
         await force(disk, membership=BEFORE.without({1}))
-    check = Mock(side_effect=ValueError("a quorum is still running"))
-    with pytest.raises(ValueError, match="still running"):
-        await force(disk, check=check)
-    check.assert_called_once_with(BEFORE)
     assert disk.files == files
 
 
