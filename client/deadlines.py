@@ -147,11 +147,7 @@ class DeadlineSweeper:
     def _timeout_error(self, operation: Operation) -> ShardKVError:
         """Build the error for an operation that timed out, from the reason of its last failure."""
         reason = operation.reason or self._router.error or self._describe_silence(operation)
-        if (
-            not operation.reason
-            and self._operations.is_write(operation)
-            and operation.has_unfinished_predecessor()
-        ):
+        if not operation.reason and self._operations.is_write(operation) and operation.unfinished_predecessor():
             reason = "an earlier write of this clerk has to end first"
         if self._router.config is None:
             # A call that has ended has tried more controllers than the one that is still running.

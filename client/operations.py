@@ -132,10 +132,6 @@ class Operation:
         self.predecessor = last_unfinished(self.predecessor, self.key)
         return self.predecessor
 
-    def has_unfinished_predecessor(self) -> bool:
-        """Return whether an earlier write of the clerk to this key is unfinished."""
-        return self.unfinished_predecessor() is not None
-
     def predecessor_at(self, key: bytes) -> Operation | None:
         """Return the clerk's previous write to `key`, which is one of the keys that this operation writes."""
         return self.predecessor

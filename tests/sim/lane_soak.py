@@ -63,7 +63,7 @@ def counting_paths(counts: Counter[str]) -> Iterator[None]:
 
     def count_lanes(batcher: Batcher, operation: operations.Operation) -> None:
         counts.update(name for name in COUNTED_LANES if operation.lane_bits & getattr(operations, name))
-        if operation.lane_bits & operations.GUARDED_LANE and operation.has_unfinished_predecessor():
+        if operation.lane_bits & operations.GUARDED_LANE and operation.unfinished_predecessor():
             counts["overtaking commits"] += 1
         enqueue(batcher, operation)
 
