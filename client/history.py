@@ -81,6 +81,10 @@ def to_absolute(when: datetime | timedelta | float, name: str = "since") -> date
     return datetime.fromtimestamp(max(0.0, time.time() - when.total_seconds()), UTC)
 
 
+def to_datetime(wall_ms: int) -> datetime:
+    return datetime.fromtimestamp(wall_ms / 1000, UTC)
+
+
 def to_wall_ms(since: datetime | float, name: str = "since") -> int:
     """Convert a datetime or a Unix time in seconds. Raises TypeError or ValueError."""
     if isinstance(since, bool) or not isinstance(since, datetime | int | float):
@@ -177,7 +181,7 @@ class HistoryPager:
         """Convert a change from the log of this group."""
         version, wall_ms, key, value, previous, _ = logged
         is_known = previous != UNKNOWN_PREVIOUS
-        return PastChange(key, _time(wall_ms), version, value, unpack_previous(previous), is_known)
+        return PastChange(key, to_datetime(wall_ms), version, value, unpack_previous(previous), is_known)
 
     async def _find_logs(
         self, controller: ControllerClient, calls: GroupCalls, deadline: float
@@ -274,10 +278,6 @@ async def _reachable_groups(
 
     await ask_groups(controller.dialer, {gid: group.addresses for gid, group in located.items()}, on_status)
     return reachable
-
-
-def _time(wall_ms: int) -> datetime:
-    return datetime.fromtimestamp(wall_ms / 1000, UTC)
 
 
 def _check_page(log: _GroupLog, request: HistoryRequest, page: HistoryPage) -> None:

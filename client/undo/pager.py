@@ -12,9 +12,9 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
-from shardkv.client.history import MAX_SKEW_SECONDS, HistoryPager, PastChange, to_wall_ms
+from shardkv.client.history import MAX_SKEW_SECONDS, HistoryPager, PastChange, to_datetime, to_wall_ms
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
 from shardkv.wire.kv.watches import Span
@@ -48,8 +48,8 @@ class UndoPager(HistoryPager):
                 f"`since` must be a datetime or a recent Unix time, but {since:g} looks like a duration: "
                 f"give `time.time() - {abs(since):g}`"
             )
-        self._since = _to_datetime(to_wall_ms(since))
-        self._until = None if until is None else _to_datetime(to_wall_ms(until, "until"))
+        self._since = to_datetime(to_wall_ms(since))
+        self._until = None if until is None else to_datetime(to_wall_ms(until, "until"))
         if self._until is not None and self._until < self._since:
             end, start = (format_time(to_wall_ms(each)) for each in (self._until, self._since))
             raise BadPeriod(f"the period ends at {end}, before it begins at {start}")
@@ -62,7 +62,7 @@ class UndoPager(HistoryPager):
         A group sends its first page once its committed transactions are in the log. So the newest of those
         pages' times is not before any write that was acknowledged before the call.
         """
-        start = _to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
+        start = to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
         until = self._until or start
         if self._since > start:
             raise _in_future("begins", self._since, start)
@@ -95,10 +95,6 @@ class UndoPager(HistoryPager):
             previous_ttl=logged.previous_ttl,
             deadline=deadline,
         )
-
-
-def _to_datetime(wall_ms: int) -> datetime:
-    return datetime.fromtimestamp(wall_ms / 1000, UTC)
 
 
 def _in_future(verb: str, when: datetime, now: datetime) -> BadPeriod:
