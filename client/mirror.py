@@ -24,7 +24,7 @@ from shardkv.client.entries import Entry
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, Stale
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespaces import Translator
-from shardkv.client.requests import Key, Ttl, check_seconds, quoted, to_bytes, value_to_bytes
+from shardkv.client.requests import Key, Ttl, quoted, seconds_to_wait, to_bytes, value_to_bytes
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform
 
@@ -167,7 +167,7 @@ class Mirror(Mapping[KeyT, ValueT]):
         An exception of the condition reaches the caller. So do the errors of a read, such as ClerkClosed or
         Stale, even if they arise during the wait.
         """
-        deadline = monotonic() + _seconds_to_wait(timeout)
+        deadline = monotonic() + seconds_to_wait(timeout)
         self._request.check_caller()
         # The feed and its number of updates when the condition was last evaluated.
         evaluated: tuple[PairFeed, int] | None = None
@@ -370,7 +370,7 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
     async def wait(self, condition: Callable[[], object], timeout: float | None = None) -> bool:  # type: ignore[override]
         """Wait until `condition()` is true, or return False after `timeout` seconds. See `Mirror.wait`."""
         now = asyncio.get_running_loop().time
-        deadline = now() + _seconds_to_wait(timeout)
+        deadline = now() + seconds_to_wait(timeout)
         evaluated: tuple[PairFeed, int] | None = None
         while True:
             await _wait_until_loaded(self._working_feed(), self._request.timeout)  # A new loop reloads it.
@@ -396,10 +396,6 @@ class AsyncMirror(Mirror[KeyT, ValueT]):
                 while not _is_settled(feed, write):  # The feed may belong to the loop of another thread.
                     await feed.wait(partial(_is_settled, feed, write), CHECK_SECONDS)
             return version
-
-
-def _seconds_to_wait(timeout: float | None) -> float:
-    return inf if timeout is None else check_seconds(timeout)
 
 
 def _has_changed(feed: PairFeed, updates: int) -> bool:

@@ -197,6 +197,10 @@ def check_seconds(timeout: float) -> float:  # Hot path: runs per operation.
     return timeout
 
 
+def seconds_to_wait(timeout: float | None) -> float:
+    return inf if timeout is None else check_seconds(timeout)
+
+
 def check_default_timeout(timeout: float) -> None:
     """Raise TypeError or ValueError unless the clerk's default timeout is a positive number."""
     check_seconds(timeout)

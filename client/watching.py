@@ -24,7 +24,7 @@ from shardkv.client.coordination.watches import ResumePoint, TokenSource, WatchB
 from shardkv.client.coordination.watches import Synced as Synced
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
 from shardkv.client.namespaces import Translator
-from shardkv.client.requests import check_seconds
+from shardkv.client.requests import seconds_to_wait
 from shardkv.wire.util import platform
 
 if TYPE_CHECKING:
@@ -194,10 +194,6 @@ def meter_watch(watch: WatchBase[Any], on_backlog: Callable[[int], None]) -> Non
     watch._current_feed().on_backlog = on_backlog
 
 
-def _seconds(timeout: float | None) -> float:
-    return inf if timeout is None else check_seconds(timeout)
-
-
 class Watch(WatchBase[E_co], Generator[E_co, None, None]):
     """The events of a key range, from `ShardClerk.watch`. Iterate over it, or call `next` with a timeout.
 
@@ -211,7 +207,7 @@ class Watch(WatchBase[E_co], Generator[E_co, None, None]):
         Raises DeadlineExceeded after the timeout, and Stale if the watch is older than its `max_age`. The watch
         survives both, and Ctrl-C. Raises ClerkClosed if the watch or its clerk is closed.
         """
-        deadline = time.monotonic() + _seconds(timeout)
+        deadline = time.monotonic() + seconds_to_wait(timeout)
         retry = True  # Each call replaces a feed that has failed to start only once.
         while not self._is_closed:
             feed = self._current_feed(retry)
@@ -267,7 +263,7 @@ class AsyncWatch(WatchBase[E_co], AsyncGenerator[E_co, None]):
         survives both, and a cancellation. Raises ClerkClosed if the watch or its clerk is closed.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + _seconds(timeout)
+        deadline = loop.time() + seconds_to_wait(timeout)
         retry = True  # Each call replaces a feed that has failed to start only once.
         while not self._is_closed:
             feed = self._current_feed(retry)
