@@ -31,6 +31,7 @@ from shardkv.raft.file_permissions import FILE_MODE, make_directory
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, write_all
 from shardkv.wire.util.loggers import logger_with_aliases
 from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_file
+from shardkv.wire.util.tasks import resolve
 
 log = logger_with_aliases(__name__, "raft.disk")
 
@@ -347,7 +348,7 @@ class DiskJob(Generic[T]):
 
         def wake() -> None:
             try:
-                loop.call_soon_threadsafe(_resolve, done)
+                loop.call_soon_threadsafe(resolve, done)
             except RuntimeError:
                 pass  # The event loop has ended, so no caller is waiting.
 
@@ -357,11 +358,6 @@ class DiskJob(Generic[T]):
         if not self.is_done_within(0):
             await done
         return self.result()
-
-
-def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():  # Its waiter may have been cancelled.
-        future.set_result(None)
 
 
 class DiskThread:

@@ -42,6 +42,7 @@ from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, S
 from shardkv.raft.protocol.ready import Write, merge_writes
 from shardkv.raft.protocol.waits import Wait
 from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.tasks import cancel
 
 log = logger_with_aliases(__name__, "raft.wal")
 
@@ -239,9 +240,7 @@ class Wal:
             self._removing = None
 
     def close(self) -> None:
-        for task in (self._removing, self._recording_newest):
-            if task is not None:
-                task.cancel()
+        cancel(self._removing, self._recording_newest)
         self._close_file()
 
     def _close_file(self) -> None:

@@ -42,7 +42,7 @@ from shardkv.wire.kv.snapshots import (
 )
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.read_meter import report_read_bytes
-from shardkv.wire.util.tasks import cancel_and_wait, run_each
+from shardkv.wire.util.tasks import cancel, cancel_and_wait, run_each
 
 FRAME_KEYS = 1000  # One frame has at most this many gets, which a replica serves in about the time of a page.
 Result = tuple[int, bytes]  # The status and the value of one operation.
@@ -93,9 +93,7 @@ class SnapshotClient:
         """Close a snapshot at the servers that reply. Raises PermissionDenied if it is another user's."""
         self._owned.pop(handle.id, None)
         self._refreshed_at.pop(handle.id, None)
-        task = self._kept_alive.pop(handle.id, None)
-        if task is not None:
-            task.cancel()
+        cancel(self._kept_alive.pop(handle.id, None))
         try:
             await self._begin(self._calls.options.close_seconds)
         except Unavailable:

@@ -52,7 +52,7 @@ from shardkv.wire.calls import Code, Reason, Rejection, Unreachable
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.short_ttls import has_short_ttl
 from shardkv.wire.kv.small_frames import pack_single, unpack_single_result
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -351,8 +351,7 @@ class DirectPath(Generic[S]):
             attempt.outcome = ClerkClosed("the clerk is closed")
         elif not attempt.is_taken_over:
             attempt.is_taken_over = True
-            if attempt.timer is not None:
-                attempt.timer.cancel()
+            cancel(attempt.timer)
             if attempt.route is not None and attempt.result is None and reply is not NOT_SENT:
                 reply = self._revoke_route(attempt, attempt.route, reply)
             self.attempts.pop(attempt, None)
@@ -439,9 +438,7 @@ class DirectPath(Generic[S]):
             self._loop.call_later(self.options.redial_seconds, self._dials.pop, address)
 
     def _restart_idle_timer(self, address: str) -> None:
-        timer = self._idle_timers.get(address)
-        if timer is not None:
-            timer.cancel()
+        cancel(self._idle_timers.get(address))
         delay = 2 * self.options.route_seconds
         self._idle_timers[address] = self._loop.call_later(delay, self._close_if_idle, address)
 

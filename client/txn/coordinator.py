@@ -85,7 +85,7 @@ from shardkv.wire.kv.transactions import (
     unresolved_start,
 )
 from shardkv.wire.util.backoff import next_delay, with_jitter
-from shardkv.wire.util.tasks import cancel_and_wait
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 
 @dataclass(frozen=True)
@@ -258,8 +258,7 @@ class Coordinator:
     async def close(self, timeout: float) -> None:
         """End the undecided transactions, and spend up to `timeout` seconds on resolving the decided ones."""
         self._is_closing = True
-        if self._deadline_timer is not None:
-            self._deadline_timer.cancel()
+        cancel(self._deadline_timer)
         while self._fast_path:
             state, transaction = self._fast_path.popitem()
             self._start_task(transaction, state, self._commit(transaction, state, is_started=True))

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from shardkv.wire.rpc.acceptor import OPTIONS
+from shardkv.wire.util.tasks import resolve
 
 # Each message is one byte. The supervisor sends the first two, and the replica answers a query with the others.
 QUERY = b"?"
@@ -66,16 +67,14 @@ class HandoffSender:
 
     def _on_reply(self) -> None:
         reply = self._channel.recv(1)  # We keep both ends open, so this never fails.
-        if not self._replied.done():
-            self._replied.set_result(reply == USABLE)
+        resolve(self._replied, reply == USABLE)
 
     def close(self) -> None:
         """Pass no more connections, and close those that the replica has not taken when it exits."""
         self._loop.remove_reader(self._channel)
         self._channel.close()
         self.replica_end.close()
-        if not self._replied.done():
-            self._replied.set_result(False)
+        resolve(self._replied, False)
 
 
 class HandoffReceiver:

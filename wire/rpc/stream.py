@@ -438,8 +438,7 @@ class Stream(asyncio.Protocol):
         self._restart_keepalive()
 
     def _restart_keepalive(self, ping_interval: float = PING_SECONDS) -> None:
-        if self._keepalive_timer is not None:
-            self._keepalive_timer.cancel()
+        self.stop_keepalive()
         self.keepalive = Keepalive(
             self._loop.time(), self.keepalive.pong_seconds, self.keepalive.rtt_seconds, ping_interval
         )
