@@ -54,12 +54,10 @@ class RelayingDialer:
 
         A node's supervisor has no `replica`.
         """
-        self._replica, self._dialer, self._methods, self._replicas_with = (
-            replica,
-            dialer,
-            methods,
-            replicas_with,
-        )
+        self._replica = replica
+        self._dialer = dialer
+        self._methods = methods
+        self._replicas_with = replicas_with
         self._routes: dict[str, Route] = {}
         self._redirected_by: dict[str, str] = {}  # The replica that has last named each address as its leader.
         self._searches: dict[str, _Search] = {}
