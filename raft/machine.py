@@ -19,12 +19,7 @@ from copy import copy
 from functools import partial
 from typing import NamedTuple, Protocol, Self
 
-from shardkv.raft.checked_file import (
-    UnsupportedVersion,
-    pack_file,
-    pack_file_in_steps,
-    unpack_file_in_steps,
-)
+from shardkv.raft.checked_file import UnsupportedVersion, pack_file_in_steps, unpack_file_in_steps
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState, StorageError
 from shardkv.raft.interfaces import Directory
@@ -135,7 +130,7 @@ class InMemoryMachine(ABC):
         Raises StorageError if a newer version wrote it; any other exception means that `data` is not such a
         state.
 
-        It must replace objects rather than change them in place; `check` relies on that.
+        It must replace objects rather than change them in place; `_load_copy` relies on that.
         """
 
     def dump_in_steps(self) -> Steps[list[bytes]]:
@@ -152,11 +147,8 @@ class InMemoryMachine(ABC):
         """Replace the state by `data`, which the copy `received` has already loaded."""
         self.load(bytes(data))
 
-    def check(self, data: bytes) -> None:
-        """Verify that `load` accepts `data`, without changing anything. Raises ValueError."""
-        run_at_once(self._load_copy(memoryview(data)))
-
     def _load_copy(self, data: memoryview) -> Steps[Self]:
+        """Load `data` into a copy of this machine, which itself stays unchanged. Raises ValueError."""
         received = copy(self)
         yield from received._load(data)
         self.on_checked(received)
@@ -253,16 +245,6 @@ class _StateSink(BytesSink):
     async def finish(self) -> None:
         await super().finish()
         self.adopt = await self._machine.make_durable(self.data)
-
-
-def pack_state(meta: SnapshotMeta, data: bytes) -> bytes:
-    return pack_file(MAGIC, FORMAT_VERSION, META.pack(meta.index, meta.term), data)
-
-
-def unpack_state(packed: bytes) -> tuple[SnapshotMeta, bytes]:
-    """Split a state file into its last entry's position and the state's bytes. Raises ValueError."""
-    meta, data = run_at_once(_unpack_state_in_steps(packed))
-    return meta, bytes(data)
 
 
 def _unpack_state_in_steps(packed: bytes) -> Steps[tuple[SnapshotMeta, memoryview]]:

@@ -10,10 +10,11 @@ import pytest
 
 from bench.live import LiveCluster
 from shardkv.raft.log_aging import AgingOptions
-from shardkv.raft.machine import STATE_FILE, unpack_state
+from shardkv.raft.machine import STATE_FILE
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer
+from tests.sim.checks.raft_files import unpack_state
 
 pytestmark = pytest.mark.processes
 

@@ -63,6 +63,7 @@ REMOVED = {
     "shardkv.process.cluster_wide.process_list": {"every_departed_address"},
     "shardkv.raft.idle_sessions": {"expire_idle_sessions"},
     "shardkv.raft.log_aging": {"last_index_an_interval_ago"},
+    "shardkv.raft.machine": {"pack_state", "unpack_state"},
     "shardkv.raft.node": {"RejectionCounter"},
     "shardkv.raft.protocol.message_checks": {"KnownState"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},

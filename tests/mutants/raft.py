@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.raft import checked_file, reconfigure, replica, transport, wal
-from shardkv.raft.machine import InMemoryMachine, pack_state
+from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.protocol import elections, membership, replication
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.log import Log
@@ -22,6 +22,7 @@ from shardkv.raft.protocol.state import Leader, RaftState
 from shardkv.raft.snapshot import SnapshotReceiver
 from shardkv.raft.wal import RecoveredLog
 from shardkv.storage import tables
+from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import SimDirectory, SimFile
 
 # ---- Raft

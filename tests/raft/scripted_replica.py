@@ -20,7 +20,7 @@ from unittest import mock
 import google_crc32c
 
 from shardkv.raft.log_aging import AgingOptions
-from shardkv.raft.machine import STAMP, pack_state
+from shardkv.raft.machine import STAMP
 from shardkv.raft.node import NodeOptions
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
@@ -36,6 +36,7 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.replica import ReplicaOptions, open_replica
 from tests.raft.envelopes import HEARTBEAT
+from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import DiskFaults, SimDisk
 from tests.sim.raft.group import ListMachine
 

@@ -8,7 +8,7 @@ import google_crc32c
 import pytest
 
 from shardkv.raft import replica
-from shardkv.raft.machine import STATE_FILE, pack_state
+from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
     Entry,
@@ -22,6 +22,7 @@ from shardkv.raft.protocol.ready import Options, Ready
 from shardkv.raft.snapshot import BytesSink, SnapshotReceiver
 from shardkv.raft.wal import RecoveredLog, open_wal
 from shardkv.storage.memory import MemoryEngine
+from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
 from tests.sim.raft.group import RaftWorld, in_world

@@ -20,11 +20,12 @@ from shardkv.raft.corruption import (
     CorruptionHistory,
 )
 from shardkv.raft.errors import CorruptLog, CorruptState
-from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, StateFile, pack_state
+from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, StateFile
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.repair import record_corruption
 from shardkv.raft.status import corruption_status
 from shardkv.raft.wal import open_wal
+from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.raft.group import ListMachine, RaftWorld

@@ -32,6 +32,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import Engine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
+from tests.sim.checks.raft_files import check_state
 from tests.sim.environment.disk import SimDisk
 from tests.sim.raft.group import RaftWorld, in_world
 
@@ -382,9 +383,9 @@ def test_both_in_memory_machines_reject_unreadable_snapshots() -> None:
     directory = SimDisk(Random(1)).open()
     for machine in (ControllerMachine(directory), MemoryEngine(directory)):
         before = machine.dump()
-        machine.check(before)
+        check_state(machine, before)
         with pytest.raises(ValueError, match="cannot be read"):
-            machine.check(b"\xff" * 50)
+            check_state(machine, b"\xff" * 50)
         assert machine.dump() == before
 
 

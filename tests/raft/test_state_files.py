@@ -17,9 +17,9 @@ from shardkv.raft.machine import (
     InMemoryMachine,
     StateFile,
     check_level,
-    pack_state,
 )
 from shardkv.raft.protocol.messages import SnapshotMeta
+from tests.sim.checks.raft_files import check_state, pack_state
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.virtual_time import in_virtual_time
 
@@ -103,9 +103,9 @@ def test_a_check_loads_the_state_into_a_copy_and_shows_it_to_the_observer(disk):
     machine = TextMachine(disk)
     checked = []
     machine.on_checked = lambda copy: checked.append(copy.text)
-    machine.check(b"theirs")
+    check_state(machine, b"theirs")
     with pytest.raises(ValueError, match="cannot be read"):
-        machine.check(b"\xff")
+        check_state(machine, b"\xff")
     assert (machine.text, checked) == ("", ["theirs"])
 
 

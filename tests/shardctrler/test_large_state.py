@@ -12,7 +12,6 @@ import pytest
 
 from bench.controllers.state import apply, join_of, next_entry
 from shardkv.raft.checked_file import pack_file, pack_file_in_steps, unpack_file, unpack_file_in_steps
-from shardkv.raft.machine import unpack_state
 from shardkv.raft.protocol.messages import Entry
 from shardkv.shardctrler import codec, nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -21,6 +20,7 @@ from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
 from shardkv.wire.util.proto_fields import pack_field, unpack_field
 from shardkv.wire.util.steps import BYTES_PER_STEP, ITEMS_PER_STEP, map_batches, run_at_once
 from tests.shardctrler.machines import SHARDS, fresh, large_machine, split
+from tests.sim.checks.raft_files import unpack_state
 from tests.sim.loop import run
 from tests.sim.world import in_world
 

@@ -13,7 +13,7 @@ from random import Random
 from typing import Any
 
 from shardkv.raft.errors import CorruptState, StorageError
-from shardkv.raft.machine import STATE_FILE, unpack_state
+from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.messages import (
     AppendReply,
     Envelope,
@@ -23,6 +23,7 @@ from shardkv.raft.protocol.messages import (
     RequestVoteReply,
 )
 from shardkv.raft.wal import RecoveredLog, open_wal
+from tests.sim.checks.raft_files import unpack_state
 from tests.sim.environment.disk import SimDisk
 
 SAMPLE = 8  # At most one in this many append acknowledgements is checked. All other messages are.

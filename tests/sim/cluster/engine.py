@@ -16,13 +16,14 @@ from contextlib import suppress
 from random import Random
 
 from shardkv.raft.errors import CorruptState
-from shardkv.raft.machine import STATE_FILE, pack_state, unpack_state
+from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
 from shardkv.raft.snapshot import BytesSource, SnapshotSink
 from shardkv.storage.engine import Range, Table
 from shardkv.storage.memory import PAIR_LENGTHS, MemoryEngine, pack_pairs
 from shardkv.storage.prefetch import Prefetcher
 from tests.sim.checks.durability import read_state
+from tests.sim.checks.raft_files import pack_state, unpack_state
 from tests.sim.environment.disk import SimDirectory, SimDisk
 from tests.sim.environment.slow_reads import ReadSpeed, SimBlockCache
 

@@ -1,0 +1,21 @@
+"""Shortcuts for building and inspecting a replica's files, which the product itself does not need."""
+
+from shardkv.raft.checked_file import pack_file
+from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, InMemoryMachine, _unpack_state_in_steps
+from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.wire.util.steps import run_at_once
+
+
+def pack_state(meta: SnapshotMeta, data: bytes) -> bytes:
+    return pack_file(MAGIC, FORMAT_VERSION, META.pack(meta.index, meta.term), data)
+
+
+def unpack_state(packed: bytes) -> tuple[SnapshotMeta, bytes]:
+    """Split a state file into its last entry's position and the state's bytes. Raises ValueError."""
+    meta, data = run_at_once(_unpack_state_in_steps(packed))
+    return meta, bytes(data)
+
+
+def check_state(machine: InMemoryMachine, data: bytes) -> None:
+    """Verify `data` as the machine does with a received snapshot, without changing it. Raises ValueError."""
+    run_at_once(machine._load_copy(memoryview(data)))
