@@ -154,10 +154,6 @@ class Wal:
         self._hard_state = recovered.hard_state
         self._base = (recovered.base_index, recovered.base_term)
 
-    @property
-    def segment_names(self) -> list[str]:
-        return [segment.name for segment in self._segments]
-
     async def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Write one batch, durably on return. If this raises OSError or CorruptEntry, the replica must stop."""
         records = []

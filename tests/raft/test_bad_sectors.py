@@ -31,6 +31,7 @@ from tests.helpers import bad_sectors
 from tests.helpers.bad_sectors import BadSectors
 from tests.helpers.waiting import until
 from tests.raft.repairs import fill, history_of
+from tests.sim.checks.raft_files import segment_names
 from tests.sim.raft.group import RaftWorld, in_world
 from tests.storage.engine_reads import READS
 from tests.storage.rocks_files import filled, stream_into, table_of
@@ -231,7 +232,7 @@ def test_a_bad_sector_of_the_log_is_reported_with_name_and_offset(tmp_path: Path
         for n in range(1, 101):
             await wal.append(HardState(1), [Entry(n, 1, EntryKind.COMMAND, Random(n).randbytes(1000))])
         wal.close()
-        return wal.segment_names[0]
+        return segment_names(wal)[0]
 
     name = asyncio.run(write())
     offset = bad.lose(tmp_path / "data" / name)

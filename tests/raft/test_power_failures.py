@@ -22,6 +22,7 @@ from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, En
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.raft.wal import NEWEST_SEGMENT_FILE, RecoveredLog, open_wal
 from tests.helpers.power import Killed, Power, eio, kill
+from tests.sim.checks.raft_files import segment_names
 
 T = TypeVar("T")
 FIRST = "wal-0000000000000001.log"
@@ -146,7 +147,7 @@ def test_segments_are_durably_removed_oldest_first(power: Power, tmp_path: Path)
         wal, _ = await open_wal(directory, Random(1), 300)
         for n in range(1, 20):
             await wal.append(HardState(1, 1), [entry(n)])
-        assert len(wal.segment_names) > 5
+        assert len(segment_names(wal)) > 5
         power.taken()
         count = 0
 

@@ -27,6 +27,7 @@ from shardkv.raft.wal import (
 from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.checks.durability import recover
+from tests.sim.checks.raft_files import segment_names
 from tests.sim.environment.disk import SimDisk, last_batch
 
 T = TypeVar("T")
@@ -162,7 +163,7 @@ def test_compacted_entries_leave_the_disk_and_the_rest_stays(tmp_path: Path) -> 
             if n % 10 == 0:
                 await wal.set_base(n - 3, 1)
                 await wal.wait_for_removal()
-        return len(wal.segment_names)
+        return len(segment_names(wal))
 
     kept = on_disk(tmp_path, fill, segment_bytes=500)
     assert kept <= 4

@@ -24,6 +24,7 @@ from shardkv.raft.wal import (
 )
 from tests.raft.scripted_replica import hold_calls
 from tests.sim.checks.durability import recover
+from tests.sim.checks.raft_files import segment_names
 from tests.sim.environment.disk import SimDirectory, SimDisk, SimFile
 from tests.sim.environment.virtual_time import in_virtual_time
 
@@ -124,7 +125,7 @@ async def test_a_compaction_begins_a_segment_if_the_current_one_is_half_full(dis
 @in_virtual_time
 async def test_each_segment_has_its_own_salt(disk):
     wal = await wal_with(disk, [1, 2, 3])
-    salts = {SEGMENT_HEADER.unpack_from(disk.files[name])[2] for name in wal.segment_names}
+    salts = {SEGMENT_HEADER.unpack_from(disk.files[name])[2] for name in segment_names(wal)}
     assert len(salts) == 3
 
 
@@ -183,7 +184,7 @@ async def test_a_segment_is_removed_once_all_its_entries_are_below_the_base(disk
     await wal.set_base(base, 1)
     await wal.wait_for_removal()
     assert segment_numbers(disk) == segments
-    assert len(wal.segment_names) == len(segments)
+    assert len(segment_names(wal)) == len(segments)
 
 
 @in_virtual_time
@@ -201,7 +202,7 @@ async def test_a_segment_stays_while_an_earlier_one_has_the_entries_that_it_repl
 async def test_a_compaction_neither_waits_for_a_running_removal_nor_starts_another(disk, monkeypatch):
     removals = slow_down(monkeypatch, "remove")
     wal = await wal_with(disk, [1, 2, 3])
-    first, second, _ = wal.segment_names
+    first, second, _ = segment_names(wal)
     async with asyncio.timeout(SLOW_SECONDS / 2):
         for base in (1, 2, 3):
             await wal.set_base(base, 1)
@@ -246,7 +247,7 @@ async def test_the_newest_segment_is_recorded_by_one_write_at_a_time(
         await asyncio.sleep(interval_seconds)
     await asyncio.sleep(3 * SLOW_SECONDS)
     assert len(calls) == writes
-    await disk.open().remove(wal.segment_names[-1:])
+    await disk.open().remove(segment_names(wal)[-1:])
     with pytest.raises(CorruptLog, match="the newest segment is missing"):
         recover(disk.kept)
 
@@ -267,7 +268,7 @@ async def test_segments_that_become_obsolete_during_a_removal_are_removed_too(di
     wal, _ = await open_wal(directory, Random(1))
     for index in range(1, 8):
         await wal.append(None, [entry(index)])
-    assert len(wal.segment_names) == 4
+    assert len(segment_names(wal)) == 4
     removals = hold_calls(monkeypatch, directory, "remove")
     await wal.set_base(3, 1)
     await wal.set_base(7, 1)

@@ -3,7 +3,12 @@
 from shardkv.raft.checked_file import pack_file
 from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, InMemoryMachine, _unpack_state_in_steps
 from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.raft.wal import Wal
 from shardkv.wire.util.steps import run_at_once
+
+
+def segment_names(wal: Wal) -> list[str]:
+    return [segment.name for segment in wal._segments]
 
 
 def pack_state(meta: SnapshotMeta, data: bytes) -> bytes:
