@@ -81,6 +81,14 @@ def _empty_working_directory(tmp_path_factory: pytest.TempPathFactory):
         yield
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _same_priority():
+    """`backup create` lowers the priority of its process for good, which would starve all later tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "nice", lambda increment: 0)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _no_known_names():
     """Forget the addresses that a test's host names had, and its lookups that hang."""

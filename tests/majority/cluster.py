@@ -56,7 +56,6 @@ class Cluster:
     def __enter__(self) -> Cluster:
         with self.stack:
             self.stack.enter_context(mock.patch.dict(os.environ))
-            self.stack.enter_context(mock.patch("os.nice"))  # A backup would slow down all later tests.
             self.stack.callback(forget)
             self._write_files()
             self.start()
