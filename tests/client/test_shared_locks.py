@@ -306,3 +306,11 @@ def test_a_batch_keeps_a_write_that_is_added_while_another_caller_executes_it(sh
         patch.setattr("shardkv.client.requests.check_key", execute_meanwhile)
         batch.incr(b"a")
     assert batch.execute() == [1]
+
+
+@against_one_group
+async def test_a_released_lock_keeps_the_event_of_its_last_acquisition(group, clerk):
+    lock = clerk.lock("a")
+    async with lock:
+        event = lock.lost
+    assert lock.lost is event

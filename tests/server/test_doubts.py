@@ -1,0 +1,24 @@
+"""What a recovered group concludes from statuses and from the map (`server/recovery/doubts.py`)."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from shardkv.server.recovery.doubts import ForeignCopies, differences_from_map
+
+
+@pytest.mark.parametrize(
+    ("state", "span", "unbounded"),
+    [("FROZEN", None, {7}), ("FROZEN", (b"a", b"m"), set()), ("PULLING", None, set())],
+)
+def test_a_complete_copy_without_boundaries_is_known_by_its_id(state, span, unbounded):
+    row = SimpleNamespace(state=state, span=span, epoch=3, peer=2, waiting=0, is_served=False)
+    status = SimpleNamespace(shards={7: row}, config_num=3, may_be_outdated=False)
+    assert ForeignCopies([status], [], SimpleNamespace(num=3, by_id={})).unbounded == unbounded
+
+
+@pytest.mark.parametrize(("stuck", "differences"), [({7}, [(b"a", b"m")]), (set(), [])])
+def test_a_stuck_shard_that_the_group_lacks_is_disputed_with_the_keys_of_the_map(stuck, differences):
+    projection = SimpleNamespace(assigned={}, extents={}, stuck=stuck)
+    config = SimpleNamespace(in_order=[SimpleNamespace(id=7, start=b"a", end=b"m", holder=2)])
+    assert differences_from_map(projection, 1, config) == differences
