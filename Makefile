@@ -1,4 +1,5 @@
-# These targets install, run, test and benchmark shardkv. Only `up` keeps running, until you press Ctrl-C.
+# These targets install, run, test and benchmark shardkv. `make help` lists them, each with the comment above it
+# that begins with `## `.
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -9,7 +10,7 @@ SEEDS ?= 200
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
+.PHONY: up help run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -21,13 +22,19 @@ PIP_PINNED := $(PIP) --constraint requirements/dev.txt --no-build-isolation
 # In this environment, `from client import ShardClerk` and `python -m bench.quick` work from any directory.
 ADD_CHECKOUT_TO_PATH := import os, site; print(os.getcwd(), file=open(site.getsitepackages()[0] + "/checkout.pth", "w"))
 
+## Run a cluster on this machine, until you press Ctrl-C. This is the default.
 # `make up UP="--port 7500"` passes options on; `shardkv up --help` lists them.
 up: run
 	$(BIN)/shardkv up $(UP)
 
-# Installs only what a cluster and its web page need, without the test tools.
+## List these targets.
+help:
+	@awk -F: '/^## / { summary = substr($$0, 4) } \
+	  /^[a-z-]+:/ && summary { printf "%-18s%s\n", $$1, summary; summary = "" }' $(MAKEFILE_LIST)
+
+## Install only what a cluster and its web page need.
 run: $(VENV)/.run
-# Installs everything, including the test and development tools.
+## Install everything, including the test and development tools.
 venv: $(VENV)/.done
 
 # The environment has absolute paths, so a checkout that was moved or copied installs itself again.
@@ -52,9 +59,10 @@ $(VENV)/.done: $(VENV)/.quick
 	$(PIP) --no-compile --no-deps --requirement requirements/dev.txt
 	touch $@
 
-# Pins the newest versions that pyproject.toml allows, for every supported Python and platform.
 COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-version 3.11 --upgrade --no-annotate \
   --custom-compile-command "make pins"
+## Pin the newest versions that pyproject.toml allows, in requirements/.
+# The pins cover every supported Python and platform.
 pins:
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(PIP) uv
@@ -67,32 +75,35 @@ $(VENV)/.compiled: $(VENV)/.quick
 	-$(BIN)/python -m pytest --tier quick --collect-only >/dev/null
 	touch $@
 
-# Runs the linters, the cheap in-process tests, a few simulations, and each command against a real cluster.
+## Run the linters and the quick tier of the tests.
+# The quick tier has the cheap in-process tests, a few simulations, and each command against a real cluster.
 # The linters run beside the tests, because they use only one core.
 test: $(VENV)/.quick
 	$(MAKE) --no-print-directory -j 2 unit lint proto-check
 
-# Runs the other tests: real clusters and disks, old releases, the browser, packages and the manual's examples.
-# It also runs most simulations, the other costly tests, and all examples of the property tests.
+## Run the slow tier of the tests. PART=1/4 runs the first of four parts.
+# This tier has real clusters and disks, old releases, the browser, packages and the manual's examples.
+# It also has most simulations, the other costly tests, and all examples of the property tests.
 # It uses more workers than a small machine has cores, because some of these tests wait for timers.
-# It prints its 30 slowest tests. PART=1/4 runs only the first of four parts.
 test-slow: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal --tier slow --durations 30 $(if $(PART),--part $(PART))
 
-# Runs the further cases of slow tests for which `.ci/run` has no time. tests/harness/release_tier.py lists them.
+## Run the release tier, which has further cases of the slow tests.
+# tests/harness/release_tier.py lists them.
 test-release: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal --tier release
 
-# Runs the last release's tests of the public interfaces against a wheel of the working tree. RELEASE=0.11 chooses
-# another release, and TESTS some of its test files or folders. A failure must be fixed, or listed with a reason
-# in tests/compat/accepted_failures.toml.
+## Run the last release's tests against a wheel of the working tree.
+# RELEASE=0.11 chooses another release, and TESTS some of its test files or folders. A failure must be fixed, or
+# listed with a reason in tests/compat/accepted_failures.toml.
 test-compat: venv
 	$(BIN)/python -m tests.compat.released_tests $(if $(RELEASE),--release $(RELEASE)) \
 	  $(if $(TESTS),--tests $(TESTS)) -- -n 3 --dist worksteal
 
-# Earlier versions had this name for the fast tests.
+## Do the same as `make unit`.
 test-quick: unit
 
+## Run ruff and mypy, and check the generated pages and the blocking client.
 lint: $(VENV)/.quick
 	$(BIN)/ruff check $(SRC)
 	$(BIN)/ruff format --check $(SRC)
@@ -100,14 +111,16 @@ lint: $(VENV)/.quick
 	$(BIN)/python docs/generate.py --check
 	$(BIN)/python -m mypy
 
+## Run the quick tier of the tests, without the linters.
 unit: $(VENV)/.compiled
 	$(BIN)/python -m pytest -n 2 --dist worksteal --tier quick --hypothesis-profile quick
 
-# Regenerates the reference pages and the tour's excerpts from the source.
+## Regenerate the reference pages and the tour's excerpts from the source.
 reference: venv
 	$(BIN)/python docs/generate.py
 
-# Builds the documentation as an offline site in build/site.
+## Build the manual as an offline site in build/site.
+# The first run downloads Mermaid, which draws the diagrams.
 docs: $(VENV)/.docs
 	$(BIN)/python docs/site/fetch_mermaid.py
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --keep-going -c docs/site . build/site
@@ -117,15 +130,18 @@ $(VENV)/.docs: $(VENV)/.run
 	$(PIP_PINNED) -e '.[docs]'
 	touch $@
 
+## Regenerate the protobuf code.
 # Generated code is committed, so that installing needs no compiler.
 proto: venv
 	$(BIN)/python proto/generate.py .
 
+## Check that the protobuf code is current.
 proto-check: $(VENV)/.quick
 	$(BIN)/python proto/generate.py --check .
 
-# Runs SEEDS seeds of each simulation below, from FIRST_SEED on. A simulation runs all of its seeds, and prints a
-# command that replays each failed one. The simulations after a failed one do not run.
+## Run SEEDS seeds of each simulation, beginning with FIRST_SEED.
+# A simulation runs all of its seeds, and prints a command that replays each failed one. The simulations after a
+# failed one do not run.
 sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.raft_walk $(FIRST_SEED) $(SEEDS)
 	$(BIN)/python -m tests.sim.soak --first $(FIRST_SEED) --seeds $(SEEDS)
@@ -138,104 +154,120 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.backup_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 	$(BIN)/python -m tests.sim.balance_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 
-# Explores every order of the moves, recoveries and repairs of small clusters, in the scopes for which CI has no
-# time. A violation prints its shortest trace. It takes about four minutes.
+## Explore every order of moves and recoveries in the larger scopes.
+# A violation prints its shortest trace. The search takes about four minutes.
 ownership-search: $(VENV)/.quick
 	$(BIN)/python -m tests.ownership release
 
-# Plants the bugs that only whole simulated clusters or long random walks find, and checks that each is found
-# within its bound of seeds. It takes about five minutes.
+## Plant known bugs, and check that the simulations find them.
+# Only whole simulated clusters or long random walks find these bugs, and each has a bound of seeds. It takes
+# about five minutes.
 mutants: venv
 	$(BIN)/python -m pytest -n 2 --dist worksteal -m soak tests/mutants
 
-# Runs Celery workers of every pool through stalls, outages, pauses and kills, on Redis and on shardkv, and
-# compares how often each task has started. It needs redis-server, and takes about ten minutes.
+## Run Celery workers through faults, on Redis and on shardkv.
+# Workers of every pool meet stalls, outages, pauses and kills, and the tests compare how often each task has
+# started. It needs redis-server, and takes about ten minutes.
 celery-faults: venv
 	$(BIN)/python -m pytest -n 2 -m "soak or processes" tests/celery/test_against_redis.py
 
-# Plants a sample of small bugs in the lines that have changed since the commit BASE, and prints those that no
-# in-process test finds. FILES limits that to some files and folders, and without BASE selects all of their lines.
-# MUTANTS and SEED choose the sample. TESTS names the test files or folders to use, instead of all.
+## Plant small bugs in the lines changed since BASE, and print the survivors.
+# A survivor is a bug that no in-process test finds. FILES limits the bugs to some files and folders, and without
+# BASE selects all of their lines. MUTANTS and SEED choose the sample. TESTS names the test files or folders to
+# use, instead of all.
 mutate: venv
 	$(BIN)/python -m scripts.mutate $(if $(BASE),--base $(BASE)) $(if $(FILES),--files $(FILES)) \
 	  $(if $(MUTANTS),--mutants $(MUTANTS)) $(if $(SEED),--seed $(SEED)) $(if $(TESTS),--tests $(TESTS))
 
-# Lists the in-process tests that run the source file FILE, the nearest ones first.
+## List the in-process tests that run the source file FILE, nearest first.
 tests-for: venv
 	$(BIN)/python -m scripts.mutate --tests-for $(or $(FILE),$(error name a source file, as in FILE=raft/wal.py))
 
-# Kills, pauses and partitions real processes and migrates shards under load for CHAOS_SECONDS. It then checks
-# the history of clerks and HTTP callers for linearizability and strict serializability.
+## Kill, pause and partition real processes under load, for CHAOS_SECONDS.
+# Shards migrate meanwhile. It then checks the history of clerks and HTTP callers for linearizability and strict
+# serializability.
 chaos: venv
 	$(BIN)/python -m tests.chaos.run --seconds $(CHAOS_SECONDS)
 
-# Builds the image, and follows docs/containers.md against a real Kubernetes control plane. It needs root and
-# micromamba, and installs the rest. PROCEDURE=majority runs only the tests with that word in their names.
+## Build the image, and test docs/containers.md on a Kubernetes control plane.
+# It needs root and micromamba, and installs the rest. PROCEDURE=majority runs only the tests with that word in
+# their names.
 containers: venv
 	$(BIN)/python -m tests.containers.kubernetes --build-only
 	$(BIN)/python -m pytest --exitfirst -vv --durations 0 -m containers -k "$(PROCEDURE)" tests/containers
 
-# Runs the acceptance scenarios of bench/acceptance.py with real processes and real input. It takes minutes.
+## Run the scenarios of bench/acceptance.py with real processes and input.
+# It takes minutes.
 acceptance: venv
 	$(BIN)/python -m bench.acceptance
 
+## Measure the throughput and latency of a temporary local cluster.
 bench: venv
 	$(BIN)/python -m bench.quick
 
-# Benchmarks etcd, ZooKeeper, NATS, Redis and shardkv in turn, each with its own client. As root, it installs
-# missing stores from Debian's packages. It skips and names any store that it cannot install.
 ROUNDS ?= 3
+## Compare shardkv with etcd, ZooKeeper, NATS and Redis, in ROUNDS rounds.
+# Each store is called with its own client. As root, it installs missing stores from Debian's packages. It skips
+# and names any store that it cannot install.
 bench-vs-etcd: venv
 	@missing=$$($(BIN)/python -m bench.vs_etcd --missing); \
 	if test -n "$$missing" && command -v apt-get >/dev/null && test "$$(id -u)" = 0; then \
 	  apt-get update -qq; for each in $$missing; do apt-get install -y -qq --no-install-recommends $$each || true; done; fi
 	$(BIN)/python -m bench.vs_etcd --rounds $(ROUNDS)
 
-# Compares throughput, latency and server CPU per operation between the revision BEFORE and the working tree.
 BEFORE ?= HEAD
+## Compare the speed and CPU time of the commit BEFORE and the working tree.
 bench-pairs: venv
 	$(BIN)/python -m bench.pairs $(BEFORE)
 
-# Fails if the CPU per operation of the servers or the clerk has grown by more than 15% since the last release.
-# Only the recipe expands LAST_RELEASE, so the environment exists by then.
 LAST_RELEASE ?= $(shell $(BIN)/python -m tests.compat.releases)
+## Fail if an operation needs over 15% more CPU than in the last release.
+# It checks both the servers and the clerk. Only the recipe expands LAST_RELEASE, so the environment exists by then.
 bench-guard: venv
 	$(BIN)/python -m bench.pairs $(LAST_RELEASE) --guard 15
 	$(BIN)/python -m bench.clerks $(LAST_RELEASE) --guard 15
 
-# Measures millions of keys, restarts, YCSB, a large shard map and an idle cluster. It takes about 15 minutes.
+## Measure millions of keys, restarts, YCSB, a large map and an idle cluster.
+# It takes about 15 minutes.
 bench-scale: venv
 	$(BIN)/python -m bench.scale
 
-# Simulates 30 groups with 4,000 shards, and 150 groups with 40,000, from the founding to a retired machine.
+## Simulate clusters of up to 150 groups, and measure their controllers.
+# It simulates 30 groups with 4,000 shards, and 150 groups with 40,000, from the founding to a retired machine.
 # It then measures the controllers at the larger size, with a long history and 1,000 new clerks.
 bench-large: venv
 	$(BIN)/python -m bench.large
 	$(BIN)/python -m bench.controllers
 
-# Measures puts per second with one to four groups at a fixed CPU share per replica. It needs a writable cgroup.
+## Measure puts per second with one to four groups.
+# Each replica gets a fixed CPU share, which needs a writable cgroup.
 bench-scale-out: venv
 	$(BIN)/python -m bench.scale_out
 
-# Tests with the lowest versions of all dependencies, and then with the newest ones on the newest Python.
+## Run versions-lowest, and then versions-newest.
 versions:
 	$(MAKE) --no-print-directory versions-lowest
 	$(MAKE) --no-print-directory versions-newest
 
+## Test with the lowest allowed versions of all dependencies.
 versions-lowest:
 	.ci/versions lowest build/lowest $(PYTHON)
 
+## Test with the newest dependencies on the newest Python.
 versions-newest:
 	.ci/versions newest build/newest
 
-# Does the downloading and compiling for `make versions-newest` in advance. It may run beside any other target.
+## Download and compile in advance what versions-newest needs.
+# It may run beside any other target.
 prepare-versions:
 	.ci/versions --prepare newest build/newest
 
-# Runs the client and the data commands for Windows under wine. `.ci/wine` lists what it needs.
+## Run the client and the data commands for Windows under wine.
+# `.ci/wine` lists what it needs.
 wine: run
 	.ci/wine build/wine
 
-# Removes the environment and the build output. It keeps the data of `make up`, which `rm -r data` deletes.
+## Remove the environment and the build output, but not the data of `make up`.
+# `rm -r data` deletes that data.
 clean:
 	rm -rf $(VENV) build *.egg-info

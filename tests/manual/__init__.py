@@ -7,6 +7,7 @@
     test_tour.py          the tour's excerpts, scripts and planted bugs
     test_examples.py      the programs in the folder of examples work
     test_deploy.py        the deployment files use options that exist, and their probes work
+    test_make_help.py     `make help` lists every target
 
 The procedures that need several machines run in `tests/node/`.
 """

@@ -1,0 +1,31 @@
+"""`make help` lists every target, and is not the default one."""
+
+import re
+import subprocess
+
+import pytest
+
+from tests.check.sources import ROOT
+
+pytestmark = pytest.mark.processes
+
+MAKEFILE = ROOT / "Makefile"
+
+
+def make(directory, *arguments):
+    command = ["make", "--no-print-directory", "--file", MAKEFILE, *arguments]
+    return subprocess.check_output(command, cwd=directory, text=True, timeout=30)
+
+
+def test_help_has_one_line_for_each_phony_target_and_installs_nothing(tmp_path):
+    declared = " ".join(re.findall(r"(?m)^\.PHONY: (.*)$", MAKEFILE.read_text())).split()
+    # A file in the environment is declared phony too, to install a moved checkout again.
+    targets = [name for name in declared if not name.startswith("$(VENV)/")]
+    rows = [line.split(maxsplit=1) for line in make(tmp_path, "help").splitlines()]
+    assert sorted(name for name, _ in rows) == sorted(targets)
+    assert all(summary.endswith(".") for _, summary in rows)
+    assert not list(tmp_path.iterdir())
+
+
+def test_make_without_a_target_starts_a_cluster():
+    assert make(ROOT, "--dry-run") == make(ROOT, "--dry-run", "up")
