@@ -46,7 +46,7 @@ NOT_RUN = [
         "tests/cli/test_own_ca.py runs it, and starts a cluster with its files.",
     ),
     ("docs/upgrading.md", "^How to upgrade", GUIDE),
-    ("CONTRIBUTING.md|docs/install.md", "", "It installs packages or a Git hook."),
+    ("docs/install.md", "", "It installs packages."),
     (".*", r"(?m)^make ", "The make targets install packages, and run this test suite or benchmarks."),
     ("docs/grpc.md", "grpcurl|npm |pip |protoc", "It needs tools that are not dependencies of the tests."),
     ("docs/performance.md", "bench", "It saturates the machine for a long time."),
