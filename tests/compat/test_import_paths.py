@@ -72,6 +72,7 @@ REMOVED = {
     "shardkv.shardctrler.machine": {"balancer_state_from_pb"},
     "shardkv.shardctrler.recovery.loss": {"plan"},
     "shardkv.shardctrler.recovery.rebuild": {"plan"},
+    "shardkv.wire.rpc.acceptor": {"Tracker", "Untracked"},
     "shardkv.wire.rpc.handshake": {"anonymous_hello"},
 }
 # The search for a release's names must find at least these.

@@ -13,11 +13,12 @@ from shardkv.server.writes.turn_guards import Guards
 from shardkv.wire.kv import frames
 from shardkv.wire.rpc import held_calls
 from shardkv.wire.rpc.handshake import Authenticator
-from shardkv.wire.rpc.server_stream import MAX_CONCURRENT_CALLS, ServerStream
+from shardkv.wire.rpc.server_stream import MAX_CONCURRENT_CALLS
 from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
 from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
+from tests.wire.untracked import untracked_stream
 
 HOLD_SECONDS = 1.0
 
@@ -36,7 +37,7 @@ async def guarded():
 
 
 def stream_of(serve):
-    stream = ServerStream(Authenticator(A, Secrets([])), serve, lambda *_: None)
+    stream = untracked_stream(Authenticator(A, Secrets([])), serve, lambda *_: None)
     Memory(stream)
     stream.data_received(anonymous_hello())
     return stream

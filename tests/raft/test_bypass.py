@@ -24,13 +24,13 @@ from shardkv.raft.protocol.messages import (
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport, encode_batch
 from shardkv.wire.rpc.dialer import Connection
 from shardkv.wire.rpc.handshake import Authenticator
-from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import SMALL_PAYLOAD_BYTES, STALLED_CLIENT_SECONDS
 from shardkv.wire.security.auth import Member
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
 from tests.wire.cable import Cable, End
+from tests.wire.untracked import untracked_stream
 
 RATE, TERM = 200_000, 5
 LARGE = AppendEntries(0, 0, (Entry(1, TERM, EntryKind.COMMAND, bytes(10 * RATE)),), 0, 0)
@@ -65,7 +65,9 @@ async def two_peers(*secrets: str) -> AsyncIterator[tuple[Peer, Peer]]:
     cable.bytes_per_second = RATE
 
     async def dial(factory, host, port, ssl=None):
-        stream = ServerStream(Authenticator(Member("c", 1, port)), None, peers[port].transport.on_one_way_rpc)
+        stream = untracked_stream(
+            Authenticator(Member("c", 1, port)), None, peers[port].transport.on_one_way_rpc
+        )
         client, server = End(cable, factory()), End(cable, stream)
         client.far, server.far = server, client
         for end in (server, client):
@@ -179,7 +181,7 @@ def test_a_large_message_of_another_method_is_neither_reported_nor_discarded() -
     async def scenario() -> None:
         async with two_peers() as (_, follower):
             follower.wants_batch = False
-            stream = ServerStream(Authenticator(Member("c", 1, 2)), None, None)
+            stream = untracked_stream(Authenticator(Member("c", 1, 2)), None, None)
             follower.transport.unpack(encode_batch("c", 1, "", [Envelope(1, 2, TERM, HEARTBEAT)]), stream)
             assert stream.on_arriving("other") and not follower.arriving
             assert not stream.on_arriving(RAFT_METHOD) and follower.arriving == [(1, TERM)]

@@ -13,6 +13,7 @@ from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.security.auth import NoAudit
 from tests.resp.raw_client import encode_commands, read_reply
 from tests.sim.environment.network import SimDialer
+from tests.wire.untracked import Untracked
 
 
 class SimulatedProxy:
@@ -46,7 +47,7 @@ class SimulatedClient:
     def __init__(self, proxy):
         self._received, self._has_data = b"", asyncio.Event()
         self.is_reading = True
-        self.inbound = Inbound("client:1", "client", 0.0)
+        self.inbound = Inbound("client:1", "client", 0.0, Untracked())
         self.connection = Connection(proxy, self.inbound, 1)
         self.connection.connection_made(self)
 

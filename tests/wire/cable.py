@@ -9,6 +9,7 @@ from shardkv.wire.rpc.handshake import Authenticator
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import DEAD_PEER_SECONDS, PING_SECONDS
 from shardkv.wire.security.auth import Member
+from tests.wire.untracked import untracked_stream
 
 
 class Cable:
@@ -43,7 +44,7 @@ class Cable:
                 await asyncio.sleep(float(payload))
             return payload
 
-        stream = ServerStream(
+        stream = untracked_stream(
             Authenticator(Member("c", 1, 1)),
             handler,
             lambda method, payload, stream: self.one_way_messages.append(payload),

@@ -5,10 +5,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, FoundingId
-from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import Operator
 from shardkv.wire.security.secrets import Secrets
 from tests.wire.streams import SECRET, A, Server
+from tests.wire.untracked import untracked_stream
 
 
 class Controller(Server):
@@ -21,7 +21,7 @@ class Controller(Server):
         async def handle(method, payload):
             return b"\0" + self.reply.SerializeToString()
 
-        self.streams.append(ServerStream(self.greeter, handle, lambda *_: None))
+        self.streams.append(untracked_stream(self.greeter, handle, lambda *_: None))
         return self.streams[-1]
 
 

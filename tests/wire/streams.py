@@ -15,6 +15,7 @@ from shardkv.wire.rpc.stream import MalformedStream, Parser
 from shardkv.wire.security.auth import Authorizer, Caller, Credentials, Login, Member, NodeLogin, Operator
 from shardkv.wire.security.secrets import Secrets, Verifier
 from shardkv.wire.security.tls import Tls
+from tests.wire.untracked import untracked_stream
 
 SECRET, TOKEN = "the cluster's secret", "the user's token"
 A, B = Member("c", 1, 1), Member("c", 1, 2)
@@ -54,7 +55,7 @@ class Server:
                 await self.may_answer.wait()
             return b"\0" + payload
 
-        stream = ServerStream(
+        stream = untracked_stream(
             self.greeter,
             handler,
             lambda method, payload, stream: self.one_way_messages.append((payload, stream)),

@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from shardkv.wire.rpc.handshake import Authenticator
-from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
     CALL,
@@ -22,6 +21,7 @@ from tests.sim.loop import run
 from tests.wire.acceptor_scene import LoginAuthorizer
 from tests.wire.raw_records import anonymous_hello
 from tests.wire.streams import A, Memory
+from tests.wire.untracked import untracked_stream
 
 ONE_PONG = RECORD.pack(PONG, 0, 0, 0)
 LARGE = SMALL_PAYLOAD_BYTES + 1
@@ -54,7 +54,7 @@ class Receiver:
 
     def __init__(self) -> None:
         self.reported: list[str] = []
-        self.stream = ServerStream(Authenticator(A), None, lambda *_: None)
+        self.stream = untracked_stream(Authenticator(A), None, lambda *_: None)
         self.stream.on_arriving = lambda method: self.reported.append(method) or True
         self.socket = Memory(self.stream)
         self.stream.data_received(anonymous_hello("c"))
@@ -126,7 +126,7 @@ def test_bytes_that_are_delivered_after_the_close_are_not_reported() -> None:
 
 def test_a_client_that_has_not_logged_in_gets_no_pong() -> None:
     async def scenario() -> None:
-        socket = Memory(stream := ServerStream(Authenticator(A), None, None, LoginAuthorizer()))
+        socket = Memory(stream := untracked_stream(Authenticator(A), None, None, LoginAuthorizer()))
         stream.data_received(anonymous_hello("c")[:-1])
         assert not socket.written
         stream.data_received(anonymous_hello("c")[-1:])

@@ -14,7 +14,6 @@ from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator, Channel, ClientHandshake, HandshakeRejected
 from shardkv.wire.rpc.listener import GrpcConnections
-from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import AssertedLogin, Caller, NodeName, certificate_id
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import REVOKED, TlsFiles
@@ -22,6 +21,7 @@ from tests.helpers.waiting import eventually
 from tests.wire import acceptor_scene
 from tests.wire.certificates import certified
 from tests.wire.streams import A, Memory, Server, cut, dialled, run_scenario
+from tests.wire.untracked import Untracked, untracked_stream
 
 ID = bytes(range(16))
 
@@ -84,7 +84,7 @@ def test_a_rejected_assertion_is_audited_and_an_anonymous_hello_is_not(is_assert
     async def scenario() -> None:
         audit = acceptor_scene.RecordingAudit()
         client = asserting() if is_asserted else ClientHandshake(None, "c", "127.0.0.1:1", None)
-        socket = Memory(stream := ServerStream(Authenticator(A), None, None, audit=audit))
+        socket = Memory(stream := untracked_stream(Authenticator(A), None, None, audit=audit))
         stream.data_received(client.begin(Channel()))
         socket.close()
         lines = [(line["what"], line["who"], line["allowed"], line["why"]) for line in audit.lines]
@@ -134,7 +134,7 @@ def test_a_listener_closes_only_the_connections_with_a_revoked_certificate(tmp_p
 
 def test_the_grpc_server_learns_the_user_and_the_id_of_a_certificate_while_its_connection_is_open() -> None:
     certificate = {"subject": ((("commonName", "ann"),),), "serialNumber": "2A"}
-    connections, inbound = GrpcConnections(), Inbound("127.0.0.1:1", "127.0.0.1", 0.0)
+    connections, inbound = GrpcConnections(), Inbound("127.0.0.1:1", "127.0.0.1", 0.0, Untracked())
     inbound.transport = asyncio.Transport({"peercert": certificate})
     peer = f"unix-abstract:{connections.register(inbound, None)}"
     assert connections.certificate_user(peer) == "ann"

@@ -21,6 +21,7 @@ from shardkv.wire.util.address import LeaderTracker
 from tests.doubles.dialling import Scripted
 from tests.sim.loop import run
 from tests.wire.cable import Cable
+from tests.wire.untracked import untracked_stream
 
 A, B, C, D = (f"127.0.0.1:{port}" for port in (1, 2, 3, 4))
 RATE = 1 << 18  # The bytes per second of a narrow cable.
@@ -42,7 +43,9 @@ class Replica(Cable):
         return bytes(int(payload)) if method == "get" else b"done"
 
     def _stream(self) -> ServerStream:
-        self.streams.append(ServerStream(Authenticator(Member("c", 1, 1)), self._handle, lambda *message: None))
+        self.streams.append(
+            untracked_stream(Authenticator(Member("c", 1, 1)), self._handle, lambda *message: None)
+        )
         return self.streams[-1]
 
 

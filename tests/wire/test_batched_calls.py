@@ -16,6 +16,7 @@ from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
 from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
+from tests.wire.untracked import Untracked
 
 
 class Client(AllowAll):
@@ -24,7 +25,7 @@ class Client(AllowAll):
     def __init__(self, calls: int) -> None:
         self.batched: list[Callable[[bytes], None]] = []
         self.charged_bytes = 0
-        self.inbound = Inbound("a", "a", 0.0)
+        self.inbound = Inbound("a", "a", 0.0, Untracked())
         authenticator = Authenticator(A, Secrets([]))
         stream = ServerStream(
             authenticator, self._serve, lambda *_: None, self, self.inbound, None, self._batch

@@ -6,10 +6,10 @@ import asyncio
 
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.handshake import Authenticator
-from shardkv.wire.rpc.server_stream import ServerStream
 from tests.sim.loop import run
 from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
+from tests.wire.untracked import untracked_stream
 
 
 def test_the_calls_of_one_stream_share_an_identity_that_no_other_stream_has() -> None:
@@ -21,7 +21,7 @@ def test_the_calls_of_one_stream_share_an_identity_that_no_other_stream_has() ->
 
     async def scenario() -> None:
         for _ in range(2):
-            socket = Memory(stream := ServerStream(Authenticator(A), handle, None))
+            socket = Memory(stream := untracked_stream(Authenticator(A), handle, None))
             stream.data_received(anonymous_hello("c") + call(1) + call(2))
             await asyncio.sleep(0.01)
             socket.close()

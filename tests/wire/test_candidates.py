@@ -24,12 +24,12 @@ from shardkv.wire.calls import NOT_A_CONTROLLER, WRONG_LOGIN, Code, HandshakeFai
 from shardkv.wire.rpc import blocking_stream, candidates, dialer
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.handshake import Authenticator
-from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import Login, Member, NodeName, Operator
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import Tls
 from tests.helpers.waiting import eventually
 from tests.wire.streams import SECRET, TOKEN, USERS, A, run_scenario
+from tests.wire.untracked import untracked_stream
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback")
 
@@ -63,7 +63,7 @@ class Machine:
 
         if self._hangs_up:
             return HangingUp()
-        self.streams.append(ServerStream(self._authenticator, handle, lambda *_: None))
+        self.streams.append(untracked_stream(self._authenticator, handle, lambda *_: None))
         return self.streams[-1]
 
     def fall_silent(self):

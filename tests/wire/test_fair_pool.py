@@ -17,6 +17,7 @@ from shardkv.wire.rpc.acceptor import (
 from shardkv.wire.rpc.fairness import FairPool
 from shardkv.wire.rpc.stream import CALL, RECORD, SMALL_PAYLOAD_BYTES, Parser
 from shardkv.wire.security.auth import AuthState
+from tests.wire.untracked import Untracked
 
 
 def test_the_owner_with_the_most_items_loses_its_oldest() -> None:
@@ -108,7 +109,7 @@ def test_the_ipv6_network_of_a_machine_is_one_source() -> None:
 def test_held_bytes_are_bounded_and_a_node_is_disconnected_last() -> None:
     ended: list[Inbound] = []
     held = MemoryBudget(ended.append, max_bytes=100)
-    one, other, node = (Inbound(name, name, 0.0) for name in ("one", "other", "node"))
+    one, other, node = (Inbound(name, name, 0.0, Untracked()) for name in ("one", "other", "node"))
     node.auth_state = AuthState.NODE
     held.set_buffered_bytes(node, 60)
     held.set_buffered_bytes(one, 30)

@@ -40,6 +40,7 @@ from tests.sim.loop import run
 from tests.wire.cable import Cable, End
 from tests.wire.raw_records import anonymous_hello
 from tests.wire.streams import Memory, Server, run_scenario
+from tests.wire.untracked import untracked_stream
 
 
 def on_a_cable(scenario: Callable[[Cable, Connection, list[float]], Awaitable[None]]) -> None:
@@ -395,7 +396,9 @@ def test_a_stalled_client_keeps_its_stream_and_gets_its_reply() -> None:
 
     async def main() -> None:
         def accept() -> ServerStream:
-            return ServerStream(Authenticator(Member("c", 1, 1)), handler, lambda method, payload, stream: None)
+            return untracked_stream(
+                Authenticator(Member("c", 1, 1)), handler, lambda method, payload, stream: None
+            )
 
         server = await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
@@ -502,7 +505,7 @@ def test_ten_thousand_idle_streams_hardly_wake_the_loop_of_their_server() -> Non
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         # The stream needs no handlers, because its client makes no calls.
-        stream = ServerStream(Authenticator(Member("c", 1, 1)), None, None)  # type: ignore[arg-type]
+        stream = untracked_stream(Authenticator(Member("c", 1, 1)), None, None)  # type: ignore[arg-type]
         Idle(stream)
         stream.data_received(anonymous_hello())
         await asyncio.sleep(10 * MAX_PING_SECONDS)  # By now the streams are pinged rarely.

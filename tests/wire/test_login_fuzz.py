@@ -24,6 +24,7 @@ from tests.helpers.cases import examples
 from tests.sim.loop import logging_disabled, run
 from tests.wire.raw_records import anonymous_hello, damage
 from tests.wire.streams import EVERYBODY, SECRET, TOKEN, USERS, A, Memory, node
+from tests.wire.untracked import untracked_stream
 
 ADDRESS = "127.0.0.1:1"
 PEOPLE: list[Credentials] = [None, Login("app", "a guess"), Login("nobody", TOKEN), node(A, "a guess")]
@@ -53,7 +54,7 @@ class FuzzedStream:
 
     def __init__(self) -> None:
         self.served: list[str] = []
-        self.stream = ServerStream(GREETER, self._serve, self._posted, KnownOnly())
+        self.stream = untracked_stream(GREETER, self._serve, self._posted, KnownOnly())
         self.transport = Memory(self.stream)
         self._dialling: ClientHandshake | None = None
         self.is_sound = True  # Whether everything sent so far is what a real client sends.

@@ -8,7 +8,7 @@ import asyncio
 from collections import Counter
 
 from shardkv.wire.calls import Code, reject
-from shardkv.wire.rpc.acceptor import Inbound, Untracked
+from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.rpc.handshake import NONCE_BYTES, RELOAD_USERS, Authenticator, Hello
 from shardkv.wire.rpc.server_stream import (
     MAX_CALLS_PER_ITERATION,
@@ -31,6 +31,7 @@ from shardkv.wire.security.secrets import Secrets
 from tests.sim.loop import run
 from tests.wire.raw_records import anonymous_hello, call
 from tests.wire.streams import A, Memory
+from tests.wire.untracked import Untracked, untracked_stream
 
 CALLS = 3_000
 ANSWER_BYTES = 20_000
@@ -45,7 +46,7 @@ class Greedy:
         if not waits:
             self.answers_now.set()
         self._answer = bytes(answer_bytes)
-        self.stream = ServerStream(Authenticator(A, Secrets([])), self._serve, lambda *_: None)
+        self.stream = untracked_stream(Authenticator(A, Secrets([])), self._serve, lambda *_: None)
         self.transport = Memory(self.stream)
 
     async def _serve(self, method: str, payload: bytes) -> bytes:
@@ -123,7 +124,7 @@ def test_a_client_that_waits_for_its_login_is_not_read_from():
     async def scenario():
         refreshed = asyncio.Event()
         greeter = Authenticator(A, Secrets([]), refresh=refreshed.wait)
-        stream = ServerStream(greeter, None, None)
+        stream = untracked_stream(greeter, None, None)
         transport = Memory(stream)
         hello = Hello(
             bytes(NONCE_BYTES), LoginKind.USER, replica=RELOAD_USERS, name="app", channel_binding=b"127.0.0.1:1"
@@ -159,7 +160,7 @@ def test_a_client_that_is_admitted_later_may_send_large_records_at_once() -> Non
             taken.append(len(payload))
             return b""
 
-        stream = ServerStream(Authenticator(A, Secrets([])), serve, lambda *_: None, gate)
+        stream = untracked_stream(Authenticator(A, Secrets([])), serve, lambda *_: None, gate)
         Memory(stream)
         size = 2 * SMALL_PAYLOAD_BYTES
         large = RECORD.pack(CALL, 1, 3, size) + b"ask" + bytes(size)

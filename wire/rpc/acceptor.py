@@ -28,7 +28,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Container, Mapping
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 from shardkv.wire.rpc.fairness import FairPool
 from shardkv.wire.rpc.tls_handshakes import OPTIONS as HANDSHAKE_OPTIONS
@@ -51,58 +51,20 @@ log = logger_with_aliases(__name__, "shardkv.wire.acceptor", "shardkv.wire.liste
 OVER_QUOTA = "its user has reached the limit of connections"
 
 
-class Tracker(Protocol):
-    """Accounts for the resources of connections. `Acceptor` implements it."""
-
-    def set_auth_state(self, inbound: Inbound, auth_state: AuthState, owner: str) -> None: ...
-
-    def set_descriptors(self, inbound: Inbound, descriptors: int) -> None: ...
-
-    def set_buffered_bytes(self, inbound: Inbound, buffered: int) -> None: ...
-
-    def on_closed(self, inbound: Inbound) -> None: ...
-
-    def has_quota(self, user: str) -> bool: ...
-
-    @property
-    def is_memory_tight(self) -> bool: ...
-
-
-class Untracked:
-    """The tracker for connections without limits."""
-
-    is_memory_tight = False
-
-    def set_auth_state(self, inbound: Inbound, auth_state: AuthState, owner: str) -> None:
-        inbound.auth_state = auth_state
-
-    def set_descriptors(self, inbound: Inbound, descriptors: int) -> None:
-        pass
-
-    def set_buffered_bytes(self, inbound: Inbound, buffered: int) -> None:
-        inbound.buffered_bytes = buffered
-
-    def on_closed(self, inbound: Inbound) -> None:
-        pass
-
-    def has_quota(self, user: str) -> bool:
-        return False
-
-
 class Inbound:
     """The state of one accepted connection. `owner` is the source or user whose share of the slots it uses."""
 
-    def __init__(self, address: str, source: str, now: float, tracker: Tracker | None = None) -> None:
+    def __init__(self, address: str, source: str, now: float, acceptor: Acceptor) -> None:
         self.address = address
         self.source = source
         self.owner = source
-        self.tracker: Tracker = tracker or Untracked()
+        self.acceptor = acceptor  # It accounts for the resources of the connection.
         self.unauthenticated_since = now  # When its deadline for a login began.
         self.auth_state = AuthState.UNAUTHENTICATED
         # True if its user has logged in, but already has the maximum number of connections.
         self.over_quota = False
         self.descriptors = 1
-        self.touched = False  # Whether it was used since the tracker's last check.
+        self.touched = False  # Whether it was used since the acceptor's last check.
         self.idle_since = now
         self.buffered_bytes = 0
         # This callback runs when its authentication state may have changed.
@@ -123,20 +85,20 @@ class Inbound:
 
     def set_auth_state(self, auth_state: AuthState, owner: str = "") -> None:
         """Record that the caller has logged in or lost its permissions. `owner` is the user, if any."""
-        self.tracker.set_auth_state(self, auth_state, owner)
+        self.acceptor.set_auth_state(self, auth_state, owner)
 
     def set_descriptors(self, descriptors: int) -> None:
         """Record how many file descriptors the connection uses now."""
-        self.tracker.set_descriptors(self, descriptors)
+        self.acceptor.set_descriptors(self, descriptors)
 
     def set_buffered_bytes(self, buffered: int) -> None:
         """Record how many bytes of memory the connection uses now."""
         if buffered != self.buffered_bytes:
-            self.tracker.set_buffered_bytes(self, buffered)
+            self.acceptor.set_buffered_bytes(self, buffered)
 
     def on_closed(self) -> None:
         """Record that the connection was closed. A second call does nothing."""
-        self.tracker.on_closed(self)
+        self.acceptor.on_closed(self)
 
     def abort(self) -> None:
         if self.transport is not None:

@@ -117,8 +117,8 @@ class ServerStream(Stream):
         authenticator: Authenticator,
         handler: Handler,
         on_message: ServerMessageHandler,
-        authorizer: Authorizer | None = None,
-        inbound: Inbound | None = None,
+        authorizer: Authorizer | None,
+        inbound: Inbound,
         audit: Audit | None = None,
         batch_handler: BatchHandler | None = None,
     ) -> None:
@@ -128,7 +128,7 @@ class ServerStream(Stream):
         self._handler = handler
         self._on_message = on_message
         self._authorizer: Authorizer = authorizer or AllowAll()
-        self._inbound = inbound or Inbound("?", "?", self._loop.time())
+        self._inbound = inbound
         self._audit = audit or NoAudit()
         self._held = HeldCalls(self._on_hold)
         self._greeting: Greeting | None = None  # This is set only while the client's proof is awaited.
@@ -271,7 +271,7 @@ class ServerStream(Stream):
 
     def _announce_quota(self, user: str) -> None:
         """Tell the client once if its user's connections are limited, so that it opens no optional stream."""
-        if not self._has_announced_quota and self._inbound.tracker.has_quota(user):
+        if not self._has_announced_quota and self._inbound.acceptor.has_quota(user):
             self._has_announced_quota = True
             self.send_message("", HAS_CONNECTION_QUOTA)
 
@@ -515,7 +515,7 @@ class ServerStream(Stream):
             return False
         # While memory is tight, a stream that holds some waits for its running calls, whose end resumes it.
         holds_memory = self._running and self._inbound.buffered_bytes
-        return not (holds_memory and self._inbound.tracker.is_memory_tight)
+        return not (holds_memory and self._inbound.acceptor.is_memory_tight)
 
     async def _run_call(self, number: int, method: str, payload: bytes) -> None:
         OWNER.set(self._inbound.owner)
