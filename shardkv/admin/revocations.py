@@ -5,7 +5,7 @@ certificate's file, or the name of a node or a user. A name is looked up in the 
 *records* are copies of the certificates that it has issued. `Revoker` takes these steps:
 
     read_given, read_directory  read the certificates
-    choose                      selects by name, and skips those of CAs that are not trusted (`issuers.py`)
+    Revoker.choose              selects by name, and skips those of CAs that are not trusted (`issuers.py`)
     request_for                 leaves out those that are already revoked
     send_revocations            sends the request
 
@@ -15,7 +15,7 @@ of each named holder, as after a renewal. `certified` in a request lists the use
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -176,36 +176,6 @@ class Choice:
     warnings: list[str]
 
 
-def choose(
-    directories: Mapping[Path, list[Issued]],
-    files: Mapping[Path, list[Issued]],
-    nodes: Collection[str],
-    users: Collection[str],
-    keep_newest: bool,
-    issuers: Issuers,
-    force: bool,
-) -> Choice:
-    """Choose the certificates of the nodes and users in `directories`, and all in `files`. Raises Failed."""
-    issued = [each for found in directories.values() for each in found]
-    named = {each.revocation.id for each in select(issued, nodes, users, keep_newest=False)}
-    candidates: list[Issued] = []  # These are from the directories.
-    given: list[Issued] = []  # These are from the files.
-    warnings: list[str] = []
-    for path, found in directories.items():
-        wanted = [each for each in found if each.revocation.id in named]
-        kept, warning = keep_trusted(path, wanted, issuers, force)
-        candidates += kept
-        warnings.append(warning)
-    for path, found in files.items():
-        kept, warning = keep_trusted(path, found, issuers, force)
-        given += kept
-        warnings.append(warning)
-    # `keep_newest` must spare a trusted certificate. Otherwise its holder could be left without a valid one.
-    chosen = select(candidates, nodes, users, keep_newest) + given
-    recorded = [each for each in issued if issuers.trust_in(each.certificate) is Trust.TRUSTED]
-    return Choice(chosen, recorded, [warning for warning in warnings if warning])
-
-
 def request_for(choice: Choice, already_revoked: set[str], force: bool) -> tuple[pb.Revoke, int]:
     """The request for the chosen certificates that are not revoked yet, and the number of the others.
 
@@ -275,9 +245,28 @@ class Revoker:
         self._force = force
         self._directories = {path: read_directory(path) for path in paths if path.is_dir()}
         self._files = {path: read_given(path) for path in paths if path not in self._directories}
-        # A mistaken name is reported even if the cluster is unreachable.
-        recorded = [each for found in self._directories.values() for each in found]
-        select(recorded, nodes, users, keep_newest)
+        self._issued = [each for found in self._directories.values() for each in found]
+        # A mistaken name is reported here, even if the cluster is unreachable.
+        self._named = {each.revocation.id for each in select(self._issued, nodes, users, keep_newest=False)}
+
+    def choose(self, issuers: Issuers) -> Choice:
+        """Choose the named certificates in the directories, and all in the files. Raises Failed."""
+        candidates: list[Issued] = []  # These are from the directories.
+        given: list[Issued] = []  # These are from the files.
+        warnings: list[str] = []
+        for path, found in self._directories.items():
+            wanted = [each for each in found if each.revocation.id in self._named]
+            kept, warning = keep_trusted(path, wanted, issuers, self._force)
+            candidates += kept
+            warnings.append(warning)
+        for path, found in self._files.items():
+            kept, warning = keep_trusted(path, found, issuers, self._force)
+            given += kept
+            warnings.append(warning)
+        # `keep_newest` must spare a trusted certificate, or its holder could be left without a valid one.
+        chosen = select(candidates, self._nodes, self._users, self._keep_newest) + given
+        recorded = [each for each in self._issued if issuers.trust_in(each.certificate) is Trust.TRUSTED]
+        return Choice(chosen, recorded, [warning for warning in warnings if warning])
 
     async def revoke(
         self, session: Session, tls: Tls, timeout: float, warn: Callable[[str], None]
@@ -285,15 +274,7 @@ class Revoker:
         """Return descriptions of the newly revoked certificates, and the number that were revoked already."""
         already_revoked = {each["id"] for each in await list_revocations(session, timeout)}
         issuers = await fetch_issuers(session, tls, self._paths, timeout)
-        choice = choose(
-            directories=self._directories,
-            files=self._files,
-            nodes=self._nodes,
-            users=self._users,
-            keep_newest=self._keep_newest,
-            issuers=issuers,
-            force=self._force,
-        )
+        choice = self.choose(issuers)
         for warning in choice.warnings:
             warn(warning)
         request, earlier = request_for(choice, already_revoked, self._force)

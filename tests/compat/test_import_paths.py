@@ -51,6 +51,7 @@ FORMER_PATHS = {
 # or because only tests used them.
 REMOVED = {
     "shardkv.admin.recovery": {"recover_replica"},
+    "shardkv.admin.revocations": {"choose"},
     "shardkv.backup.archive": {"list_segments", "logs_at", "read_series"},
     "shardkv.backup.history.archive": {"list_segments", "logs_at", "read_series"},
     "shardkv.celery.attempts": {"Isolation"},

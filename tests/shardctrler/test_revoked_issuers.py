@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.issuers import Issuers
-from shardkv.admin.revocations import Revoker, choose, read_directory, read_given
+from shardkv.admin.revocations import Revoker, read_given
 from shardkv.process.cluster_wide.revocation_checks import check_admin_remains
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
@@ -44,10 +44,9 @@ class Shell:
         return path
 
     def revoke(self, *paths, keep_newest=False, force=False):
-        directories = {path: read_directory(path) for path in paths if path.is_dir()}
-        files = {path: read_given(path) for path in paths if path.is_file()}
-        issuers = Issuers(self.tls, self.reported, paths)
-        return choose(directories, files, [], ["app"] if directories else [], keep_newest, issuers, force)
+        users = ["app"] if any(path.is_dir() for path in paths) else []
+        revoker = Revoker(paths, nodes=[], users=users, keep_newest=keep_newest, force=force)
+        return revoker.choose(Issuers(self.tls, self.reported, paths))
 
 
 @pytest.mark.costly
