@@ -1,4 +1,4 @@
-"""The numbers in the first table of docs/limits.md are those of the code."""
+"""The numbers in the table of docs/limits.md are those of the code."""
 
 import re
 
@@ -10,14 +10,19 @@ from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.requests import MAX_OUTSTANDING_PER_CALL
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
+from shardkv.http.connection import HttpLimits
+from shardkv.resp.session import MAX_WATCHED
+from shardkv.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.server.snapshots.options import SnapshotOptions
+from shardkv.shardctrler.access.accounts import MAX_PREFIXES, MAX_USERS
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
 from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PART_KEYS, MAX_PARTS, MAX_RANGES_BYTES
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
+from shardkv.wire.rpc.acceptor import AcceptorOptions
 from tests.check.sources import ROOT
 
 # The code has sizes in bytes, and times in milliseconds.
-UNITS = {"": 1, "bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "ms": 1, "years": 365 * 86_400_000}
+UNITS = {"": 1, "bytes": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "ms": 1, "years": 365 * 86_400_000}
 QUANTITY = re.compile(r"(\d[\d,]*)(?: (bytes|\wi?B|m?s|years)\b)?")
 
 
@@ -45,7 +50,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Key": [1, key.default, key.type.max],
         "Value": [value.default, value.type.max],
         "TTL": [MIN_TTL_MS, MAX_TTL_MS],
-        "Transaction's reads and writes": [MAX_KEYS, MAX_PART_KEYS],
+        "Transaction's reads and writes": [MAX_KEYS, MAX_REDIS_OPERATIONS, MAX_PART_KEYS],
         "Transaction's size": [MAX_SIZE_IN_VALUES, MAX_RANGES_BYTES],
         "Transaction's groups": [MAX_PARTS],
         "Clerk's batch": [MAX_OUTSTANDING_PER_CALL],
@@ -54,4 +59,10 @@ def test_each_documented_limit_is_that_of_the_code():
         "Open snapshots per group": [snapshots.max_open, snapshots.max_open_per_user],
         "Job's payload": [MAX_PAYLOAD_BYTES],
         "Semaphore": [MAX_SEMAPHORE_SLOTS],
+        "Overwritten data that a snapshot keeps": [snapshots.max_held_bytes],
+        "HTTP request line": [HttpLimits().line_bytes],
+        "Keys that a Redis client watches": [MAX_WATCHED],
+        "Users": [MAX_USERS],
+        "A user's key prefixes": [MAX_PREFIXES],
+        "Clients' connections to a replica": [AcceptorOptions().max_clients],
     }
