@@ -91,8 +91,8 @@ class Shell:
     def _free_port(self, found: re.Match[str]) -> str:
         return str(self._port + int(found[2]) + (PORTS_PER_RANGE if found[1] == "8" else 0))
 
-    def type(self, command: str, shown: list[str] | None = None) -> None:
-        """Run the command, and check its exit status and its output."""
+    def type(self, command: str, shown: list[str] | None = None) -> str:
+        """Run the command, check its exit status and its output, and return the output."""
         assert self._bash.stdin and self._bash.stdout
         # The HTTP proxy's port is mapped to the last one of the second range.
         script = PORT.sub(self._free_port, command).replace(
@@ -109,6 +109,7 @@ class Shell:
         expected = "1" if any(line.startswith("shardkv: ") for line in shown) else "0"
         assert status == expected, f"$ {command}\n{output}"
         assert not missing_lines(shown, output), f"$ {command}\n{output}"
+        return output
 
     def run(self, block: Block) -> None:
         for command, shown in block.commands():

@@ -23,6 +23,7 @@ REPEATED = f"^Before you begin|^A machine is dead|(?!{RESTORE})^The whole cluste
 NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
     ("docs/tutorial.md", "", "tests/manual/test_tutorial.py runs it, together with its Python blocks."),
+    ("docs/groups.md", "", "tests/manual/test_groups.py runs it, and compares the numbers in its output too."),
     ("docs/by-hand.md", r"^\d\. |^A disk is lost|^A majority is lost|^All controllers lost", THREE_MACHINES),
     ("docs/containers.md", "", "`make containers` and tests/containers/test_compose.py run it."),
     ("docs/deploy.md", "^Run proxies", "It installs services. tests/manual/test_deploy.py checks their files."),
