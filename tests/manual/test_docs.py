@@ -177,7 +177,7 @@ def manual() -> dict[str, str]:
 
 
 def test_the_manual_leaves_earlier_versions_to_the_page_on_upgrading() -> None:
-    number = r"0\.\d+\b(?!\s+(?:s|seconds|ms|to)\b)"
+    number = r"0\.\d+\b(?!\s+(?:s|seconds|ms|times|to)\b)"
     version = re.compile(rf"\b(?:versions?|before|runs?|of|to|from)\s+{number}", re.I)
     pages = {name for name, text in manual().items() if version.search(text)}
     assert pages <= {"formats.md", "performance.md"}  # They name the releases, and the measured version.
