@@ -52,14 +52,15 @@ class ObservingDialer(Protocol):
 
 def is_connected(dialer: Dialer, address: str) -> bool:
     """See `ObservingDialer`."""
-    if not isinstance(dialer, ObservingDialer):
+    # Hot path: on Python 3.11, `isinstance` with a protocol lists its members anew each time.
+    if not hasattr(dialer, "is_connected"):
         return True  # So no replica ever counts as absent.
-    return dialer.is_connected(address)
+    return bool(dialer.is_connected(address))
 
 
 def seconds_since_transfer(dialer: Dialer, address: str) -> float:
     """See `ObservingDialer`."""
-    return dialer.seconds_since_transfer(address) if isinstance(dialer, ObservingDialer) else inf
+    return dialer.seconds_since_transfer(address) if hasattr(dialer, "seconds_since_transfer") else inf
 
 
 def is_absent(dialer: Dialer, address: str, replicas: Collection[str]) -> bool:

@@ -55,7 +55,7 @@ class ResolvingDialer(Protocol):
 
 def candidates_of(dialer: Dialer, address: str) -> Sequence[Candidate]:
     """The candidates of an address that the dialer has called. There are none unless it has several."""
-    return dialer.candidates(address) if isinstance(dialer, ResolvingDialer) else ()
+    return dialer.candidates(address) if hasattr(dialer, "candidates") else ()
 
 
 def by_family(candidates: Collection[Candidate]) -> list[list[Candidate]]:

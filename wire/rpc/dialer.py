@@ -1032,7 +1032,7 @@ class MeasuringDialer(Protocol):
 
 def rtt_lookup_of(dialer: Dialer) -> RttLookup:
     """Return the dialer's RTT lookup, or one that always returns 0."""
-    return dialer.rtt if isinstance(dialer, MeasuringDialer) else lambda address: 0.0
+    return dialer.rtt if hasattr(dialer, "rtt") else lambda address: 0.0
 
 
 def adopt_founding_of(dialer: Dialer) -> Callable[[str], None]:
