@@ -290,7 +290,8 @@ def _read_batch(data: bytes, offset: int, salt: bytes) -> tuple[int, bytes] | No
     if offset + BATCH_HEADER.size > len(data):
         return None
     marker, number, length, checksum = BATCH_HEADER.unpack_from(data, offset)
-    records = data[offset + BATCH_HEADER.size :][:length]
+    start = offset + BATCH_HEADER.size
+    records = data[start : start + length]
     crc = google_crc32c.extend(google_crc32c.value(salt + number.to_bytes(8, "little")), records)
     return (number, records) if (marker, len(records), crc) == (MARKER, length, checksum) else None
 
