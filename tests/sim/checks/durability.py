@@ -85,6 +85,7 @@ class DurabilityChecker:
         self._version = -1
         self._recovered = RecoveredLog()
         self._state: Index = 0
+        self._last_state: tuple[bytes | None, Index] = None, 0  # The last state file read, and its index.
         self._acknowledged = 0
         self._next_check = SAMPLE
         self._removals_unjudged = 0
@@ -156,7 +157,7 @@ class DurabilityChecker:
         if self._disk.has_flipped(STATE_FILE):
             # A bit flipped after the state was synced. The next start detects it, and the peers repair it.
             return
-        state = state_index(files)
+        state = self._state_index(files)
         assert state >= recovered.base_index, (
             f"{names} go, the log then begins after {recovered.base_index}, the durable state ends at {state}"
         )
@@ -165,5 +166,11 @@ class DurabilityChecker:
         self.checked += 1
         if self._version != self._disk.version:
             files = self._disk.kept
-            self._recovered, self._state = recover(files), state_index(files)
+            self._recovered, self._state = recover(files), self._state_index(files)
             self._version = self._disk.version
+
+    def _state_index(self, files: Mapping[str, bytes]) -> Index:
+        """The state file is large, and changes far less often than the log."""
+        if files.get(STATE_FILE) != self._last_state[0]:
+            self._last_state = files.get(STATE_FILE), state_index(files)
+        return self._last_state[1]

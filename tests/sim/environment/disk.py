@@ -49,9 +49,17 @@ class Content:
     def __init__(self, data: bytes = b"") -> None:
         self.cached = bytearray(data)
         self.durable = bytearray()
+        self._kept: bytes | None = None  # A copy of `durable`, until that changes.
         self.bad_sector = False  # Reads fail while this is set. Only newly written data can be read.
         self.flipped = False
         self._dirty: list[tuple[int, int]] = [(0, len(data))]  # These ranges were written since the last sync.
+
+    @property
+    def kept(self) -> bytes:
+        """The durable bytes. The checks read all files often, so an unchanged one is not copied again."""
+        if self._kept is None:
+            self._kept = bytes(self.durable)
+        return self._kept
 
     def write(self, offset: int, data: bytes) -> None:
         end = offset + len(data)
@@ -72,6 +80,7 @@ class Content:
             self.durable.extend(bytes(size - len(self.durable)))
             for start, end in self._dirty:
                 self.durable[start:end] = self.cached[start:end]
+            self._kept = None
         self._dirty.clear()
 
     def sync_failed(self) -> None:
@@ -89,6 +98,7 @@ class Content:
                 there[-1] ^= 0x55
             self.durable[start : start + kept] = there
         self._dirty.clear()
+        self._kept = None
         self.cached = bytearray(self.durable)
 
     def flip(self, position: int, mask: int) -> None:
@@ -97,6 +107,7 @@ class Content:
         self.cached[position] ^= mask
         if position < len(self.durable):
             self.durable[position] ^= mask
+            self._kept = None
 
 
 @dataclass
@@ -120,7 +131,7 @@ class SimDisk:
     @property
     def kept(self) -> dict[str, bytes]:
         """The content that would certainly survive a power failure now."""
-        return {name: bytes(content.durable) for name, content in self._durable_names.items()}
+        return {name: content.kept for name, content in self._durable_names.items()}
 
     @property
     def names(self) -> Iterable[str]:

@@ -194,15 +194,19 @@ class SimNetwork:
         for no other on its link. `arriving` is called repeatedly while the message crosses a narrow one.
         """
         rng, faults, link = self._rng, self.faults, (source, target)
+        shortest, longest = faults.delay
         copies = 1 + (not once and rng.random() < faults.repeat)
         for _ in range(copies):
             vanishes = rng.random() < faults.loss
-            delay = rng.uniform(*faults.delay) + self.slow.get(link, 0.0)
+            # Hot path: this is the formula of `rng.uniform`.
+            delay = shortest + (longest - shortest) * rng.random() + self.slow.get(link, 0.0)
             delay += self.distance(source, target)
             if rng.random() < faults.long_delay:
                 delay *= rng.uniform(1, 20)
-            crossing, leaves_in = self._cross(link, size, is_bulk)
-            delay += leaves_in
+            crossing = 0.0
+            if source in self.uplinks or link in self.bytes_per_second:
+                crossing, leaves_in = self._cross(link, size, is_bulk)
+                delay += leaves_in
             if crossing and not is_bulk:
                 delay = self._in_order(link, delay)
             if not vanishes and link not in self.blocked_links:
@@ -282,10 +286,11 @@ class SimNetwork:
     def send_one_way(self, source: str, target: str, method: str, payload: bytes) -> None:
         if not self.may_connect(source, target):
             return
-        bypass, stream = method == BYPASS, self._closed_streams[source, target]
+        # Hot path: indexing a Counter with a missing key runs Python code.
+        bypass, stream = method == BYPASS, self._closed_streams.get((source, target), 0)
 
         def receiver() -> _Process | None:
-            is_open = bypass or stream == self._closed_streams[source, target]
+            is_open = bypass or stream == self._closed_streams.get((source, target), 0)
             return self._processes.get(target) if is_open else None
 
         if self.faults.flip and self._rng.random() < self.faults.flip:
