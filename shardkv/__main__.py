@@ -39,6 +39,7 @@ def main() -> None:
     try:
         gc.disable()
         from shardkv.cli.main import main as run
+        from shardkv.cli.main import resume_garbage_collection
 
         run.on_imported = resume_garbage_collection
         signal.signal(signal.SIGINT, before)
@@ -68,16 +69,6 @@ def main() -> None:
         signal.signal(signal.SIGINT, outside)
 
 
-def resume_garbage_collection() -> None:
-    """Collect only the objects that are created from now on.
-
-    Those of the imports live for as long as the process. Scanning them, during the imports and again at the
-    exit, would take a large share of a short command's CPU time.
-    """
-    gc.freeze()
-    gc.enable()
-
-
 def trim_environment() -> None:
     """Strip carriage returns from our environment variables, or they would become part of names and paths.
 
@@ -99,7 +90,11 @@ def open_standard_files() -> None:
 
 
 def __getattr__(name: str) -> object:
-    """Provide three released constants. `_former_paths.py` would add imports before `main` handles Ctrl-C."""
+    """Provide four released names. `_former_paths.py` would add imports before `main` handles Ctrl-C."""
+    if name == "resume_garbage_collection":
+        from shardkv.cli.main import resume_garbage_collection
+
+        return resume_garbage_collection
     if name not in ("CLI_PACKAGES", "EXTRAS", "SERVER_PACKAGES"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from shardkv.wire.util import extras

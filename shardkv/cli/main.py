@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import re
@@ -254,5 +255,18 @@ def main() -> None:
         slow_calls_log.addHandler(logging.NullHandler())
 
 
+def resume_garbage_collection() -> None:
+    """Collect only the objects that are created from now on.
+
+    Those of the imports live for as long as the process. Scanning them, during the imports and again at the
+    exit, would take a large share of a short command's CPU time.
+    """
+    gc.freeze()
+    gc.enable()
+
+
 if __name__ == "__main__":
+    # Nodes and `shardkv up` start their servers in this way.
+    gc.disable()
+    main.on_imported = resume_garbage_collection
     main()

@@ -65,6 +65,16 @@ def test_a_command_collects_garbage_but_spares_its_modules() -> None:
     assert run.stdout == "True True\n"
 
 
+def test_a_server_that_a_node_starts_collects_garbage_but_spares_its_modules() -> None:
+    code = (
+        "import gc, runpy, sys; sys.argv[1:] = ['serve', 'group']\n"
+        "try: runpy.run_module('shardkv.cli.main', run_name='__main__')\n"
+        "finally: print(gc.isenabled(), gc.get_freeze_count() > len(gc.get_objects()))"
+    )
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
+    assert run.stdout == "True True\n"
+
+
 def test_a_call_does_not_import_the_map_planner() -> None:
     assert not imported_by("get", "--help") & {
         "shardkv.shardctrler.access.accounts",
