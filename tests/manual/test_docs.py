@@ -172,7 +172,7 @@ def test_the_index_leads_to_every_document() -> None:
 def manual() -> dict[str, str]:
     """The hand-written pages about the current release."""
     pages = {doc.name: doc.read_text() for doc in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]}
-    del pages["upgrading.md"], pages["upgrading-old.md"]
+    del pages["upgrading.md"]
     return {name: text for name, text in pages.items() if not text.startswith("<!-- Generated")}
 
 
