@@ -140,6 +140,7 @@ MOVED = {
     "wire.auth": "wire.security.auth",
     "wire.frames": "wire.kv.frames",
     "wire.tls": "wire.security.tls",
+    "wire.util.pool": "gateway.logins",
 }
 
 # This maps the former path of a function or a class to its present module.

@@ -75,6 +75,7 @@ REMOVED = {
     "shardkv.shardctrler.recovery.rebuild": {"plan"},
     "shardkv.wire.rpc.acceptor": {"Tracker", "Untracked"},
     "shardkv.wire.rpc.handshake": {"anonymous_hello"},
+    "shardkv.wire.util.pool": {"ClerkPool"},
 }
 # The search for a release's names must find at least these.
 SAMPLE_IMPORTS = {

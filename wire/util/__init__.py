@@ -20,5 +20,9 @@ Begin with `steps.py`, because the servers' long computations build on it.
     Logging          `log_throttle.py` limits repeated lines, and `loggers.py` keeps former logger names.
     The system       `platform.py` has the calls that differ between systems, and `fork_guard.py` keeps `fork()`
                      out of native locks. `ready_probe.py` is the format of readiness probes.
-    Objects          `immutable.py` makes cheap value classes, and `pool.py` keeps a clerk for each login.
+    Objects          `immutable.py` makes cheap value classes.
 """
+
+from shardkv._former_paths import forward_former_paths
+
+forward_former_paths(__name__)
