@@ -16,6 +16,7 @@ from heapq import nlargest
 from itertools import chain, pairwise
 
 from shardkv.wire.kv.frames import PUT
+from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.reservations import READ_COVER, WRITE_COVER
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, pack_fields
 
@@ -80,7 +81,7 @@ def _range_of(key: bytes) -> Range:
 
 def cover(ranges: list[Range], count: int) -> list[Range]:
     """Return at most `count` disjoint ranges that contain the given ones, and leave out the widest gaps."""
-    merged = _union(ranges)
+    merged = list(KeyRanges.of(ranges))
     if len(merged) <= count:
         return merged
     width = max(len(bound) for bound in chain(*merged))
@@ -101,18 +102,3 @@ def cover(ranges: list[Range], count: int) -> list[Range]:
         _, end = merged[after - 1]
         covers.append((start, end))
     return covers
-
-
-def _union(ranges: list[Range]) -> list[Range]:
-    """Sort the ranges, and merge those that overlap or touch."""
-    in_order = sorted(ranges)
-    merged = in_order[:1]
-    for start, end in in_order[1:]:
-        last_start, last_end = merged[-1]
-        if not last_end:
-            break  # An unbounded range contains all later ones.
-        if last_end < start:
-            merged.append((start, end))
-        elif not end or last_end < end:
-            merged[-1] = last_start, end
-    return merged

@@ -73,6 +73,7 @@ REMOVED = {
     "shardkv.shardctrler.machine": {"balancer_state_from_pb"},
     "shardkv.shardctrler.recovery.loss": {"plan"},
     "shardkv.shardctrler.recovery.rebuild": {"plan"},
+    "shardkv.storage.rocks": {"merge_ranges"},
     "shardkv.wire.rpc.acceptor": {"Tracker", "Untracked"},
     "shardkv.wire.rpc.handshake": {"anonymous_hello"},
     "shardkv.wire.util.pool": {"ClerkPool"},

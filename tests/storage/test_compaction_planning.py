@@ -12,7 +12,7 @@ from shardkv.storage.reclaim import (
     DeletedSpans,
     compaction_steps,
 )
-from shardkv.storage.rocks import merge_ranges
+from shardkv.wire.kv.key_ranges import KeyRanges
 from tests.storage.table_lists import TableList, table
 
 MIN_STEP_BYTES = int(MIN_DEAD_BYTES / MIN_DEAD_FRACTION)
@@ -101,4 +101,4 @@ def test_a_range_is_split_only_where_a_table_of_the_last_level_begins_inside_it(
     ],
 )
 def test_dropped_ranges_are_merged_unless_a_key_fits_between_them(other, merged):
-    assert merge_ranges([other, (b"c", b"f")]) == merged
+    assert list(KeyRanges.of([other, (b"c", b"f")])) == merged
