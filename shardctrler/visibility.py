@@ -18,9 +18,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access.accounts import prefix_end, prefixes_cover
+from shardkv.shardctrler.access.accounts import prefixes_cover
 from shardkv.shardctrler.balance.heat import coarsen_bands, refine_bands
 from shardkv.shardctrler.shard_map import quote_key
+from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.status import BalancerChange, BalancerStatus, ShardStatus, Undecided
 from shardkv.wire.util.bounded_json import parse_json
 
@@ -108,7 +109,7 @@ class KeyVisibility:
         """Redact a heat map (`HeatMap.grid`): each range between the prefixes becomes one row."""
         if not self.prefixes:
             return list(starts), [list(column) for column in works]
-        boundaries = {b"", *self.prefixes, *map(prefix_end, self.prefixes)}
+        boundaries = {b"", *self.prefixes, *map(after_prefix, self.prefixes)}
         kept = sorted(boundaries | {start for start in starts if start.startswith(self.prefixes)})
         fine = sorted({*kept, *starts})
         return kept, [

@@ -22,6 +22,7 @@ from google.protobuf.message import DecodeError
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.quotas import Quotas
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
+from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.security.auth import CERTIFICATE_ID_BYTES, MAX_USER_NAME_LENGTH, PROCESS_NAME_PREFIX
 from shardkv.wire.security.secrets import Verifier
 from shardkv.wire.util.key_text import escape_key
@@ -71,17 +72,11 @@ def is_reserved_name(name: str) -> bool:
 def prefixes_cover(prefixes: Collection[bytes], start: bytes, end: bytes) -> bool:
     """Whether each key in [start, end) begins with one of the prefixes. An empty end is open."""
     while any(start.startswith(found := prefix) for prefix in prefixes):
-        above = prefix_end(found)
+        above = after_prefix(found)
         if not above or b"" < end <= above:
             return True
         start = above  # Another prefix may begin where this one ends.
     return False
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """The first key above all keys that begin with `prefix`. Empty if there is none."""
-    stem = prefix.rstrip(b"\xff")
-    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.access.accounts import User, prefix_end
+from shardkv.shardctrler.access.accounts import User
 from shardkv.shardctrler.visibility import KeyVisibility
 from shardkv.wire.kv import frames, reservations
 from shardkv.wire.kv.frames import (
@@ -20,6 +20,7 @@ from shardkv.wire.kv.frames import (
     SCAN_OP,
     SETTLE,
     MalformedFrame,
+    after_prefix,
     unpack_range,
 )
 from shardkv.wire.kv.snapshots import SnapshotRequest
@@ -99,7 +100,7 @@ def restrict_reservation(user: User, payload: bytes) -> bytes:
         return payload
     ranges: list[tuple[bytes, bytes, bytes]] = [(start, end, tag) for start, end, tag in body.ranges if not tag]
     for prefix in _outermost(user.prefixes):
-        above_prefix = prefix_end(prefix)
+        above_prefix = after_prefix(prefix)
         for start, end, tag in covers:
             # Intersect the cover with the prefix. An empty end means that there is no upper bound.
             common_start = max(start, prefix)

@@ -69,6 +69,7 @@ REMOVED = {
     "shardkv.raft.protocol.message_checks": {"KnownState"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
     "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
+    "shardkv.shardctrler.access.accounts": {"prefix_end"},
     "shardkv.shardctrler.codec": {"config_from_pb"},
     "shardkv.shardctrler.machine": {"balancer_state_from_pb"},
     "shardkv.shardctrler.recovery.loss": {"plan"},

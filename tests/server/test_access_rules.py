@@ -21,13 +21,13 @@ from shardkv.process.serving.user_sources import _confirm_membership
 from shardkv.raft.checked_file import pack_file
 from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.access.accounts import Accounts, Role, User, prefix_end
+from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable, DataIsLost
 from shardkv.shardctrler.nodes.options import SUPERVISORS
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.wire.calls import NOT_CONFIRMED, WITHOUT_SIZES, Code, reject
 from shardkv.wire.kv import frames, lock_queue, reservations
-from shardkv.wire.kv.frames import GET, PUT, SCAN_OP, Limits
+from shardkv.wire.kv.frames import GET, PUT, SCAN_OP, Limits, after_prefix
 from shardkv.wire.kv.history import HistoryRequest
 from shardkv.wire.kv.transactions import Body, pack
 from shardkv.wire.kv.user_sessions import user_session
@@ -90,9 +90,9 @@ def test_importing_users_from_a_backup_does_not_enable_access_control() -> None:
 
 
 def test_a_prefix_ends_before_the_next_larger_string() -> None:
-    assert prefix_end(b"app/") == b"app0"
-    assert prefix_end(b"a\xff") == b"b"
-    assert prefix_end(b"\xff\xff") == b""
+    assert after_prefix(b"app/") == b"app0"
+    assert after_prefix(b"a\xff") == b"b"
+    assert after_prefix(b"\xff\xff") == b""
     user = User("u", Role.READ_ONLY, (b"app/", b"\xff"))
     assert (
         user.may_scan(b"app/", b"app0")
