@@ -25,7 +25,6 @@ from sys import is_finalizing
 from types import FrameType
 from typing import Any, Self
 
-from shardkv.client.coordination.feeds import running_loop
 from shardkv.client.coordination.leases import DEFAULT_TTL as DEFAULT_TTL
 from shardkv.client.coordination.leases import (
     OPTIONS,
@@ -41,6 +40,7 @@ from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
 from shardkv.client.requests import check_seconds, check_value, quoted
 from shardkv.client.waiting import Event, LoopCall
+from shardkv.wire.util.tasks import running_loop
 
 
 @dataclass(eq=False)

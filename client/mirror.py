@@ -17,7 +17,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Self, cast
 
-from shardkv.client.coordination.feeds import CHECK_SECONDS, WatchRequest, running_loop
+from shardkv.client.coordination.feeds import CHECK_SECONDS, WatchRequest
 from shardkv.client.coordination.mirror_feed import PairFeed
 from shardkv.client.coordination.own_writes import OwnWrite
 from shardkv.client.entries import Entry
@@ -27,6 +27,7 @@ from shardkv.client.namespaces import Translator
 from shardkv.client.requests import Key, Ttl, quoted, seconds_to_wait, to_bytes, value_to_bytes
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform
+from shardkv.wire.util.tasks import running_loop
 
 # Even a running mirror may lag by this much, so a mirror whose loop has stopped stays readable until it is this
 # old.

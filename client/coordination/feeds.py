@@ -32,7 +32,7 @@ from shardkv.client.waiting import Wakeup
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, pack_range
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util import platform
-from shardkv.wire.util.tasks import cancel, resolve
+from shardkv.wire.util.tasks import cancel, resolve, running_loop
 
 CONFIRMATIONS_PER_MAX_AGE = 3  # One confirmation can then be late without an error.
 MIN_MAX_AGE = 0.1  # A lower `max_age` would mean polling in a busy loop.
@@ -225,10 +225,3 @@ class Feed:
     def _receive(self, buffer: WatchBuffer) -> bool:
         """Take the buffer's events, and return whether waiting consumers should be woken."""
         raise NotImplementedError
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None

@@ -20,12 +20,13 @@ from typing import Self
 
 from sortedcontainers import SortedList
 
-from shardkv.client.coordination.feeds import Feed, WatchRequest, running_loop
+from shardkv.client.coordination.feeds import Feed, WatchRequest
 from shardkv.client.coordination.own_writes import OwnWrite, OwnWrites
 from shardkv.client.coordination.watches import OPTIONS, Reset, WatchBuffer
 from shardkv.client.errors import ShardKVError
 from shardkv.client.operations import READ_TRAFFIC, Operation
 from shardkv.wire.kv.frames import TTL, Status
+from shardkv.wire.util.tasks import running_loop
 
 Versioned = tuple[bytes, int | None]  # A value and its version, which is None below feature level 6.
 Changes = dict[bytes, Versioned | None]  # None is a deletion.

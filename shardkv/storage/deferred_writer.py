@@ -9,14 +9,7 @@ from rocksdict import Rdict, WriteBatch
 
 from shardkv.raft.errors import CorruptState
 from shardkv.storage.tables import WITHOUT_WAL
-
-
-def running_loop() -> asyncio.AbstractEventLoop | None:
-    """The event loop of this thread, or None if none is running."""
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
+from shardkv.wire.util.tasks import running_loop
 
 
 class DeferredWriter:

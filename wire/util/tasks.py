@@ -9,6 +9,14 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """The event loop of this thread, or None if none is running."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
 def cancel(*pending: asyncio.Future[Any] | asyncio.Handle | None) -> None:
     """Cancel tasks and timers. `None` stands for one that was never started, and is skipped."""
     for each in pending:
