@@ -94,6 +94,7 @@ from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.wire.security.auth import Caller, Origin
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.text import printable
 
 # Log lines keep their released name, which operators' searches and filters use.
 log = logger_with_aliases("shardkv.server.access.audit", "shardkv.server.audit")
@@ -288,7 +289,8 @@ class AuditLog:
 
     def _write(self, timestamp: float, limit: _Limit, line: dict[str, Any]) -> None:
         fields = {"time": datetime.fromtimestamp(timestamp, UTC).isoformat(timespec="milliseconds")} | {
-            name: printable(value) if isinstance(value, str) else value for name, value in line.items()
+            name: printable(value, MAX_TEXT) if isinstance(value, str) else value
+            for name, value in line.items()
         }
         data = (json.dumps(fields) + "\n").encode("ascii")
         try:
@@ -367,12 +369,6 @@ def _cut_torn_end(descriptor: int) -> str | None:
             os.ftruncate(descriptor, size - len(torn_end))
             return torn_end.replace(b"\0", b"").decode(errors="backslashreplace")
     return None
-
-
-def printable(text: str) -> str:
-    """Truncate the text, and escape characters that could control a terminal or start a new line."""
-    truncated = text if len(text) <= MAX_TEXT else text[:MAX_TEXT] + "…"
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in truncated)
 
 
 # ---- Describing requests

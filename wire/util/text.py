@@ -59,3 +59,11 @@ def format_ranges(numbers: Iterable[int]) -> str:
     lasts = sorted(number for number in present if number + 1 not in present)
     ranges = zip(firsts, lasts, strict=True)
     return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
+
+
+def printable(text: str, max_chars: int) -> str:
+    """Truncate the text, and escape characters that could control a terminal or start a new line."""
+    truncated = text if len(text) <= max_chars else text[:max_chars] + "…"
+    if truncated.isprintable():
+        return truncated
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in truncated)

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TextIO
 
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.text import format_time
+from shardkv.wire.util.text import format_time, printable
 
 # The queue of the writer thread holds at most this many lines.
 MAX_QUEUED_LINES = 10_000
@@ -37,14 +37,6 @@ ROTATION_SECONDS = 1.0  # The interval at which `rotate_in_background` checks th
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
-def printable(text: str) -> str:
-    """Escape unprintable characters, so that the text is one line, and truncate it if it is too long."""
-    truncated = text if len(text) <= MAX_MESSAGE_CHARS else text[:MAX_MESSAGE_CHARS] + "…"
-    if truncated.isprintable():
-        return truncated
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in truncated)
-
-
 class TextFormatter(logging.Formatter):
     """Formats a record as text, with its message escaped and truncated."""
 
@@ -52,7 +44,7 @@ class TextFormatter(logging.Formatter):
         return format_time(int(record.created * 1000))
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        record.message = printable(record.message)
+        record.message = printable(record.message, MAX_MESSAGE_CHARS)
         return super().formatMessage(record)
 
 
@@ -67,7 +59,7 @@ class JsonFormatter(logging.Formatter):
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname,
             "logger": record.name,
-            "message": printable(record.getMessage()),
+            "message": printable(record.getMessage(), MAX_MESSAGE_CHARS),
         }
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
