@@ -19,7 +19,7 @@ from shardkv.admin.startup import check_versions
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.local_cluster import Cluster, Process, find_restarted, find_serve_processes
 from shardkv.process.secret_file import MANIFEST
-from shardkv.process.supervision import extend_plan
+from shardkv.process.supervision import PlanOptions, extend_plan
 from shardkv.wire.security.auth import node_names_in
 from shardkv.wire.security.tls import Tls
 from shardkv.wire.util.address import split_address
@@ -31,26 +31,6 @@ Listener = Literal["web", "metrics"]  # Each is both a field of `Process` and an
 
 class TooManyProcesses(Exception):
     """The options ask for a larger cluster than one machine may run."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class PlanOptions:
-    """The options of `shardkv up` that shape the cluster. Its help describes them."""
-
-    controllers: int
-    groups: int
-    replicas: int
-    shards: int | None
-    auto: str
-    port: int
-    metrics_port: int | None
-    web_port: int | None
-    redis_port: int | None
-    http_port: int | None
-    ephemeral: bool
-    read_lease: bool | None
-    # The names of the options that the user has given. The defaults of the others are only for a new cluster.
-    given: frozenset[str]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -81,17 +61,7 @@ def prepare_plan(data: Path, options: PlanOptions, tls: TlsOptions, notify: Call
         cluster = _new_cluster(data, options, tls)
     _switch_read_lease(cluster, options.read_lease, notify)
     _check_size(cluster, options)
-    extend_plan(
-        cluster,
-        controllers=options.controllers,
-        groups=options.groups,
-        replicas=options.replicas,
-        port=options.port,
-        metrics_port=options.metrics_port,
-        web_port=options.web_port,
-        redis_port=options.redis_port,
-        http_port=options.http_port,
-    )
+    extend_plan(cluster, options)
     cluster.save()
     _check_listeners(cluster, "web", options.web_port, notify)
     _check_listeners(cluster, "metrics", options.metrics_port, notify)

@@ -10,6 +10,7 @@ import shlex
 import shutil
 import time
 from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 
 from shardkv.process.local_cluster import (
     HTTP_PROXY,
@@ -27,31 +28,42 @@ from shardkv.raft.file_permissions import make_directory, restrict_permissions
 LISTEN_TIMEOUT_SECONDS = 10.0  # How long a new process gets to start listening, or to exit with an error.
 
 
-def extend_plan(
-    cluster: Cluster,
-    controllers: int,
-    groups: int,
-    replicas: int,
-    port: int,
-    metrics_port: int | None,
-    web_port: int | None,
-    redis_port: int | None,
-    http_port: int | None = None,
-) -> None:
+@dataclass(frozen=True, kw_only=True)
+class PlanOptions:
+    """The options of `shardkv up` that shape the cluster. Its help describes them."""
+
+    controllers: int
+    groups: int
+    replicas: int
+    shards: int | None
+    auto: str
+    port: int
+    metrics_port: int | None
+    web_port: int | None
+    redis_port: int | None
+    http_port: int | None
+    ephemeral: bool
+    read_lease: bool | None
+    # The names of the options that the user has given. The defaults of the others are only for a new cluster.
+    given: frozenset[str]
+
+
+def extend_plan(cluster: Cluster, options: PlanOptions) -> None:
     """Add the missing processes to the plan, and create the cluster's directory and secret.
 
     Raises ClusterError, before anything is written, if a new port is in use.
     """
     existing, data = list(cluster.processes), cluster.directory
-    cluster.plan(controllers, groups, replicas, port or free_port_base(controllers + groups * replicas))
-    if metrics_port is not None:
-        cluster.plan_metrics(metrics_port)
-    if web_port is not None:
-        cluster.plan_web(web_port)
-    if redis_port is not None:
-        cluster.plan_proxy(REDIS_PROXY, redis_port)
-    if http_port is not None:
-        cluster.plan_proxy(HTTP_PROXY, http_port)
+    port = options.port or free_port_base(options.controllers + options.groups * options.replicas)
+    cluster.plan(options.controllers, options.groups, options.replicas, port)
+    if options.metrics_port is not None:
+        cluster.plan_metrics(options.metrics_port)
+    if options.web_port is not None:
+        cluster.plan_web(options.web_port)
+    if options.redis_port is not None:
+        cluster.plan_proxy(REDIS_PROXY, options.redis_port)
+    if options.http_port is not None:
+        cluster.plan_proxy(HTTP_PROXY, options.http_port)
     new = [process for process in cluster.processes if process not in existing]
     check_free(process.address for process in new if process.role not in PROXIES)
     for role in PROXIES:
