@@ -30,16 +30,10 @@ from shardkv.wire.util.document import Json
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, run_at_once
 
 
-def filter_for_user(
-    overview: Overview, loads: Mapping[int, Load], visibility: KeyVisibility
-) -> tuple[Overview, dict[int, Load]]:
-    """Reduce the overview and the loads to what a user may see."""
-    return run_at_once(filter_steps(overview, loads, visibility))
-
-
 def filter_steps(
     overview: Overview, loads: Mapping[int, Load], visibility: KeyVisibility
 ) -> Steps[tuple[Overview, dict[int, Load]]]:
+    """Reduce the overview and the loads to what a user may see."""
     if not visibility.prefixes:
         return overview, dict(loads)
     shards = overview.config.by_id

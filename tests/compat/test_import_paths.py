@@ -75,6 +75,7 @@ REMOVED = {
     "shardkv.shardctrler.recovery.loss": {"plan"},
     "shardkv.shardctrler.recovery.rebuild": {"plan"},
     "shardkv.storage.rocks": {"merge_ranges"},
+    "shardkv.web.document": {"filter_for_user"},
     "shardkv.wire.rpc.acceptor": {"Tracker", "Untracked"},
     "shardkv.wire.rpc.handshake": {"anonymous_hello"},
     "shardkv.wire.util.pool": {"ClerkPool"},

@@ -14,7 +14,7 @@ from shardkv.observe.diagnosing.diagnosis import headline, notes, problems
 from shardkv.observe.diagnosing.verdict import health_json
 from shardkv.shardctrler.shard_map import Change, Split
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
-from shardkv.web.document import encode_steps, filter_for_user, page_json
+from shardkv.web.document import encode_steps, page_json
 from shardkv.web.history import History, HistoryOptions
 from shardkv.web.server import Page
 from shardkv.wire.calls import BRIEF
@@ -22,6 +22,7 @@ from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import BalancerStatus, ShardStatus
 from shardkv.wire.util.steps import ITEMS_PER_STEP, run_at_once
 from tests.observe.large_cluster import LargeCluster
+from tests.observe.user_views import filter_for_user
 from tests.sim import loop
 
 

@@ -25,6 +25,7 @@ from shardkv.web.assets import bundle
 from shardkv.web.history import History, HistoryOptions
 from shardkv.wire.status import NodeReport
 from tests.observe.statuses import CONFIG, FOLLOWER, cluster, leader, overview_of
+from tests.observe.user_views import filter_for_user
 
 PULLING = leader({2: {"state": "PULLING", "peer": 1}})
 STUCK = leader({2: {"state": "PULLING", "peer": 1, "stuck_seconds": 30.0, "why": "no reply"}})
@@ -83,7 +84,7 @@ def test_the_history_is_bounded_and_rounded_for_a_user_with_prefixes() -> None:
     assert {point.writes for point in history.points(tenant)} == {2000}
     loads = history.loads(overview)
     assert (loads[0].keys, loads[0].writes) == (999, 1234)
-    assert server.filter_for_user(overview, loads, tenant)[1][0].writes == 2000
+    assert filter_for_user(overview, loads, tenant)[1][0].writes == 2000
 
 
 def test_a_shard_that_leaves_a_group_causes_no_dip_in_its_rate() -> None:

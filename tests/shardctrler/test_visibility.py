@@ -15,13 +15,13 @@ from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.codec import retention_in
 from shardkv.shardctrler.shard_map import Config, quote_key
 from shardkv.shardctrler.visibility import ALL_KEYS, REDACTED_CALLS, KeyVisibility
-from shardkv.web.server import filter_for_user
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.status import ShardStatus, Undecided
 from tests.observe.statuses import overview_of
+from tests.observe.user_views import filter_for_user
 from tests.sim.world import in_world
 
 APP = KeyVisibility((b"app/",))
