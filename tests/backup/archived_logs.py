@@ -26,6 +26,7 @@ from shardkv.backup.history.archive import (
 from shardkv.backup.history.entry_times import EntryTimes
 from shardkv.backup.manifest import Chunker, GroupBackup, Manifest, ShardDigest, manifest_name
 from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import choose_restore_point
 from shardkv.backup.stores.store import ZLIB_LEVEL, Store, chunk_name
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
@@ -137,7 +138,7 @@ async def restored(store: InMemory, directory: Path, at_ms: int | None) -> dict[
     """
     work = Restore(store, directory)
     try:
-        manifest = await work.choose("", at_ms)
+        manifest = (await choose_restore_point(store, "", at_ms)).manifest
         pieces = await work.rebuild(manifest, at_ms)
         return {key.decode("latin-1"): value.decode() for key, value in work.pairs(pieces)}
     finally:

@@ -46,7 +46,6 @@ from shardkv.backup.history.log_reader import History, read_history
 from shardkv.backup.manifest import BackupError, Damaged, GroupBackup, Manifest
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
-from shardkv.backup.restoring.restore_point import choose_restore_point
 from shardkv.backup.retention import catalog
 from shardkv.backup.source import Throttle
 from shardkv.backup.stores.store import Store, log_entries
@@ -95,10 +94,6 @@ class Restore:
     def _store(self) -> Store:
         assert self._optional_store is not None, "this restore reads no backup"
         return self._optional_store
-
-    async def choose(self, id: str, at_ms: int | None) -> Manifest:
-        """Choose the base backup: by its id, the newest, or the newest before `at_ms`. Raises BackupError."""
-        return (await choose_restore_point(self._store, id, at_ms)).manifest
 
     async def rebuild(
         self, manifest: Manifest, at_ms: int | None, lost_range: tuple[bytes, bytes] | None = None
