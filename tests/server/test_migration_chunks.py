@@ -23,6 +23,7 @@ from tests.server.migration_sources import ITEMS, request_from, with_changes
 from tests.sim import loop
 from tests.sim.cluster.engine import SimTableWriter, unpack_table
 from tests.sim.environment.virtual_time import in_virtual_time
+from tests.state.bare_expiry import remaining_ms_of
 from tests.state.expiring_group import Group
 from tests.state.one_machine import LOST, learn, write
 from tests.state.source_group import Source
@@ -216,7 +217,7 @@ def test_a_table_has_the_ttls_and_tokens_of_exactly_its_own_keys_without_a_get_f
     reply = pb.PullReply.FromString(commands.split_table(body)[1])
     assert reply.table.timed == [ITEMS[1], ITEMS[3], ITEMS[5], b"d\xff", b"d\xff\0"]
     keys = [item[1:] for item in reply.table.timed]
-    assert reply.left_ms == machine.expiry.remaining_ms(keys)
+    assert reply.left_ms == remaining_ms_of(machine.expiry, keys)
     assert reply.fences == machine.expiry.fencing_tokens(keys) and any(reply.fences)
 
 

@@ -90,3 +90,9 @@ class BareExpiry:
     def timers(self):
         """The time and the key of each timer, beginning with those of held keys."""
         return [layout.parse_timer_key(item) for item, _ in self.batch.scan(b"y", b"z")]
+
+
+def remaining_ms_of(expiry, keys) -> list[int]:
+    """The remaining time of each key. 0 means no TTL."""
+    left_ms, _ = expiry.remaining_and_tokens(expiry.entries(keys))
+    return left_ms

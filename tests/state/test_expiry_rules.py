@@ -11,7 +11,7 @@ from shardkv.state.timers import PARKED
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.ttl import COARSE_MIN_MS, MIN_TTL_MS
 from tests.doubles import double_of
-from tests.state.bare_expiry import BareExpiry
+from tests.state.bare_expiry import BareExpiry, remaining_ms_of
 
 EXACT = Feature.EXACT_DEADLINES.level
 SWEEP = Feature.TIMER_SWEEP.level
@@ -45,7 +45,7 @@ def test_a_key_that_migrates_at_its_deadline_does_not_become_permanent(now_ms, r
     group = BareExpiry()
     group.put(b"a", 10)
     group.expiry.begin_entry(now_ms)
-    assert group.expiry.remaining_ms([b"a", b"without a TTL"]) == [remaining_ms, 0]
+    assert remaining_ms_of(group.expiry, [b"a", b"without a TTL"]) == [remaining_ms, 0]
 
 
 def test_a_new_ttl_keeps_the_holder_only_if_the_value_is_unchanged():

@@ -44,6 +44,7 @@ from shardkv.wire.kv.transactions import (
 from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, pack_with_ttl
 from tests.helpers.cases import cases
 from tests.state import released_writes
+from tests.state.bare_expiry import remaining_ms_of
 from tests.state.expiring_group import Group, prepared
 from tests.state.one_machine import value_at
 
@@ -158,7 +159,7 @@ class Comparison:
     def stored_entries(self):
         machine = self.group.machine
         values = {key: value_at(machine, key) for key in KEYS}
-        ttls_ms = dict(zip(KEYS, machine.expiry.remaining_ms(KEYS), strict=True))
+        ttls_ms = dict(zip(KEYS, remaining_ms_of(machine.expiry, KEYS), strict=True))
         assert not any(ttls_ms[key] for key in KEYS if values[key] is None)
         # A stored TTL includes a little slack.
         return {key: (value, round(ttls_ms[key], -5)) for key, value in values.items() if value is not None}
