@@ -218,7 +218,7 @@ class Group(Process):
     def apply(self, command):
         self.machine.dropped = ()
         reply = self.apply_entry(command)
-        self.machine.check()
+        self.machine.ownership.check()
         return reply, self.machine.dropped
 
     def capture(self, has_applied):

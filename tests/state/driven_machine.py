@@ -113,7 +113,7 @@ class DrivenMachine:
         numbered = enumerate(batch, self.index + 1)
         entries = [Entry(index, 1, EntryKind.COMMAND, stamp + command) for index, command in numbered]
         replies = self.machine.apply(entries)
-        self.machine.check()
+        self.machine.ownership.check()
         pairs = self.engine.scan(layout.DESCRIPTOR, layout.DESCRIPTOR + b"\xff")
         stored = [decode_descriptor(value) for _, value in pairs]
         ownership = self.machine.ownership

@@ -40,7 +40,7 @@ class Group:
     def log(self, command: bytes) -> bytes:
         self.history.append(command)
         (reply,) = self.machine.apply([entry(len(self.history), command)])
-        self.machine.check()
+        self.machine.ownership.check()
         return reply
 
     def copy_sessions(self) -> None:

@@ -189,4 +189,4 @@ def test_dropping_the_caches_frees_the_recent_changes(group) -> None:
 def test_the_invariant_check_notices_overlapping_shards(group) -> None:
     group.descriptor(1).end = b"x"
     with pytest.raises(AssertionError, match="overlaps"):
-        group.machine.check()
+        group.machine.ownership.check()

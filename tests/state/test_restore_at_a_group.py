@@ -51,7 +51,7 @@ def test_replicas_agree_on_a_restore_however_entries_are_batched() -> None:
             count = rng.randint(1, max_batch)
             replies += machine.apply(entries[position : position + count])
             position += count
-            machine.check()
+            machine.ownership.check()
         assert isinstance(machine.engine, MemoryEngine)
         states.append((machine.engine.dump(), replies))
         data = dict(machine.engine.scan(b"d", b"e"))
@@ -122,7 +122,7 @@ def test_a_merge_waits_for_both_shards() -> None:
     right = pb.RestoreStep(kind=BEGIN, shard=2, run="a", generation=1)
     assert outcome(machine, index, commands.restore(right.SerializeToString())) == pb.RestoreReply.DONE
     machine.apply([entry(4, learn(Change(3, merge=Merge(1, 2, holder=1))))])
-    machine.check()
+    machine.ownership.check()
     assert (
         machine.ownership.descriptors[2].restore_lock is not None
         and machine.ownership.descriptors[1].end == b"m"

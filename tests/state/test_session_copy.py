@@ -80,7 +80,7 @@ def random_history(rng: Random) -> list[bytes]:
     def log(command: bytes) -> None:
         history.append(command)
         machine.apply([entry(len(history), command)])
-        machine.check()
+        machine.ownership.check()
 
     for _ in range(rng.randint(80, 160)):
         choice = rng.random()

@@ -59,7 +59,7 @@ class Groups:
         stamp = STAMP.pack(max(now_ms, replica.machine.clock_ms), now_ms)
         replica.entries.append(Entry(len(replica.entries) + 1, 1, EntryKind.COMMAND, stamp + command))
         (reply,) = replica.machine.apply(replica.entries[-1:])
-        replica.machine.check()
+        replica.machine.ownership.check()
         return reply
 
     def owner(self, key: bytes) -> tuple[int, ShardDescriptor]:

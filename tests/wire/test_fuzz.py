@@ -107,7 +107,7 @@ def test_a_frame_that_passes_the_check_can_be_applied(machine: ShardMachine, dat
     if admission is not None:
         _, merged = frames.unpack_reply(admission.reply(0, reply, lambda shard: None))
         assert len(merged) == frames.read_header(whole).sections
-    machine.check()
+    machine.ownership.check()
 
 
 @brief

@@ -104,7 +104,7 @@ def test_no_number_in_a_frame_stops_a_group(kind: int) -> None:
                     group.arrive(bytes(frame))
                 except MalformedFrame:
                     pass
-    group.machine.check()
+    group.machine.ownership.check()
     assert group.machine.applied.index > 10
 
 

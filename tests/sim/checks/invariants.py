@@ -88,7 +88,7 @@ class Invariants:
             if self._applied.get(gid) is not history:
                 return replies  # This process belongs to the previous group with this ID, and is shutting down.
             if isinstance(machine, ShardMachine):
-                machine.check()
+                machine.ownership.check()
                 self._check_shards(gid, machine)
             else:
                 self._check_map(machine)
