@@ -169,7 +169,6 @@ class AuditLog:
         self._dropped: Counter[_Limit] = Counter()  # The number of dropped lines, by kind and user.
         self._throttle = LogThrottle(1 / LINES_PER_SECOND, BURST)  # It limits each kind and user separately.
         self._first_uses = _FirstUses()
-        self.written = 0
         self._failed = False  # Whether the last write has failed, so that a failure is logged only once.
         if torn_end is not None:
             self._lines.put(Line(time.time(), ("torn", ""), {"kind": "torn", "what": torn_end}))
@@ -305,7 +304,6 @@ class AuditLog:
                     data = b"\n" + data
                 _append_whole(self._descriptor, data)
                 self._size += len(data)
-            self.written += 1
             self._failed = False
         except (OSError, ValueError) as error:
             with self._lock:

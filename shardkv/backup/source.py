@@ -179,7 +179,6 @@ class GroupView:
         self.address, self.check = address, check
         self.sources = {address}  # All replicas that have sent pages.
         self.id, self.index, self.term = first.id, first.applied_index, first.applied_term
-        self.config_num, self.clock_ms = first.config_num, first.clock_ms
         self.incarnation = first.incarnation
         self._dialer, self._first, self._candidates = dialer, first, candidates
         self._cursor = b""  # `pages` has yielded the pairs below this key.
