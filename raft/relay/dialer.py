@@ -198,7 +198,7 @@ class RelayingDialer:
         return self._rtt(self._first_hop(address))
 
     def candidates(self, address: str) -> Sequence[Candidate]:
-        """See `ResolvingDialer`."""
+        """See `candidates_of`."""
         return candidates_of(self._dialer, address)
 
     def confirm_group(self, address: str, group: int) -> None:

@@ -77,6 +77,8 @@ REMOVED = {
     "shardkv.storage.rocks": {"merge_ranges"},
     "shardkv.web.document": {"filter_for_user"},
     "shardkv.wire.rpc.acceptor": {"Tracker", "Untracked"},
+    "shardkv.wire.rpc.candidates": {"ResolvingDialer"},
+    "shardkv.wire.rpc.dialer": {"CallbackDialer", "MeasuringDialer", "WithdrawingDialer"},
     "shardkv.wire.rpc.handshake": {"anonymous_hello"},
     "shardkv.wire.util.pool": {"ClerkPool"},
 }

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from math import inf
-from typing import Protocol, runtime_checkable
+from typing import Protocol
 
 from shardkv.wire.calls import Dialer, Unreachable
 from shardkv.wire.rpc.dialer import rtt_lookup_of
@@ -39,7 +39,6 @@ class Stalled(Unreachable):
     """An attempt has reached its stall timeout."""
 
 
-@runtime_checkable
 class ObservingDialer(Protocol):
     """A `Dialer` that reports the state of its streams. With any other, a stall timeout is a fixed one."""
 

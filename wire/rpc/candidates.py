@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
 from itertools import chain, zip_longest
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 from shardkv.wire.calls import Dialer
 
@@ -44,13 +44,6 @@ class Candidate(str):
         candidate.address = address
         candidate.ip = ip
         return candidate
-
-
-@runtime_checkable
-class ResolvingDialer(Protocol):
-    """A `Dialer` that can call each IP address of a name."""
-
-    def candidates(self, address: str) -> Sequence[Candidate]: ...
 
 
 def candidates_of(dialer: Dialer, address: str) -> Sequence[Candidate]:
