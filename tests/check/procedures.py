@@ -9,7 +9,7 @@ from tests.check.sources import ROOT
 class Procedure:
     def __init__(self, heading):
         page = (ROOT / "docs/failures.md").read_text()
-        section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+        section = page.split(f"## {heading}\n")[1].split("\n#")[0]
         self._introduction, *self._steps = re.split(r"(?m)^\d+\. ", section)
 
     def symptom(self, message):

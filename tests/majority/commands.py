@@ -23,7 +23,7 @@ REPORTS_OUTAGE = ALWAYS._replace(no_controllers=OUTAGE_REPORT)
 
 
 def with_every_machine(refusal: Refusal, otherwise: Cells = WITH_CONTROLLERS) -> Cells:
-    """The cells of an exception to the rule. docs/failure-background.md lists each."""
+    """The cells of an exception to the rule. docs/guarantees.md lists each."""
     return otherwise._replace(dead=refusal, frozen=refusal, expired=refusal)
 
 

@@ -97,8 +97,8 @@ def test_every_command_and_every_call_has_a_row() -> None:
 
 
 def test_the_manual_lists_exactly_the_exceptions_to_the_rule() -> None:
-    page = (ROOT / "docs/failure-background.md").read_text()
-    section = page.split("## What works without a machine")[1].split("\n#")[0]
+    page = (ROOT / "docs/guarantees.md").read_text()
+    section = page.split("## Commands that need every machine")[1].split("\n#")[0]
     first_cells = re.findall(r"^\| (.+?) \|", section, re.MULTILINE)
     lines = [line for cell in first_cells for line in re.findall(r"`shardkv (.+?)`", cell)]
     exceptions = {row.name for row in ROWS if (row.cells.dead, row.cells.frozen) != (WORKS, WORKS)}

@@ -17,8 +17,7 @@ from tests.check.sources import ROOT
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 THREE_MACHINES = "tests/cluster/test_three_machines.py runs it in network namespaces."
 GUIDE = "tests/node/test_guide.py runs it in network namespaces."
-RESTORE = "^The whole cluster is lost\nshardkv restore"
-REPEATED = f"^Before you begin|^A machine is dead|(?!{RESTORE})^The whole cluster is lost"
+REPEATED = "^A machine is dead"
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
 NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
@@ -29,10 +28,11 @@ NOT_RUN = [
     ("docs/deploy.md", "^Run proxies", "It installs services. tests/manual/test_deploy.py checks their files."),
     ("docs/deploy.md", "^(?!One machine|Run proxies)", GUIDE),
     ("docs/backups.md", "^Schedule backups|^Restore drill", GUIDE),
-    ("docs/failures.md", f"^All controllers lost|^Rebuild the map|{RESTORE}", GUIDE),
+    ("docs/failures.md", "^All controllers lost|^Rebuild the map|^The whole cluster is lost", GUIDE),
     ("docs/failures.md", REPEATED, "It repeats commands of other pages, which tests/node/test_guide.py runs."),
     ("docs/failures.md", "^A disk is lost", "tests/node/test_failures.py runs it."),
-    ("docs/failures.md", "^A majority is lost", "tests/node/test_lost_majority.py runs it."),
+    ("docs/failures.md", "^Recover nodes", "tests/node/test_lost_majority.py runs it."),
+    ("docs/failures.md", "^Recover a local cluster", "tests/manual/test_recovery.py runs it."),
     ("docs/failures.md", "^All addresses have changed", "tests/node/test_renumbering.py runs it."),
     (
         "docs/failures.md",
@@ -52,6 +52,17 @@ NOT_RUN = [
     ("docs/grpc.md", "grpcurl|npm |pip |protoc", "It needs tools that are not dependencies of the tests."),
     ("docs/performance.md", "bench", "It saturates the machine for a long time."),
 ]
+
+
+def adapted_drill() -> str:
+    """The restore drill, with the replacements that docs/failures.md asks for to export an earlier time."""
+    (drill,) = (block.text for block in shell_blocks("docs/backups.md") if block.heading == "Restore drill")
+    page = " ".join((ROOT / "docs/failures.md").read_text().split())
+    for old, new in re.findall(r"[Rr]eplace `([^`]+)` with `([^`]+)`", page):
+        drill = drill.replace(old, new)
+    return drill.replace("/var/lib/shardkv-backups", '"$PWD/backups"')
+
+
 # The situations that a page describes in words. Each runs before the first block under its heading.
 SITUATIONS = {
     ("docs/failures.md", "A group lost all of its disks"): """
@@ -64,7 +75,8 @@ SITUATIONS = {
     ("docs/failures.md", "Restore the time before an incident"): """
         shardkv backup create ./backups --key-file backup.key
     """,
-    ("docs/failures.md", "Keys were deleted by mistake"): """
+    ("docs/failures.md", "Keys were deleted by mistake"): f"""
+        {adapted_drill()}
         shardkv backup create ./backups --key-file backup.key && shardkv put orders/1 deleted
         before=$(date -u +%FT%T.%NZ) && shardkv delete orders/1
         shardkv backup archive ./backups --key-file backup.key --once
@@ -113,10 +125,10 @@ def test_the_blocks_of_a_page_run_as_printed(page: str, tmp_path: Path) -> None:
 
 
 def test_the_procedures_repeat_the_commands_of_the_guide_exactly() -> None:
-    """An emergency needs no other page, so the page on failures has copies of these commands."""
+    """The page on failures has copies of these commands, and only the guide's are run."""
     guide = "".join(block.text for block in shell_blocks("docs/deploy.md"))
     copies = [block.text for block in shell_blocks("docs/failures.md") if matches(REPEATED, block)]
-    lines = "".join(copies).replace("--address 10.0.0.4", "--address 10.0.0.1").splitlines()
+    lines = "".join(copies).splitlines()
     assert lines and set(lines) <= set(guide.splitlines())
 
 

@@ -15,7 +15,7 @@ from tests.node.manual import steps
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 
 STORE = "/var/lib/shardkv-backups --key-file backup.key"
-RECOVER, REBUILD_MAP, CERTIFY, INSTALL, RETIRE, PUT_BACK, FINISH = steps("A majority is lost")
+RECOVER, REBUILD_MAP, CERTIFY, INSTALL, RETIRE, PUT_BACK, FINISH = steps("Recover nodes")
 
 
 class Operator:

@@ -145,7 +145,7 @@ def work_around_a_dns_outage(cluster):
 def shut_down_until_all_certificates_have_expired(cluster):
     """This is the worst case of an expiry: no connection is left open, and the CA has expired too."""
     stop, start, resume = blocks("Shut everything down", "failures")
-    create, install_on_nodes, install_on_archiver, renew_app = blocks("A certificate has expired", "failures")
+    (renew_app,) = blocks("A certificate has expired", "failures")
     pki = cluster.home / "pki"
     cluster.admin(stop)
     for host in (0, 1, 2, ADMIN):
@@ -157,8 +157,7 @@ def shut_down_until_all_certificates_have_expired(cluster):
     cluster.admin(start)
     assert "expired" in cluster.admin("! shardkv status --timeout 1").lower()
 
-    assert "the expired CA is renewed" in cluster.admin(create)
-    cluster.admin(install_on_nodes + install_on_archiver)
+    assert "the expired CA is renewed" in cluster.admin(cluster.renewal)
     until(lambda: cluster.accepts("pki", "pki/ca.pem"))
     cluster.admin(resume + renew_app)
     assert cluster.admin("shardkv get watched/1 --tls-cert pki/app.pem --tls-key pki/app.key") == "x"

@@ -1,0 +1,46 @@
+"""A local cluster recovers from a lost majority by the steps of docs/failures.md."""
+
+import re
+import shlex
+
+import pytest
+
+from tests.check.procedures import Procedure
+from tests.check.shell_blocks import open_shell, shell_blocks
+from tests.helpers.waiting import until
+
+HEADING = "Recover a local cluster"
+# The two commands that `up` prints for a lost replica, and the replica's address.
+REJOIN = re.compile(r"as a new one, (.+ --join (\S+) .+), and add it: `(.+)`")
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(240)
+def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
+    procedure, log = Procedure(HEADING), tmp_path / "up.log"
+    recover, rebuild_map, add = (each for each in shell_blocks("docs/failures.md") if each.heading == HEADING)
+
+    def command(step):
+        return shlex.join(["shardkv", *procedure.arguments(step)])
+
+    with open_shell(tmp_path) as shell:
+        shell.type("shardkv up --detach --groups 1 && shardkv put greeting hello")
+        shell.type(f"{command(1)} && rm -r data/controller-[12] data/group-1-[12]")
+        shell.run(recover)
+        shell.type(f"{command(3)} &>{log} &")
+        until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
+        shell.run(rebuild_map)
+        shell.type("shardkv get greeting", ["hello"])
+
+        until(lambda: len(REJOIN.findall(log.read_text())) == 4, describe=log.read_text)
+        rejoins = REJOIN.findall(log.read_text())
+        for serve, _, _ in rejoins:
+            shell.type(f"{serve} &>/dev/null &")
+        wait = add.text.partition(" && ")[0]
+        for _, address, add_member in rejoins:
+            shell.type(f"{wait.replace('127.0.0.1:7404', address)} && {add_member}")
+
+        shell.type("shardkv down", ["stopped 6 processes"])
+        shell.type("shardkv up --detach")
+        shell.type(f"{command(6)} >status && ! grep '^!' status && [ $(grep -c follower status) = 4 ]")
+        shell.type("shardkv get greeting", ["hello"])
