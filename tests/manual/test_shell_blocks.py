@@ -50,7 +50,7 @@ NOT_RUN = [
     ("docs/install.md", "", "It installs packages."),
     (".*", r"(?m)^make ", "The make targets install packages, and run this test suite or benchmarks."),
     ("docs/grpc.md", "grpcurl|npm |pip |protoc", "It needs tools that are not dependencies of the tests."),
-    ("docs/performance.md", "bench", "It saturates the machine for a long time."),
+    ("docs/benchmarking.md", "", "tests/manual/test_benchmarking.py runs it with short loads."),
 ]
 
 
