@@ -20,14 +20,15 @@ pytestmark = pytest.mark.processes
 README = (ROOT / "README.md").read_text()
 
 
-def block(language: str) -> str:
+def block(language: str, port: int) -> str:
+    """The README's block in this language, for a cluster whose ports begin at `port`."""
     (text,) = re.findall(rf"^```{language}\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
-    return str(text)
+    return re.sub(r":74(\d\d)\b", lambda found: f":{port + int(found[1])}", text)
 
 
 def run_program(port: int) -> None:
     """Run the Python block. It must print what the comments behind its `print` calls show."""
-    program = block("python").replace(":7400", f":{port}")
+    program = block("python", port)
     run = subprocess.run([sys.executable, "-"], input=program, capture_output=True, text=True, timeout=60)
     assert (run.returncode, run.stderr) == (0, "")
     assert run.stdout.splitlines() == re.findall(r"print\(.*  # (.*)", program) != []
@@ -45,7 +46,7 @@ def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
         try:
             assert up.stdout is not None and any("Ctrl-C stops" in line for line in up.stdout)
             run_program(port)
-            lines = block("bash").splitlines()
+            lines = block("bash", port).splitlines()
             script = "\necho =====\n".join(lines)
             tour = subprocess.run(
                 ["bash", "-ec", script],
@@ -72,5 +73,6 @@ def test_the_tour_runs_as_printed(tmp_path: Path) -> None:
     assert "from group 1 to group 3" in output("admin move")
     assert re.findall(r"^(\d) +[1-9][\d,]* *$", output("bench"), re.MULTILINE) == ["1", "2", "3"]
     assert f"(keys from '{start}') moves from group 3" in output("admin leave")
-    assert "group 3 has left and is no longer needed" in output("status")
+    assert "group 3 has left and is no longer needed" in output("admin leave")
+    assert re.search(r"moves from group [12] to group 3", output("admin join"))
     assert output("get greeting").strip() == "hello"
