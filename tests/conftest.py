@@ -89,6 +89,14 @@ def _same_priority():
         yield
 
 
+@pytest.fixture(scope="module")
+def replicas_from_nursery():
+    """Save a second of CPU for each replica of a real node, in a file that never looks at a node's children."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(nursery.FORK_REPLICAS, "1")
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _no_known_names():
     """Forget the addresses that a test's host names had, and its lookups that hang."""

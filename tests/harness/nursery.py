@@ -6,6 +6,10 @@ from the fork server (the *nursery*) is a real process, with its own arguments, 
 `install` makes `subprocess` use the nursery for them. Any other program, Python or locale starts as usual. Each
 earlier release has a nursery of its own.
 
+A node's replicas start as usual, as its children. But on a machine with its own nursery (`machine_scripts`),
+or with the fixture `replicas_from_nursery`, they are children of the nursery. That kills them when their node
+ends, as the kernel would.
+
 When a test worker ends, even by SIGKILL, its nursery kills every process that its tests have left running.
 """
 
@@ -13,6 +17,7 @@ from __future__ import annotations
 
 import atexit
 import ctypes
+import fcntl
 import gc
 import importlib
 import inspect
@@ -44,9 +49,11 @@ MAX_EXEC_SECONDS = 10  # The cleanup waits this long for a process to load its p
 CLONE_NEWNET = 0x40000000
 MACHINE = "machine"  # This argument lets a nursery listen at the next address, which is per network namespace.
 MACHINE_ADDRESS = b"\0nursery"
+MAX_FILES = 8  # A request may pass this many descriptors, including the three standard ones.
 REAL_POPEN = subprocess.Popen
 
 OWNER = "NURSERY_OWNER"  # All descendants of a test worker inherit this variable, which names the worker.
+FORK_REPLICAS = "NURSERY_FORK_REPLICAS"  # A node with this variable gets its replicas from the nursery.
 
 # The address of each nursery of this test worker, by the PYTHONPATH of its code. It is empty until the nursery
 # has started. Forked children inherit the address of their own nursery.
@@ -77,14 +84,15 @@ class FromNursery(subprocess.Popen):  # type: ignore[type-arg]
                 "directory": os.path.realpath(popen_arguments["cwd"] or "."),
                 "environment": {str(name): str(value) for name, value in environment.items()},
                 "is_leader": bool(popen_arguments["start_new_session"]),
-                "ends_with_caller": False,  # The child may outlive this connection.
+                "ends_with_caller": popen_arguments["preexec_fn"] is not None,  # See `_is_ours`.
+                "descriptors": list(popen_arguments["pass_fds"]),
                 "umask": _umask(),
                 "limits": [(limit, resource.getrlimit(limit)) for limit in LIMITS],
             }
         )
         ends = popen_arguments["p2cread"], popen_arguments["c2pwrite"], popen_arguments["errwrite"]
         files = [own if end == -1 else end for own, end in enumerate(ends)]
-        socket.send_fds(line, [len(request).to_bytes(4)], files)
+        socket.send_fds(line, [len(request).to_bytes(4)], [*files, *popen_arguments["pass_fds"]])
         line.sendall(request)
         self.pid = int.from_bytes(line.recv(4, socket.MSG_WAITALL))
         self._child_created = True
@@ -136,12 +144,15 @@ def _is_ours(popen_arguments: Mapping[str, Any]) -> bool:
     if not isinstance(popen_arguments["args"], list):
         return False
     (arguments, _), environment = _split(popen_arguments["args"]), popen_arguments["env"]
+    before_exec = popen_arguments["preexec_fn"]
+    is_plain = before_exec is None and not popen_arguments["pass_fds"]
+    is_replica = getattr(before_exec, "__qualname__", "").startswith("die_with_parent.")
+    takes_replicas = _addresses[OWN_PATH] == MACHINE_ADDRESS or FORK_REPLICAS in os.environ
     return (
         any(arguments[: len(ours)] == ours for ours in OURS)
         and sum(len(os.fsencode(argument)) + 1 for argument in arguments) < PADDING
         and (environment is None or _at_start(environment) == AT_START)
-        and popen_arguments["preexec_fn"] is None
-        and not popen_arguments["pass_fds"]
+        and (is_plain or (is_replica and takes_replicas))
         and os.path.isdir(popen_arguments["cwd"] or ".")
     )
 
@@ -194,12 +205,13 @@ def machine_scripts() -> tuple[str, str]:
     """Return two shell scripts for a machine that has its own namespaces, and so needs its own nursery.
 
     The first runs that nursery until its input is closed. The second replaces `shardkv` on every machine, and
-    uses the nursery on those that have one.
+    uses the nursery on those that have one. There, NURSERY_PID_FILE lets it start a service: the command goes
+    on in a session of its own, and that file gets its process id.
     """
     serve = shlex.join([sys.executable, "-P", __file__, MACHINE, "3", "", " " * PADDING])
     relay = shlex.join(_relay_command(MACHINE_ADDRESS))
     return (
-        f'touch "$HOME/.nursery"; exec {serve} 3<&0 < /dev/null',
+        f"exec {serve} 3<&0 < /dev/null",
         f'[ ! -e "$HOME/.nursery" ] || exec {relay} "$@"\nexec {shlex.join(OURS[1])} "$@"',
     )
 
@@ -259,6 +271,7 @@ def _listener(argument: str) -> socket.socket:
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(MACHINE_ADDRESS)
     listener.listen(64)
+    Path(os.environ["HOME"], ".nursery").touch()
     return listener
 
 
@@ -275,6 +288,8 @@ def _serve(listener: socket.socket, life: int, owner: str) -> None:
     while True:
         ready = [file for file, _ in look.poll()]
         if life in ready:
+            for pid in lines:
+                os.kill(pid, signal.SIGKILL)
             _kill_descendants(owner)
             sys.exit()
         for pid, line in lines.items():
@@ -286,18 +301,19 @@ def _serve(listener: socket.socket, life: int, owner: str) -> None:
             _reap(lines, look)
         if listener.fileno() in ready:
             line = listener.accept()[0]
-            size, files, _, _ = socket.recv_fds(line, 4, 3)
+            size, files, _, _ = socket.recv_fds(line, 4, MAX_FILES)
             request = marshal.loads(line.recv(int.from_bytes(size), socket.MSG_WAITALL))
             pid = os.fork()
             if not pid:
                 signal.set_wakeup_fd(-1)
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                _set_up_child(request, files)
+                _set_up_child(request, files[:3])
                 line.send(os.getpid().to_bytes(4))
                 for each in (line, listener, *lines.values()):
                     each.close()
                 for file in (life, woken, wakes):
                     os.close(file)
+                _renumber(files[3:], request["descriptors"])
                 return
             lines[pid] = line
             if request["ends_with_caller"]:
@@ -376,6 +392,16 @@ def _set_up_child(request: dict[str, Any], files: list[int]) -> None:
     sys.stdout.reconfigure(line_buffering=os.isatty(1))  # type: ignore[union-attr]
 
 
+def _renumber(files: list[int], numbers: list[int]) -> None:
+    """Give descriptors the numbers that they have in the caller. One may occupy the number of another."""
+    copies = [fcntl.fcntl(file, fcntl.F_DUPFD, max(numbers) + 1) for file in files]
+    for file in files:
+        os.close(file)
+    for copy, number in zip(copies, numbers, strict=True):
+        os.dup2(copy, number)
+        os.close(copy)
+
+
 def _set_process_title(arguments: list[str]) -> None:
     """Write the arguments where the kernel keeps those of this process, for `ps` and for `Process.running`."""
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
@@ -401,9 +427,9 @@ def _exit_without_teardown(statuses: list[int]) -> None:
 if __name__ == "__main__":
     exit_statuses: list[int] = []
     atexit.register(_exit_without_teardown, exit_statuses)  # The first handler runs last.
-    _import_everything()
-    subprocess.Popen = FromNursery  # type: ignore[misc]
     with _listener(sys.argv[1]) as entrance:
+        _import_everything()
+        subprocess.Popen = FromNursery  # type: ignore[misc]
         _addresses[OWN_PATH] = entrance.getsockname()
         gc.freeze()  # A garbage collection would write to every object, and so copy all pages.
         _serve(entrance, int(sys.argv[2]), sys.argv[3])

@@ -15,6 +15,7 @@ import sys
 COMMAND = [sys.executable, "-P", "-m", "shardkv.cli.main"]
 STREAMS = b"".join(number.to_bytes(4, sys.byteorder) for number in range(3))
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE)
+PID_FILE = os.environ.pop("NURSERY_PID_FILE", "")  # With this, the command is a service that outlives us.
 
 
 def request_for(arguments: list[str]) -> bytes:
@@ -25,8 +26,9 @@ def request_for(arguments: list[str]) -> bytes:
             "network": "",
             "directory": os.getcwd(),
             "environment": dict(os.environ),
-            "is_leader": False,
-            "ends_with_caller": True,  # SIGKILL cannot be passed on.
+            "is_leader": bool(PID_FILE),
+            "ends_with_caller": not PID_FILE,  # SIGKILL cannot be passed on.
+            "descriptors": [],
             "umask": umask,
             "limits": [(limit, resource.getrlimit(limit)) for limit in LIMITS],
         }
@@ -49,12 +51,17 @@ def main(address: str, max_bytes: str, *words: str) -> int:
     is_too_long = sum(len(os.fsencode(argument)) + 1 for argument in arguments) >= int(max_bytes)
     line = _socket.socket(_socket.AF_UNIX)
     if is_too_long or line.connect_ex(bytes.fromhex(address)):
+        assert not PID_FILE, "a service needs the nursery"
         os.execv(sys.executable, arguments)
     request = request_for(arguments)
     line.sendmsg([len(request).to_bytes(4)], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, STREAMS)])
     line.sendall(request)
     pid = int.from_bytes(line.recv(4, _socket.MSG_WAITALL))
     assert pid, "the nursery has ended"
+    if PID_FILE:
+        with open(PID_FILE, "w") as file:
+            print(pid, file=file)
+        return 0
     pass_on_signals(pid)
     reply = line.recv(4, _socket.MSG_WAITALL)
     line.close()

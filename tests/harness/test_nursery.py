@@ -13,8 +13,9 @@ import psutil
 import pytest
 
 from bench.live import SHARDKV, free_port_base
+from shardkv.wire.util.platform import die_with_parent
 from tests.check.sources import ROOT
-from tests.harness.nursery import FromNursery, environment_of, shell_command
+from tests.harness.nursery import FORK_REPLICAS, FromNursery, environment_of, shell_command
 from tests.helpers.waiting import until
 
 pytestmark = [
@@ -101,6 +102,31 @@ def test_the_processes_of_a_killed_worker_do_not_outlive_it(tmp_path: Path) -> N
         assert not any(map(has_ended, processes))
         worker.kill()
     until(lambda: all(map(has_ended, processes)), seconds=30)
+
+
+def _leads_to(link: Path, path: str) -> bool:
+    try:
+        return link.samefile(path)
+    except FileNotFoundError:  # The process is still renumbering its descriptors.
+        return False
+
+
+@pytest.mark.parametrize("is_forked", [False, True])
+def test_a_replica_is_forked_only_on_request_and_has_its_descriptors(monkeypatch, tmp_path, is_forked) -> None:
+    monkeypatch.delenv(FORK_REPLICAS, raising=False)
+    if is_forked:
+        monkeypatch.setenv(FORK_REPLICAS, "1")
+    with open(tmp_path / "a", "w") as first, open(tmp_path / "b", "w") as second:
+        paths = {file.fileno(): file.name for file in (second, first)}
+        options = {"stdin": subprocess.PIPE, "preexec_fn": die_with_parent(), "pass_fds": list(paths)}
+        command = [*SHARDKV, "put", "key", "-", "--controllers", f"127.0.0.1:{free_port_base(1)}"]
+        with subprocess.Popen(command, **options) as replica:
+            try:
+                assert (psutil.Process(replica.pid).ppid() != os.getpid()) == is_forked
+                folder = Path(f"/proc/{replica.pid}/fd")
+                until(lambda: all(_leads_to(folder / str(number), path) for number, path in paths.items()))
+            finally:
+                replica.kill()
 
 
 def test_a_command_of_a_shell_script_ends_when_its_relay_is_killed(tmp_path: Path) -> None:
