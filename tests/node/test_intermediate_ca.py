@@ -25,7 +25,7 @@ from tests.node.command_line import run
 from tests.node.processes import PORTS
 from tests.wire.own_ca import new_ca, new_leaf, new_user, write_files
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.usefixtures("replicas_from_nursery")]
 
 ROOT = new_ca("company")
 OURS, SIBLING = new_ca("ours", ROOT), new_ca("sibling", ROOT)

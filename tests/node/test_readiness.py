@@ -22,7 +22,7 @@ from tests.helpers.waiting import until
 from tests.node.command_line import run
 from tests.node.processes import PORTS
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(240), pytest.mark.usefixtures("replicas_from_nursery")]
 
 NODE_FILES = "--tls-cert pki/127.0.0.1/node.pem --tls-key pki/127.0.0.1/node.key --tls-ca pki/ca.pem"
 ROOT_FILES = "--tls-cert pki/root.pem --tls-key pki/root.key --tls-ca pki/ca.pem"

@@ -29,6 +29,7 @@ from tests.node.processes import PORTS, kill_with_children
 
 pytestmark = [
     pytest.mark.processes,
+    pytest.mark.usefixtures("replicas_from_nursery"),
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127/8 on loopback"),
 ]
 
