@@ -1,20 +1,21 @@
 """Follows docs/by-hand.md on four hosts in network namespaces, including its recoveries."""
 
+import os
 import re
-import shlex
 import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from bench.live import SHARDKV
 from tests.check.shell_blocks import shell_blocks
 from tests.check.sources import ROOT
 from tests.cluster.hosts import Hosts, ip, pytestmark  # noqa: F401 (the same conditions)
+from tests.harness import nursery
 from tests.helpers.waiting import until
 
 SERVERS, ADMIN = (0, 1, 2), 3
+RUN_NURSERY, RUN_SHARDKV = nursery.machine_scripts()
 # Replacements for what a real machine has and a test lacks. `systemctl` runs the units' commands, and returns
 # once they listen. The page's next command must not pay for their startup, which is slow on a busy machine.
 MACHINE = r"""
@@ -31,8 +32,7 @@ start_unit() {
   eval "set -- $line"
   shift
   : > /var/lib/shardkv/$unit.log
-  setsid @shardkv "$@" >> /var/lib/shardkv/$unit.log 2>&1 < /dev/null &
-  echo $! > /var/lib/shardkv/$unit.pid
+  NURSERY_PID_FILE=/var/lib/shardkv/$unit.pid @shardkv "$@" >> /var/lib/shardkv/$unit.log 2>&1 < /dev/null
 }
 await_unit() {
   until grep -q "listening on" /var/lib/shardkv/$1.log; do
@@ -66,6 +66,20 @@ class Machines:
             for name in ("etc/systemd/system", "var/lib/shardkv", "checkout"):
                 (root / name).mkdir(parents=True)
             (root / "checkout/deploy").symlink_to(ROOT / "deploy")
+        self._shardkv = directory / "shardkv"
+        self._shardkv.write_text(f"#!/bin/bash\n{RUN_SHARDKV}\n")
+        self._shardkv.chmod(0o700)
+        self._nurseries = [
+            subprocess.Popen(**self._shell(host, RUN_NURSERY), stdin=subprocess.PIPE)
+            for host in (*SERVERS, ADMIN)
+        ]
+        until(lambda: all((root / ".nursery").exists() for root in self._roots))
+
+    def _shell(self, host, script):
+        """The arguments for `subprocess` that run a script on a host."""
+        root = self._roots[host]
+        command = self._hosts.on(host, "bash", "-c", script)
+        return {"args": command, "cwd": root / "checkout", "env": os.environ | {"HOME": str(root)}}
 
     def copy_certificates(self, host):
         """Copy only the files that step 1 names."""
@@ -78,16 +92,15 @@ class Machines:
     def type(self, host, text):
         root = self._roots[host]
         places = {
-            "@shardkv": shlex.join(SHARDKV),
+            "@shardkv": str(self._shardkv),
             "@root": str(root),
             "/opt/shardkv/bin/": "",
             "/etc/": f"{root}/etc/",
             "/var/": f"{root}/var/",
         }
         script = re.sub("|".join(places), lambda found: places[found[0]], MACHINE + text)
-        command = self._hosts.on(host, "bash", "-c", script)
         done = subprocess.run(
-            command, cwd=root / "checkout", capture_output=True, text=True, timeout=150, check=False
+            **self._shell(host, script), capture_output=True, text=True, timeout=150, check=False
         )
         assert done.returncode == 0, f"{text}\n{done.stdout}{done.stderr}"
         return done.stdout
@@ -104,6 +117,13 @@ class Machines:
             ]
         for stop in stops:
             stop.result()
+
+    def close(self):
+        try:
+            self.stop()
+        finally:
+            for each in self._nurseries:
+                each.communicate()
 
 
 def blocks(page, heading):
@@ -153,7 +173,7 @@ def test_the_pages_lead_to_a_cluster_with_tls_users_and_backups_and_through_thre
             machines.type(0, recover)
             assert greeting() == "hello"
         finally:
-            machines.stop()
+            machines.close()
 
 
 def test_all_processes_restart_in_another_network_with_new_certificates_and_options(tmp_path):
@@ -195,7 +215,7 @@ def test_all_processes_restart_in_another_network_with_new_certificates_and_opti
             until(is_healthy, describe=status)
             assert admin("shardkv get app/greeting --tls-cert pki/app.pem --tls-key pki/app.key") == "hello"
         finally:
-            machines.stop()
+            machines.close()
 
 
 def test_the_page_has_the_blocks_that_are_typed():
