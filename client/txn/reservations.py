@@ -57,7 +57,8 @@ MAX_HOT_KEYS = 1024  # A clerk remembers the most recent ones.
 # A server runs only 512 calls of a connection at a time. So further transactions wait inside the clerk.
 MAX_RESERVATIONS = 256
 MAX_RESERVATIONS_PER_KEY = 32  # The callers of one very hot key leave room for the others.
-BACKOFF_SECONDS = (0.02, 0.05)  # The backoff after a replica has not replied as a leader.
+# The backoff after a replica has not replied as a leader, or after a guarded attempt has lost.
+BACKOFF_SECONDS = (0.02, 0.05)
 RECHECK_SECONDS = 30.0  # A group that has rejected a reservation is not asked again for this long.
 
 
@@ -214,6 +215,7 @@ class Reservation:
         self.footprint = footprint if self._may_cover else footprint._replace(whole=None)
         is_wide = self.footprint.whole is not None
         self._is_guarded = guard or is_wide
+        has_lost_twice = guard and self._has_lost_in_turn
         self._has_lost_in_turn = guard
         for key in self._writes:
             self._earlier_writes.setdefault(key, self._client.unfinished_writes.get(key))
@@ -227,6 +229,8 @@ class Reservation:
                 with suppress(TimeoutError, ShardKVError):  # The attempt itself reports the reason.
                     async with asyncio.timeout(timeout / 2):
                         self.has_turn = await self._wait(timeout)
+                        if self.has_turn and has_lost_twice:
+                            await self._let_rivals_back_off()
         finally:
             self._attempt_began = self._loop.time()
             self._commit_began = inf
@@ -235,6 +239,14 @@ class Reservation:
             if not self.has_turn:
                 self._release()
         return self.has_turn
+
+    async def _let_rivals_back_off(self) -> None:
+        """Pause while the guard is closed, after an attempt that has lost despite its guard.
+
+        A rival that takes no turns can pass between `open_guard` and the commit. If both retry in step, it does
+        so every time. During the pause the guard aborts its attempts, and so its retries become rare.
+        """
+        await asyncio.sleep(self._client.rng.uniform(*BACKOFF_SECONDS))
 
     async def begin_commit(self, body: Body) -> None:
         """Call this just before the body is committed in the turn."""

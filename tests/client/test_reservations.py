@@ -155,6 +155,17 @@ async def test_a_reservation_follows_its_keys_to_another_group(body, reply):
 # ---- Committing
 
 
+@in_virtual_time
+async def test_only_a_transaction_that_has_lost_despite_its_guard_pauses_in_its_turn():
+    reservation, now = Reservation(Leader().client), asyncio.get_running_loop().time
+    has_paused = []
+    for guard in (False, True, True, True, False, True):
+        began = now()
+        assert await reservation.wait(footprint_of(NARROW), 10, guard)
+        has_paused.append(0.02 <= now() - began < 0.051)
+    assert has_paused == [False, False, True, True, False, False]
+
+
 @pytest.mark.parametrize(
     ("reserved", "committed", "checksums"),
     [(WIDE, WIDE, pack_checksums(WIDE.writes)), (WIDE, None, b""), (NARROW, NARROW, b"")],
