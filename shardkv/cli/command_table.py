@@ -43,7 +43,7 @@ SECTIONS = {
         "up": Entry("up:up", "Start a cluster on this machine, until Ctrl-C."),
         "down": Entry("up:down", "Stop the cluster in --data."),
         "node": Entry("node:node", "Run this machine's share of a cluster, until SIGTERM."),
-        "init": Entry("init:init", "Found a cluster on running nodes, and wait until it serves."),
+        "init": Entry("init:init", "Create a cluster on running nodes, and wait until it serves."),
         "certs": Entry("certs:certs", "Create a TLS certificate in DIRECTORY."),
         "serve": Entry("serve:serve", "Run one process in the foreground, until SIGTERM."),
     },
