@@ -169,6 +169,14 @@ def test_the_index_leads_to_every_document() -> None:
     assert linked == {doc.resolve() for doc in DOCS} - {index.resolve()}
 
 
+@pytest.mark.parametrize(("listing", "folder"), [("README.md", "docs/"), ("docs/index.md", "")])
+def test_every_page_is_listed_under_its_title(listing: str, folder: str) -> None:
+    text = (ROOT / listing).read_text()
+    for page in set((ROOT / "docs").glob("*.md")) - {ROOT / "docs/index.md"}:
+        title = re.findall(r"^# (.+)$", page.read_text(), re.MULTILINE)[0]
+        assert f"[{title}]({folder}{page.name})" in text
+
+
 def manual() -> dict[str, str]:
     """The hand-written pages about the current release."""
     pages = {doc.name: doc.read_text() for doc in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]}
