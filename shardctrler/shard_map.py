@@ -19,6 +19,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
+from shardkv.wire.kv.frames import after_prefix
 from shardkv.wire.util.immutable import immutable
 from shardkv.wire.util.text import plural
 
@@ -75,10 +76,7 @@ def successor_key(key: bytes, max_bytes: int) -> bytes:
     if len(key) < max_bytes:
         return key + b"\0"
     # No byte can be appended, so increment the last byte that is not 0xff, and drop what follows it.
-    prefix = key[:max_bytes].rstrip(b"\xff")
-    if not prefix:
-        return b""
-    return prefix[:-1] + bytes([prefix[-1] + 1])
+    return after_prefix(key[:max_bytes])
 
 
 def quote_key(key: bytes) -> str:
