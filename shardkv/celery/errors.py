@@ -30,6 +30,7 @@ class RetriesEnded(BaseException):
 
     It is no `Exception`, so `retry_errors` does not match it. But the transport lists it as a connection error.
     When such an error persists after a reconnection, kombu gives up, and raises its own OperationalError.
+    A policy that lists `BaseException` matches even this error, so its call never ends.
     """
 
 

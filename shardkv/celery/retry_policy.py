@@ -2,6 +2,7 @@
 
 kombu retries a publication by calling the channel again, in `Connection.ensure`. Only the clerk can repeat a
 write without doubling it, so it gets the time that kombu's retries would take (`publications.py`).
+The clerk's own retries do not call the policy's `errback`.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ An AMQP broker deletes such a queue when its users are gone. Here its bindings h
 connection renews while it uses the queue. Declaring and polling are single uses. A consumer uses the queue
 until it is cancelled, and a connection uses its exclusive queues until it is closed. A consumer also
 renews the bindings that other connections have made, but it cannot restore those.
+Only the bindings expire: the tasks that are already in the queue stay until it is purged or deleted.
 """
 
 from __future__ import annotations

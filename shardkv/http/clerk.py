@@ -132,7 +132,8 @@ class ProxyService(KVService):
         A replica checks a whole gRPC request first, but of a frame it executes every operation that is allowed.
         A batch would then be partly applied, and a transaction might report a failed expectation instead. So
         the proxy asks a group for the user's ranges. It then reads a key outside them, so that the denial and
-        its line in the audit log come from the key's group.
+        its line in the audit log come from the key's group. Only the keys are checked here, so a read-only
+        user's `Txn` whose expectation fails gets an ordinary reply, although its writes are forbidden.
         """
         keys = [key for _, key, _ in operations_of(request)]
         if PRINCIPAL.get().login is None or len(set(keys)) < 2:

@@ -129,7 +129,7 @@ class Exchange:
                 return await self._read_chunks(max_bytes)
             async with asyncio.timeout(LIMITS.body_seconds):
                 return await self._read_chunks(max_bytes)
-        except TimeoutError:
+        except TimeoutError:  # A malformed chunk can also end here, instead of failing at once.
             raise deadline_exceeded(f"the body did not arrive within {LIMITS.body_seconds:g} s") from None
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid(f"the body is malformed: {error}") from None
