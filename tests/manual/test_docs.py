@@ -64,6 +64,23 @@ def test_links_between_documents_lead_somewhere(doc: Path) -> None:
         assert (doc.parent / target).exists(), f"{doc.name} links to {target}"
 
 
+def test_the_pages_and_sections_that_the_source_and_the_deployment_files_name_exist() -> None:
+    """They name a section as `docs/PAGE.md#anchor`, `"Title" in docs/PAGE.md` or `docs/PAGE.md, "Title"`."""
+    texts = [source.text for source in sources()]
+    texts += [file.read_text() for file in (ROOT / "deploy").rglob("*") if file.is_file()]
+    mention = re.compile(r'(?:"([^"\n]+)" in )?(docs/[\w/-]+\.md)(?:#([\w-]+)|, "([^"\n]+)")?')
+    mentions = {each for text in texts if "docs/" in text for each in mention.findall(text)}
+    assert ("All addresses have changed", "docs/failures.md", "", "") in mentions
+    for title_before, page, anchor, title_after in mentions:
+        titles = re.findall(r"(?m)^#+ (.+)$", (ROOT / page).read_text())
+        if section := title_before or anchor or title_after:
+            assert anchor_of(section) in map(anchor_of, titles), f"{page} has no section {section}"
+
+
+def anchor_of(title: str) -> str:
+    return re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-")
+
+
 def diagram() -> str:
     """The Mermaid diagram of a shard's states, made from the table that the code uses."""
     # Events between the same two states share an arrow, because Mermaid draws parallel labels over each other.
