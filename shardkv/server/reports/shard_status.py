@@ -18,6 +18,7 @@ from shardkv.wire.status import ReplicaStatus, ShardStatus
 # The status text for each phase of a migration's copy.
 COPY_PHASES = ("exactly-once records", "data", "changes since")
 # A status has no boundaries if they are larger in total. In hex, they might exceed the size limit of a reply.
+# While the controllers are down, a clerk then cannot learn of a split or merge from the group.
 MAX_BOUNDARY_BYTES = 4 << 20
 
 
