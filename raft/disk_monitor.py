@@ -30,27 +30,26 @@ async def monitor_disk_space(
         seconds = SPACE_POLL_SECONDS
         try:
             free = await free_bytes()
-            replica.volume = await volume() if volume is not None else None
+            file_system = await volume() if volume is not None else None
         except OSError as error:
             log.warning("cannot read how much disk space is free: %s", error)
         else:
-            spare_bytes = free - reserve_bytes
-            replica.node.disk_space.spare_bytes = spare_bytes
-            _update_space(replica, free, classify_space(free, reserve_bytes, replica.node.disk_space.level))
-            seconds_until_low = spare_bytes / MAX_FILL_BYTES_PER_SECOND
+            _update_space(replica, free, reserve_bytes, file_system)
+            seconds_until_low = (free - reserve_bytes) / MAX_FILL_BYTES_PER_SECOND
             seconds = min(max(SPACE_POLL_SECONDS, seconds_until_low), MAX_SPACE_POLL_SECONDS)
         await asyncio.sleep(seconds)
 
 
-def _update_space(replica: Replica, free_bytes: int, space: Space) -> None:
+def _update_space(replica: Replica, free_bytes: int, reserve_bytes: int, volume: Volume | None) -> None:
     """Record the free disk space. A leader that is low on space transfers leadership to one that has enough."""
     node = replica.node
+    space = classify_space(free_bytes, reserve_bytes, node.disk_space.level)
     if space is not node.disk_space.level:
         level = logging.WARNING if space > node.disk_space.level else logging.INFO
-        inodes = replica.volume.scarce_inodes if replica.volume is not None else None
+        inodes = volume.scarce_inodes if volume is not None else None
         amount = f"{free_bytes} bytes" if inodes is None else f"{inodes} inodes"
         log.log(level, "replica %d: disk space %s, %s are free", replica.core.id, space.name, amount)
-    node.disk_space.update(space, free_bytes)
+    node.disk_space.update(space, free_bytes, free_bytes - reserve_bytes, volume)
     if space is not Space.ENOUGH and not node.stopped:
         replica.hooks.on_low_space()
         node.give_way_if_unfit()

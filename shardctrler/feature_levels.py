@@ -25,6 +25,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 from shardkv.raft.errors import RaftError
+from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.shardctrler.oldest_member import OldestMember
 from shardkv.wire.calls import Dialer
@@ -174,7 +175,8 @@ class LevelUpgrader:
     def _has_quorum(self, poll: Poll) -> bool:
         """Whether a quorum has replied. It keeps the group running if all others turn out to be older."""
         members = self._replica.members.everyone()
-        return self._replica.is_quorum({int(node): poll.get(address) is not None for node, address in members})
+        has_replied = {int(node): poll.get(address) is not None for node, address in members}
+        return has_quorum(self._replica.membership, has_replied)
 
     async def _supported_level(self, address: str) -> int | None:
         """A replica's newest level: 0 if its release has no levels, and None if it does not reply."""

@@ -14,6 +14,7 @@ from math import inf
 
 from shardkv.raft.disk_monitor import MAX_FILL_BYTES_PER_SECOND, MAX_SPACE_POLL_SECONDS, SPACE_POLL_SECONDS
 from shardkv.raft.errors import OutcomeUnknown, RaftError
+from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR, Space
 from shardkv.raft.replica import Replica
 from shardkv.state import commands, layout
@@ -93,7 +94,7 @@ class ChangeLogTrimmer:
         if min(margins.values()) >= 0:
             return True  # No disk is short of space, so a trim would not help even if voters are down.
         can_write = {node: margin >= 0 and node not in down for node, margin in margins.items()}
-        return self._replica.is_quorum(can_write)
+        return has_quorum(self._replica.membership, can_write)
 
     async def _trim_and_wait(self) -> None:
         size = self._machine.change_log.size_bytes

@@ -12,7 +12,7 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import shardkv
 from shardkv.wire.calls import METHODS
@@ -515,9 +515,36 @@ def raft_driver_stays_private(source: Source) -> Iterator[str]:
         is_driver = has_raft_replicas and re.search(r"replica\.node$", ast.unparse(node))
         if is_driver or re.search(r"replica\.node$", ast.unparse(node.value)):
             yield f"{ast.unparse(node)} is private to raft/"
-        is_assigned = isinstance(node.ctx, ast.Store) and re.search(r"(\b|_)replica(\.|$)", dotted(node.value))
-        if has_raft_replicas and is_assigned:
-            yield f"{ast.unparse(node)} is assigned from outside: use `Replica.attach`"
+
+
+def replicas_are_complete(source: Source) -> Iterator[str]:
+    """Only the constructor and `start` assign to a `Replica` or its parts, and only `run.py` starts one."""
+    if source.name == "raft/replica.py":
+        classes = {node.name: node for node in source.nodes if isinstance(node, ast.ClassDef)}
+        for method in classes["Replica"].body if "Replica" in classes else ():
+            if isinstance(method, ast.FunctionDef) and method.name in ("__init__", "start"):
+                continue
+            for target in filter(re.compile(r"self\.[a-z]").match, _assigned(ast.walk(method))):
+                if target != "self.node.is_awaited":  # This flag changes with every `Ready`.
+                    yield f"{target} is assigned after the start"
+    elif not any(found.file == "raft/replica.py" for found in source.imports):
+        return  # Here, a `replica` is a record, such as that of a replica's machine.
+    for target in filter(re.compile(r"(\b|_)replica\.").search, _assigned(source.nodes)):
+        yield f"{target} is assigned from outside: pass it to `open_replica`, or add it to `Hooks`"
+    for node in source.nodes:
+        is_start = isinstance(node, ast.Call) and dotted(node.func).endswith("replica.start")
+        if is_start and source.name != "shardkv/process/serving/run.py":
+            yield "only shardkv/process/serving/run.py starts a replica"
+
+
+def _assigned(nodes: Iterable[ast.AST]) -> Iterator[str]:
+    """The attributes to which these nodes assign, such as `self.hooks`."""
+    for node in nodes:
+        match node:
+            case ast.Attribute(ctx=ast.Store()):
+                yield ast.unparse(node)
+            case ast.Call(func=ast.Name(id="setattr"), args=[owner, name, _]):
+                yield f"{ast.unparse(owner)}.{ast.unparse(name)}"
 
 
 def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
@@ -635,6 +662,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     errors_travel_as_codes,
     raft_core_stays_private,
     raft_driver_stays_private,
+    replicas_are_complete,
     raft_core_changes_only_by_events,
     private_names_stay_in_their_file,
     statuses_stay_typed,

@@ -94,7 +94,7 @@ async def test_status_says_why_a_learner_cannot_catch_up_and_member_add_waits_fo
     await world.start(learner)
     await world.clerk().put("flush", bytes(10_000))
     await asyncio.sleep(1)
-    assert leader.raft.core.log.base_index > 0 and learner.raft.volume
+    assert leader.raft.core.log.base_index > 0 and learner.raft.space_status.volume
     command = "admin", "member", "add", "1", f"{learner.replica}={learner.address}"
     failed = await Console(world).type(*command, "--timeout", "40")
     assert failed.exit_code and "cannot catch up" in failed.output, failed.output

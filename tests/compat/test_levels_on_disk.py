@@ -50,13 +50,7 @@ GROUP_LEVELS = {
 
 def replica_of(machine: Any, *stored: Entry) -> Any:
     """A replica that has not yet applied the entries in its log."""
-    return replica_double(machine=machine, check_appends=lambda check: None, stored_entries=lambda: stored)
-
-
-def append(replica, entries):
-    """Show entries to the guard's check, as the replica does before it writes them."""
-    (check,) = replica.check_appends.call_args.args
-    check(entries)
+    return replica_double(machine=machine, stored_entries=lambda: stored)
 
 
 @pytest.mark.processes
@@ -168,11 +162,11 @@ def test_a_level_is_recorded_before_its_entry_is_stored_and_never_falls(gid: int
     directory = RealDirectory(tmp_path)
     machine: Any = store_of(directory, gid, True).open()
     replica = replica_of(machine)
-    LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
+    guard = LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
     try:
         for level, recorded in ((1, 1), (2, 2), (1, 2)):
             rise = commands.raise_level(level) if gid else pb.AdminRequest(level=level).SerializeToString()
-            append(replica, [Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
+            guard.before_append([Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
             assert Identity.decode(directory.read(IDENTITY)).level == recorded
         if gid:  # The state machine's own check of a snapshot still runs, and comes first.
             newer = SimpleNamespace(scan=lambda start: iter([(layout.LEVEL, bytes([LEVEL + 1]))]))
@@ -210,8 +204,8 @@ def test_a_level_that_the_log_had_before_its_replay_is_not_recorded(gid, stored,
     machine = store_of(directory, gid, True).open()
     try:
         replica = replica_of(machine, entry(1, *stored.split()))
-        LevelGuard(tmp_path, identity, replica)
-        append(replica, [entry(*appended.split())])
+        guard = LevelGuard(tmp_path, identity, replica)
+        guard.before_append([entry(*appended.split())])
         assert Identity.decode(directory.read(IDENTITY)).level == recorded
     finally:
         machine.close()
@@ -262,12 +256,12 @@ def test_the_recorded_level_is_the_highest_that_a_stored_log_has_reached_beyond_
             recorded.clear()
             with machine_after(log[:applied]) as machine:
                 replica = replica_of(machine, *log[rng.randint(0, applied) :])  # The rest is compacted.
-                LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
+                guard = LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
                 for _ in range(6):
                     if rng.random() < 0.3:
                         del log[rng.randint(applied, len(log)) :]
                     log.append(random_entry(rng, gid, len(log) + 1, newest))
-                    append(replica, log[-1:])
+                    guard.before_append(log[-1:])
                     highest = max(highest, level_after(log))
                     assert recorded[-1:] == ([highest] if highest > inherited else []), seed
                     if rng.random() < 0.3:
@@ -283,8 +277,8 @@ def test_an_entry_of_a_later_version_does_not_lock_this_version_out(gid, newest,
         closing(store_of(directory, gid, True).open()) as machine,
     ):
         replica = replica_of(machine)
-        LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
-        append(replica, [Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
+        guard = LevelGuard(tmp_path, Identity("cluster", gid, 1, "rocksdb", 1, {}), replica)
+        guard.before_append([Entry(1, 1, EntryKind.COMMAND, STAMP.pack(1, 1) + rise)])
         assert Identity.decode(directory.read(IDENTITY)).level == newest
 
 

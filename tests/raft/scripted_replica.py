@@ -34,7 +34,7 @@ from shardkv.raft.protocol.messages import (
     SnapshotMeta,
     TimeoutNow,
 )
-from shardkv.raft.replica import ReplicaOptions, open_replica
+from shardkv.raft.replica import Hooks, ReplicaOptions, open_replica
 from tests.raft.envelopes import HEARTBEAT
 from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import DiskFaults, SimDisk
@@ -93,14 +93,24 @@ class Script:
         self.on_repaired = mock.AsyncMock()
 
     async def open(
-        self, members=MEMBERS, compact_bytes=1 << 20, disks=None, state_lost=False, aging=None, **node_options
+        self,
+        members=MEMBERS,
+        compact_bytes=1 << 20,
+        disks=None,
+        state_lost=False,
+        aging=None,
+        hooks=None,
+        preferred_leader=0,
+        **node_options,
     ):
         directory = self.disk.open()
         self.machine = ListMachine(directory, self)
         if not state_lost:
             self.machine.recover()
         node = NodeOptions(**{"tick_seconds": NEVER_SECONDS} | node_options)
-        options = ReplicaOptions(node, compact_bytes, aging=aging or AgingOptions())
+        options = ReplicaOptions(
+            node, compact_bytes, aging=aging or AgingOptions(), preferred_leader=preferred_leader
+        )
         self.replica = await open_replica(
             1,
             members,
@@ -113,6 +123,7 @@ class Script:
             disks,
             on_repaired=self.on_repaired if state_lost else None,
         )
+        self.replica.start(hooks or Hooks())
         self.node = self.replica.node
         self.core = self.replica.core
 

@@ -14,6 +14,7 @@ from shardkv.raft.errors import CorruptState, NotLeader, Stopped
 from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.protocol.messages import Envelope, ReadIndex, ReadIndexReply
 from shardkv.raft.readiness import ReplicaReadiness
+from shardkv.raft.replica import Hooks
 from tests.raft.bare import TICK
 from tests.raft.envelopes import HEARTBEAT
 from tests.raft.scripted_replica import (
@@ -131,19 +132,21 @@ async def test_a_finished_background_task_is_released():
         assert not tasks
 
 
-@pytest.mark.parametrize("is_set_late", [False, True])
 @in_virtual_time
-async def test_only_the_first_fault_is_reported_even_to_a_late_callback(is_set_late):
-    async with as_follower(may_fail=True) as script:
-        faults = []
+async def test_only_the_first_fault_is_reported():
+    faults = []
+    async with as_follower(may_fail=True, hooks=Hooks(on_fault=faults.append)) as script:
         first = OSError("first")
-        if not is_set_late:
-            script.replica.report_fault_to(faults.append)
         script.node.fail(first)
         script.node.fail(OSError("second"))
-        if is_set_late:
-            script.replica.report_fault_to(faults.append)
         assert faults == [first]
+
+
+@in_virtual_time
+async def test_a_replica_cannot_be_started_again_with_other_hooks():
+    async with as_follower() as script:
+        with pytest.raises(AssertionError, match="starts only once"):
+            script.replica.start(Hooks())
 
 
 @in_virtual_time

@@ -138,7 +138,7 @@ async def transfer_times(script: Script, preferred: int = 3) -> list[int]:
 
 @in_virtual_time
 async def test_the_preferred_replica_takes_over_after_two_checks():
-    async with as_leader() as script:
+    async with as_leader(preferred_leader=3) as script:
         keeping = await started(keep_preferred_leader(script.replica, 3))
         assert script.replica.preferred_leader == 3
         await asyncio.sleep(CHECK_SECONDS)

@@ -172,8 +172,6 @@ async def test_a_replica_stops_on_an_internal_assertion(world: RaftWorld) -> Non
     """If the event loop swallowed an assertion on an incoming message, the replica would keep voting."""
     node = await world.leader()
     replica = world.replicas[node]
-    faults: list[BaseException] = []
-    replica.report_fault_to(faults.append)
     sound = replica.core.step
 
     def broken(envelope: Envelope) -> None:
@@ -182,7 +180,7 @@ async def test_a_replica_stops_on_an_internal_assertion(world: RaftWorld) -> Non
     replica.core.step = broken  # type: ignore[method-assign]
     waiting = asyncio.create_task(replica.propose(b"never"))
     await world.until(lambda: replica.node.stopped)
-    assert [str(error) for error in faults] == ["planted"]
+    assert str(replica.node.fault) == "planted"
     with pytest.raises((Stopped,)):
         await waiting
     with pytest.raises(Stopped):

@@ -149,9 +149,9 @@ async def test_the_ticks_before_a_heartbeat_do_not_count_against_the_next_timeou
 @in_virtual_time
 async def test_a_follower_that_need_not_reply_wakes_up_only_for_heartbeats():
     heartbeat = replace(HEARTBEAT, quiescent=True, skip_reply=True)
-    async with as_follower(tick_seconds=TICK) as script:
+    async with as_follower(tick_seconds=TICK, hooks=Hooks(after_tick=mock.Mock())) as script:
         await asyncio.sleep(2 * TICK)
-        script.replica.attach(Hooks(after_tick=mock.Mock()))
+        script.replica.hooks.after_tick.reset_mock()
         for _ in range(5):
             await script.deliver(heartbeat)
             await asyncio.sleep(DEFAULTS.core.quiescent_heartbeat_ticks * TICK)
@@ -446,8 +446,8 @@ async def test_the_first_stalls_of_the_disk_are_logged_with_their_ends(caplog):
 
 @in_virtual_time
 async def test_services_are_called_after_ticks():
-    async with as_leader(tick_seconds=TICK) as script:
-        script.replica.attach(Hooks(after_tick=mock.Mock()))
+    async with as_leader(tick_seconds=TICK, hooks=Hooks(after_tick=mock.Mock())) as script:
+        script.replica.hooks.after_tick.reset_mock()
         await asyncio.sleep(DEFAULTS.core.heartbeat_ticks * TICK)
         script.replica.hooks.after_tick.assert_called()
 

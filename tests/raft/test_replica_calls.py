@@ -56,12 +56,11 @@ async def test_a_proposal_never_gets_the_reply_to_another_leaders_entry():
 
 @in_virtual_time
 async def test_an_encoder_extends_each_command_and_learns_whether_it_entered_the_log():
-    async with as_leader() as script:
-        indexes = []
-        encoder = double_of(
-            CommandEncoder, encode=lambda head, command: (head, b"+", command), proposed=indexes.append
-        )
-        script.replica.attach(Hooks(encoder))
+    indexes = []
+    encoder = double_of(
+        CommandEncoder, encode=lambda head, command: (head, b"+", command), proposed=indexes.append
+    )
+    async with as_leader(hooks=Hooks(encoder)) as script:
         await started(script.replica.propose(b"command", head=b"head"))
         await script.acknowledge(2)
         await script.depose()

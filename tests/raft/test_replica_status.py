@@ -239,8 +239,7 @@ async def test_the_status_describes_the_monitored_volume():
 async def test_a_leader_that_runs_low_on_space_notifies_its_service_and_gives_way(caplog):
     caplog.set_level(logging.INFO)
     free_bytes = mock.AsyncMock(side_effect=[3000, OSError(), 900, 900, 3000])
-    async with as_leader() as script:
-        script.replica.attach(Hooks(on_low_space=mock.Mock()))
+    async with as_leader(hooks=Hooks(on_low_space=mock.Mock())) as script:
         await started(monitor_disk_space(script.replica, free_bytes, RESERVE_BYTES))
         await asyncio.sleep(4 * SPACE_POLL_SECONDS)
         assert script.replica.hooks.on_low_space.call_count == 2
@@ -251,8 +250,7 @@ async def test_a_leader_that_runs_low_on_space_notifies_its_service_and_gives_wa
 
 @in_virtual_time
 async def test_a_service_that_has_stopped_during_a_poll_is_not_notified():
-    async with as_leader() as script:
-        script.replica.attach(Hooks(on_low_space=mock.Mock()))
+    async with as_leader(hooks=Hooks(on_low_space=mock.Mock())) as script:
         monitor = await started(monitor_disk_space(script.replica, lambda: asyncio.sleep(1, 0), RESERVE_BYTES))
     await monitor
     script.replica.hooks.on_low_space.assert_not_called()

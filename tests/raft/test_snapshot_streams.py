@@ -323,18 +323,6 @@ def test_a_snapshot_with_an_unreadable_shard_descriptor_is_rejected_before_it_re
     asyncio.run(scenario(*(RocksEngine(tmp_path / name) for name in ("sender", "receiver"))))
 
 
-@in_world(3)
-async def test_a_fault_callback_that_is_set_after_the_fault_is_called(world: RaftWorld) -> None:
-    """A replica may fail between the start of its tasks and the registration of the callback."""
-    replica = world.replicas[1]
-    replica.report_fault_to(lambda error: None)
-    fault = OSError("the disk failed")
-    replica.fail(fault)
-    faults: list[BaseException] = []
-    replica.report_fault_to(faults.append)
-    assert faults == [fault]
-
-
 class Picky(InMemoryMachine):
     """Accepts only data that begins with b"good"."""
 

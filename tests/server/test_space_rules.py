@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.raft.disk_monitor import MAX_SPACE_POLL_SECONDS
+from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
 from shardkv.server.reports.disks import DiskSurvey
 from shardkv.server.space import DOWN_SECONDS, TRIM_RESERVES, TRIM_SECONDS, ChangeLogTrimmer, SpaceReclaimer
@@ -37,6 +38,7 @@ class Leader:
     """Replica 1 of three, with the status of each. It is its own dialer, and its proposals have no effect."""
 
     id, is_leader, has_space = 1, True, True
+    membership = Membership(frozenset({1, 2, 3}))
 
     def __init__(self, own, *followers):
         self.space_status, self._statuses = own, dict(zip(("b:1", "c:1"), followers, strict=True))
@@ -48,9 +50,6 @@ class Leader:
 
     def now_ms(self):
         return self.clock_ms
-
-    def is_quorum(self, counts):
-        return sum(counts.values()) >= 2
 
     async def propose(self, command):
         self.proposals.append((world_time(), command))

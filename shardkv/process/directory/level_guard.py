@@ -74,9 +74,9 @@ class LevelGuard:
             machine.on_checked = self._before_controller_snapshot
         # A new leader proposes entries before it has replayed its log, and so may repeat an earlier upgrade.
         self._stored_level = max(self._levels_in(replica.stored_entries()), default=0)
-        replica.check_appends(self._before_entries)
 
-    def _before_entries(self, entries: Iterable[Entry]) -> None:
+    def before_append(self, entries: Iterable[Entry]) -> None:
+        """The replica must be started with this hook."""
         for level in self._levels_in(entries):
             self._record(level)
 

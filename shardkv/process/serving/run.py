@@ -127,10 +127,12 @@ async def serve(options: ProcessOptions) -> None:
         resources = _open_resources(options, directory, identity, disks, secrets, certificates, rng)
         replica, space_monitor = await open_replica(identity, disks, resources.interfaces, resources.settings)
         tasks.append(space_monitor)
-        LevelGuard(options.data, identity, replica)  # No `await` may come between `open_replica` and this.
+        guard = LevelGuard(options.data, identity, replica)
         _connect_replica(replica, resources, directory)
         kind = ControllerProcess if options.gid == CONTROLLER_GROUP else GroupProcess
         process = kind(resources, replica)
+        hooks = replace(process.server.hooks, before_append=guard.before_append, on_fault=process.on_fault)
+        replica.start(hooks)  # No `await` may come between `open_replica` and this.
         if options.preferred_leader:
             tasks.append(asyncio.create_task(keep_preferred_leader(replica, options.preferred_leader)))
         if certificates is not None:
@@ -188,7 +190,7 @@ def _open_resources(
         initial_shards=options.initial_shards,
         reserve_bytes=options.reserve_bytes,
         limits=options.limits,
-        raft=options.raft,
+        raft=replace(options.raft, preferred_leader=options.preferred_leader),
         auto=options.auto,
         reports=True,
     )

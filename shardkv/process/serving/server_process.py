@@ -52,6 +52,8 @@ class ServerProcess:
         self._version = version("shardkv")
         self._audit = AuditLog(None if options.audit == STDERR else options.data / AUDIT_FILE)
         self._tasks: list[asyncio.Task[None]] = []  # These run in the background until the shutdown.
+        # A signal resolves this future, and the fault that stops the replica fails it.
+        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._spared: list[bytes] = []  # Connections with these certificates stay open after a revocation.
         self._rotation: SecretRotation | None = None  # Without a file, a new secret could not be kept.
         if options.secret_file is not None:
@@ -64,7 +66,8 @@ class ServerProcess:
 
     async def serve(self) -> None:
         """Listen until SIGTERM or SIGINT, and shut down. Raises CannotStart, or the replica's fault."""
-        ended = self._signal_or_fault()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, resolve, self._ended)
         if self._resources.certificates is not None:
             self._resources.metrics.export(partial(certificate_metrics, self._resources.certificates))
         try:
@@ -72,7 +75,7 @@ class ServerProcess:
             self._tasks.append(asyncio.create_task(self._frontend.warn_if_open()))
             # The objects so far live forever. Scanning them in each full collection blocks the loop for 28 ms.
             gc.freeze()
-            await ended
+            await self._ended
             await self._hand_off()
         finally:
             cancel(*self._tasks)
@@ -82,19 +85,10 @@ class ServerProcess:
             await self._resources.dialer.close()
             await asyncio.to_thread(self._audit.close)
 
-    def _signal_or_fault(self) -> asyncio.Future[None]:
-        """A future that a signal resolves, and that fails with the fault that stops the replica."""
-        loop = asyncio.get_running_loop()
-        ended: asyncio.Future[None] = loop.create_future()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, resolve, ended)
-
-        def on_fault(error: BaseException) -> None:
-            if not ended.done():
-                ended.set_exception(error)
-
-        self._replica.report_fault_to(on_fault)
-        return ended
+    def on_fault(self, error: BaseException) -> None:
+        """Let `serve` raise the fault that has stopped the replica."""
+        if not self._ended.done():
+            self._ended.set_exception(error)
 
     async def _hand_off(self) -> None:
         """Move the leadership and the gRPC clients elsewhere, so that the shutdown fails no call."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 
 from shardkv.node.agent import NodeAgent
@@ -141,7 +142,7 @@ class ModelMachine:
         )
         server = wiring.build_controller_server(replica, name, interfaces, settings, SimControllerHost())
         server.nodes.executor.options = self._cluster.node_options
-        replica.report_fault_to(self._cluster.failures.append)
+        replica.start(replace(server.hooks, on_fault=self._cluster.failures.append))
         self._cluster.steps.watch(host)
         self.controller = server
         try:
