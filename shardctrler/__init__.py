@@ -3,16 +3,17 @@
 It has the role of the shard controller of MIT 6.824, or of TiKV's placement driver. Begin with `shard_map.py`,
 which defines a version of the map and a change to it. An admin request, such as a join, passes these in order:
 
-    client.py       finds the controllers' leader, and retries; `addresses.py` keeps their addresses
-    server.py       proposes the request to the Raft log
-    machine.py      the replicated state machine, which applies the request at every controller
-    planner.py      validates the request, and computes the change; `even_shares.py` chooses the shards
-    history.py      stores the change, in the encoding of `codec.py`
+    client.py           finds the controllers' leader, and retries; `addresses.py` keeps their addresses
+    server.py           receives the request, as it does every call to a controller
+    admin_requests.py   runs the leader's safety checks, and proposes the request to the Raft log
+    machine.py          the replicated state machine, which applies the request at every controller
+    planner.py          validates the request, and computes the change; `even_shares.py` chooses the shards
+    history.py          stores the change, in the encoding of `codec.py`
 
 `prepared_change.py` computes a large change in small steps before it is applied. `dates.py` dates the changes,
 and `rejections.py` has the reasons for which a request can be rejected.
 
-Clerks and groups then fetch the change from `server.py`, and the groups migrate the shards among themselves.
+Clerks and groups wait for the change in `long_polls.py`, and the groups migrate the shards among themselves.
 `map_replies.py` caches the replies to queries, `reply_pacer.py` spreads replies over time, and `visibility.py`
 hides the keys of other tenants. `shared_map.py` lets the clerks of one event loop share a cached map.
 

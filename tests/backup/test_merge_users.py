@@ -87,7 +87,7 @@ def test_no_user_returns_without_the_revocations(is_merging: bool) -> None:
         assert sent.allows_silent and not sent.force
 
         server.host.preflight = mock.AsyncMock(return_value="")
-        with mock.patch.object(server, "_allow_revocations", return_value="a controller was skipped"):
+        with mock.patch.object(server._admin, "allow_revocations", return_value="a controller was skipped"):
             _, left = await restore_users(world, store, manifest, is_merging)
         assert "a controller was skipped" in left
         assert server.machine.accounts.users == saved.users and server.machine.accounts.revoked == saved.revoked

@@ -8,6 +8,7 @@ from shardkv.client.transport.replica_selector import ExcludedReplicas
 from shardkv.process.serving import user_sources
 from shardkv.raft.stall import StallDetector
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.long_polls import LongPolls
 from shardkv.shardctrler.server import ControllerServer
 
 
@@ -18,7 +19,7 @@ def the_copy_of_the_users_has_its_own_list_of_controllers(patch: pytest.MonkeyPa
 
 
 def a_removed_controller_reports_no_change(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ControllerServer, "_long_poll", ControllerServer._wait_while)
+    patch.setattr(LongPolls, "poll", LongPolls.wait_while)
     patch.setattr(ControllerServer, "_successor", lambda self: "")
 
 

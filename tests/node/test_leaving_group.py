@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.admin_requests import AdminRequests
 from shardkv.shardctrler.recovery import loss
-from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Unreachable
 from tests.sim import loop
 from tests.sim.nodes.node_world import NodeWorld
@@ -51,5 +51,5 @@ def test_a_leaving_group_is_not_declared_lost_while_a_replica_runs_that_only_the
         assert "a replica still has the data" in done.output
         await world.close()
 
-    with mock.patch.object(ControllerServer, "_allow_relocation", mock.AsyncMock(return_value=False)):
+    with mock.patch.object(AdminRequests, "_allow_relocation", mock.AsyncMock(return_value=False)):
         loop.run(main(), 1000)

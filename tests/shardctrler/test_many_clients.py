@@ -147,7 +147,7 @@ async def test_polls_for_changes_and_users_are_paced(world):
 @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
 async def test_a_change_of_the_map_wakes_only_the_polls_that_follow_it(world):
     server, checks = world.of(0)[0].controller, []
-    poll = asyncio.create_task(server._long_poll(lambda: not checks.append(1), 60_000))
+    poll = asyncio.create_task(server._long_polls.poll(lambda: not checks.append(1), 60_000))
     await asyncio.sleep(0)
     checks.clear()
     await world.controller.admin(pb.AdminRequest(split=pb.SplitShard(shard=1, key=b"m")), 10)

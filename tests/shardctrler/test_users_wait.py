@@ -11,8 +11,10 @@ from shardkv.process.cluster_wide.process_list import Processes
 from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts
+from shardkv.shardctrler.admin_requests import MAX_USERS_WAIT_SECONDS
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS, AdminRefused, ControllerClient
-from shardkv.shardctrler.server import OPTIONS, ControllerServer
+from shardkv.shardctrler.long_polls import LongPolls
+from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.status import ReplicaStatus
 from tests.doubles import dialer_double
@@ -24,7 +26,7 @@ from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
 
-MAX_SECONDS = OPTIONS.max_users_wait_seconds
+MAX_SECONDS = MAX_USERS_WAIT_SECONDS
 PROMPT_SECONDS = 0.5  # A change that waits for nobody is quicker than this.
 
 
@@ -126,12 +128,12 @@ async def test_a_replica_whose_long_poll_hangs_fetches_the_users(world):
     async def hang(*_):
         await asyncio.Future()
 
-    real = ControllerServer._long_poll
+    real = LongPolls.poll
 
-    def long_poll(server, is_unchanged, wait_ms, follows_map=False):
-        return (hang if wait_ms and not follows_map else real)(server, is_unchanged, wait_ms, follows_map)
+    def long_poll(polls, is_unchanged, wait_ms, follows_map=False):
+        return (hang if wait_ms and not follows_map else real)(polls, is_unchanged, wait_ms, follows_map)
 
-    with mock.patch.object(ControllerServer, "_long_poll", long_poll):
+    with mock.patch.object(LongPolls, "poll", long_poll):
         for _ in range(2):  # The first change ends the earlier polls.
             assert await change(world) < PROMPT_SECONDS
             assert not behind(world) and not world.controller.unconfirmed

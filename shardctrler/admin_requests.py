@@ -1,0 +1,212 @@
+"""The leader's safety checks of admin requests, which run before a request enters the log.
+
+The state machine cannot make these checks, because they ask other processes, or raise the feature level.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from shardkv.raft.protocol.membership import majority
+from shardkv.raft.replica import Replica
+from shardkv.shardctrler import planner
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.balance.state import BalancerState
+from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
+from shardkv.shardctrler.feature_levels import LevelUpgrader
+from shardkv.shardctrler.host import ControllerHost
+from shardkv.shardctrler.long_polls import MAX_WAIT_MS
+from shardkv.shardctrler.machine import MOVE_RATE_LEVEL, POLICY_LEVEL, RELOCATION_LEVEL, ControllerMachine
+from shardkv.shardctrler.nodes.planner import RECOVERING
+from shardkv.shardctrler.nodes.service import NodeService
+from shardkv.shardctrler.redistribution import Redistributor
+from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
+from shardkv.shardctrler.split_merge_gate import CLIENT_TIMEOUT_FRACTION, DEFAULT_WAIT_SECONDS, SplitMergeGate
+from shardkv.wire.calls import Code, parse_reply
+from shardkv.wire.util.shield import shielded
+from shardkv.wire.util.tasks import cancel
+
+# The reply to a change of the accounts waits at most this long for the processes to enforce it. That is
+# enough for a process to pass over a frozen controller.
+MAX_USERS_WAIT_SECONDS = 2.0
+# It waits for at most this fraction of the caller's timeout, of which the checks may have used the most.
+USERS_WAIT_FRACTION = 0.25
+
+
+def rejection_reply(code: RejectionCode, reason: str) -> bytes:
+    return pb.AdminReply(refusal=code, message=reason).SerializeToString()
+
+
+class AdminRequests:
+    """Checks and proposes the admin requests that reach one controller."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        machine: ControllerMachine,
+        host: ControllerHost,
+        upgrader: LevelUpgrader,
+        gate: SplitMergeGate,
+        redistributor: Redistributor,
+        nodes: NodeService,
+    ) -> None:
+        self._replica, self._machine, self._host = replica, machine, host
+        self._upgrader = upgrader
+        self._gate = gate
+        self._redistributor = redistributor
+        self._nodes = nodes
+        self._in_flight: dict[bytes, asyncio.Future[bytes]] = {}  # The key is the request's encoding.
+
+    def stop(self) -> None:
+        cancel(*self._in_flight.values())
+
+    async def execute(self, request: pb.AdminRequest) -> bytes:
+        """Return the reply to a well-formed request. Concurrent retries share one attempt. Raises RaftError."""
+        request.ClearField("placement")  # Only the leader may choose it.
+        payload = request.SerializeToString()
+        task = self._in_flight.get(payload)
+        if task is None:
+            changes_accounts = request.WhichOneof("op") in ACCOUNT_OPERATIONS
+            execute = self._change_accounts if changes_accounts else self._check_and_propose
+            task = asyncio.ensure_future(execute(request))
+            self._in_flight[payload] = task
+            task.add_done_callback(lambda _: self._in_flight.pop(payload))
+        return await shielded(task)
+
+    async def _change_accounts(self, request: pb.AdminRequest) -> bytes:
+        """Like `_check_and_propose`, but then wait briefly until the cluster enforces the change.
+
+        A retry waits too, because the leader that committed the change may have failed during its own wait.
+        """
+        timeout = min(USERS_WAIT_FRACTION * request.wait_ms / 1000, MAX_USERS_WAIT_SECONDS)
+        with self._host.keeping_connected(request):
+            reply = pb.AdminReply.FromString(await self._check_and_propose(request))
+            if timeout and not reply.refusal:
+                reply.unconfirmed.extend(await self._host.wait_for_users(request, timeout))
+        return reply.SerializeToString()
+
+    async def _check_and_propose(self, request: pb.AdminRequest) -> bytes:
+        """Run the leader's safety checks on a request, and propose it."""
+        await self._replica.read_barrier()  # The checks below need the current state.
+        self._replica.check_leader()
+        if self._machine.nodes.is_recovering and not self._machine.in_doubt:
+            # After `init --recover` there are no users, so anyone could make this request, and become an admin.
+            return rejection_reply(RejectionCode.IN_DOUBT, RECOVERING)
+        if not self._machine.will_execute(request, self._replica.now_ms()):
+            # A retry gets its first reply, and an expired request a rejection. Neither needs the checks.
+            return await self._replica.propose(request.SerializeToString())
+        try:
+            if request.HasField("revoke") and self._machine.plan_revocation(request) is self._machine.accounts:
+                return self._unchanged_reply()  # All of these certificates are revoked already.
+            if request.HasField("relocate") and not await self._allow_relocation(request):
+                return self._unchanged_reply()
+            await self._redistributor.add_placement(request)
+            warning = await self._host.preflight(request)
+            if request.HasField("retain"):
+                rule, config = request.retain, self._machine.config
+                planner.retain(config, rule.prefixes, rule.minutes, rule.max_bytes)  # This validates the rule.
+                if not rule.prefixes and config.retention is None:  # Without any rule, the level can stay.
+                    return self._unchanged_reply()
+                await self.require_level(POLICY_LEVEL, "retention rules")
+            if request.HasField("revoke"):
+                warning = await self.allow_revocations(pb.Revoke.FromString(request.revoke).force)
+            if request.HasField("set_move_rate") and self._machine.level < MOVE_RATE_LEVEL:
+                if not request.set_move_rate.bytes_per_second:  # There is no limit yet, so the level can stay.
+                    return self._unchanged_reply()
+                await self._allow_move_rate(request.set_move_rate.bytes_per_second)
+        except AdminRejection as rejected:
+            return rejection_reply(rejected.kind, str(rejected))
+        if self._machine.accounts.revokes_admin(request):
+            failure = await self._renew_secret_first()
+            if failure and request.access_control.enabled and not request.access_control.force:
+                text = (
+                    f"access control is still off, and {failure}. With --force it is enabled anyway, and "
+                    "anyone who has the cluster secret remains an operator"
+                )
+                return rejection_reply(RejectionCode.UNSAFE, text)
+            if failure:
+                warning = f"{failure}; then run `shardkv admin access renew-secret`"
+        return await self._propose(request, warning)
+
+    def _unchanged_reply(self) -> bytes:
+        """The reply to a request that succeeds without a log entry."""
+        return pb.AdminReply(num=self._machine.config.num).SerializeToString()
+
+    async def _propose(self, request: pb.AdminRequest, warning: str) -> bytes:
+        """Propose a request that has passed the checks. A successful reply gets the `warning`."""
+        timeout = DEFAULT_WAIT_SECONDS
+        if request.wait_ms:
+            timeout = CLIENT_TIMEOUT_FRACTION * min(request.wait_ms, MAX_WAIT_MS) / 1000
+        request.ClearField("wait_ms")
+        settings_before = self._machine.nodes.settings
+        reply = await self._redistributor.propose(request, partial(self._gate.propose, timeout=timeout))
+        if request.HasField("leave"):
+            warning = "; ".join(filter(None, (warning, self._nodes.leave_note(settings_before))))
+        if warning:
+            done = pb.AdminReply.FromString(reply)
+            done.message = done.message if done.refusal else "; ".join(filter(None, (warning, done.message)))
+            reply = done.SerializeToString()
+        return reply
+
+    async def propose_node_join(self, request: pb.AdminRequest) -> bytes:
+        """Propose a step of the nodes' planner in which groups join. Raises RaftError."""
+        await self._redistributor.add_placement(request)
+        try:
+            await self._host.preflight(request)
+        except AdminRejection as rejected:
+            return rejection_reply(rejected.kind, str(rejected))
+        return await self._redistributor.propose(request, self._gate.propose)
+
+    async def _allow_move_rate(self, bytes_per_second: int) -> None:
+        """Raise the feature level for the first valid limit. Raises AdminRejection, RaftError."""
+        BalancerState().set_move_rate(bytes_per_second)  # This only validates the limit.
+        await self.require_level(MOVE_RATE_LEVEL, "this limit")
+
+    async def _allow_relocation(self, request: pb.AdminRequest) -> bool:
+        """Return whether to record a departed group's new addresses. Raises AdminRejection, RaftError.
+
+        The planner replaces replicas by itself, which should not rule out a rollback. So the level stays while
+        the known addresses have a majority of the voters: one of those then runs whenever the group serves.
+        """
+        group = self._machine.plan_relocation(request)
+        if group is None:
+            return False
+        known = set(group.addresses).intersection(self._machine.known_groups[group.gid].addresses)
+        if len(known) < majority(len(group.addresses)):
+            await self.require_level(RELOCATION_LEVEL, "new addresses for a group that has left")
+        return self._machine.level >= RELOCATION_LEVEL
+
+    async def allow_revocations(self, is_forced: bool = False) -> str:
+        return await self.require_level(POLICY_LEVEL, "revocations", is_forced)
+
+    async def require_level(self, level: int, feature: str, is_forced: bool = False) -> str:
+        """Raise the feature level for the first use of a feature. That rules out a rollback, so validate the
+        request first. Returns a warning if a controller was skipped. Raises AdminRejection, RaftError.
+        """
+        if self._machine.level >= level:
+            return ""
+        poll = await self._upgrader.poll()
+        # At level 0, an absent controller may run a release that would diverge instead of stopping.
+        may_skip = level <= self._upgrader.assumed_level or (is_forced and self._machine.level > 0)
+        if obstacles := self._upgrader.obstacles(poll, level, may_skip):
+            reason = f"the first use of {feature} must check the controllers' versions: {'; '.join(obstacles)}"
+            raise AdminRejection(RejectionCode.BAD_REQUEST, reason)
+        await self._replica.propose(pb.AdminRequest(level=level).SerializeToString())
+        return "; ".join(
+            f"the controller at {address} did not reply. If it runs a version without {feature}, it stops with "
+            "an error when it returns, until it is upgraded"
+            for address, supported in poll.items()
+            if supported is None
+        )
+
+    async def _renew_secret_first(self) -> str:
+        """Renew the cluster secret, because a caller who could read it is about to lose admin permissions.
+
+        This happens before the request, because the requester may be the one who loses them. Returns the reason
+        if the secret was not renewed.
+        """
+        if not any(self._host.secrets()):
+            return ""
+        code, body = parse_reply(await self._host.renew_secret())
+        return "" if code is Code.OK else body.decode(errors="replace")
