@@ -71,7 +71,7 @@ def status(replica: Replica) -> ReplicaStatus:
     """Return what `admin status` shows for a replica of a group or of the controller."""
     core = replica.core
     followers = {node: peer.health for node, peer in followers_of(core).items()}
-    return replica.space_status | ReplicaStatus(
+    return replica.disk_space.status | ReplicaStatus(
         replica=core.id,
         role="leader" if replica.is_leader else "follower",
         leader=replica.leader_address,
@@ -86,8 +86,8 @@ def status(replica: Replica) -> ReplicaStatus:
         last_term=core.log.last_term,
         log_bytes=core.log.size_bytes,
         wall_ms=replica.wall_ms(),
-        space=replica.node.disk_space.level.name,
-        room=LEGACY_SPACE_NAMES[replica.node.disk_space.level],
+        space=replica.disk_space.level.name,
+        room=LEGACY_SPACE_NAMES[replica.disk_space.level],
         disk=replica.node.monitor.disk_status,
         state_bytes=replica.machine.size_bytes,
         backlog_bytes=replica.backlog.size_bytes,

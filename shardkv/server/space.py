@@ -73,7 +73,7 @@ class ChangeLogTrimmer:
         try:
             while replica.is_leader and machine.change_log.size_bytes:
                 statuses = await _poll_followers(replica, self._dialer)
-                statuses[str(replica.id)] = replica.space_status
+                statuses[str(replica.id)] = replica.disk_space.status
                 now = asyncio.get_running_loop().time()
                 unreachable = [int(node) for node, status in statuses.items() if status is None]
                 down_since = {node: down_since.get(node, now) for node in unreachable}
@@ -129,10 +129,10 @@ class SpaceReclaimer:
         pending: list[Range] = []  # A stack: new deletes do not wait for a long pass over older ones.
         try:
             while not replica.is_stopped:
-                is_low = replica.space is not Space.ENOUGH
+                is_low = replica.disk_space.level is not Space.ENOUGH
                 new = self._engine.take_deleted(*CHANGES_AND_DATA) if is_low else []
                 # A postponed range may fit after further deletes, or once the free space has doubled.
-                if is_low and (new or replica.space_status.free_bytes > 2 * self._postponed_free_bytes):
+                if is_low and (new or replica.disk_space.free_bytes > 2 * self._postponed_free_bytes):
                     pending = sorted(self._postponed) + pending
                     self._postponed = set()
                 older = [step for step in pending if step not in new]
@@ -141,7 +141,7 @@ class SpaceReclaimer:
                     return
                 step = pending.pop()
                 began = clock()
-                free_bytes = replica.space_status.free_bytes
+                free_bytes = replica.disk_space.free_bytes
                 # The compaction must leave some space for the log.
                 if not await self._engine.free_space(step, free_bytes - free_bytes // FULL_RESERVE_DIVISOR):
                     if not self._postponed:

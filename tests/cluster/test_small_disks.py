@@ -94,20 +94,20 @@ async def test_status_says_why_a_learner_cannot_catch_up_and_member_add_waits_fo
     await world.start(learner)
     await world.clerk().put("flush", bytes(10_000))
     await asyncio.sleep(1)
-    assert leader.raft.core.log.base_index > 0 and learner.raft.space_status.volume
+    assert leader.raft.core.log.base_index > 0 and learner.raft.disk_space.volume
     command = "admin", "member", "add", "1", f"{learner.replica}={learner.address}"
     failed = await Console(world).type(*command, "--timeout", "40")
     assert failed.exit_code and "cannot catch up" in failed.output, failed.output
     problem = await wait_for_line(world, problems, "cannot catch up")
     assert f"{learner.address} cannot catch up: it rejects the snapshot: it has 0.2 MB" in problem
 
-    original, verify_seconds = leader.raft.open_snapshot, 80
+    original, verify_seconds = leader.raft.machine.open_snapshot, 80
 
     async def slowly():
         await asyncio.sleep(verify_seconds)
         return await original()
 
-    leader.raft.open_snapshot = slowly
+    leader.raft.machine.open_snapshot = slowly
     await wait_for_line(world, notes, "gets a snapshot once the leader has verified it")
     async with asyncio.timeout(600):  # Each rejected transfer looks like progress until it fails.
         failed = await Console(world).type(*command)

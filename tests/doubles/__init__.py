@@ -8,7 +8,9 @@ from types import MethodType, SimpleNamespace
 from unittest.mock import create_autospec
 
 from shardkv.admin.session import Session
+from shardkv.raft.node import DiskSpace
 from shardkv.raft.protocol.membership import Membership
+from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Replica
 from shardkv.raft.timekeeper import Timekeeper
 from shardkv.shardctrler.client import ControllerClient
@@ -32,6 +34,13 @@ def double_of(real_class, **members):
     return SimpleNamespace(**members)
 
 
+def disk_space(level=Space.ENOUGH, free_bytes=0):
+    """A replica's `DiskSpace` after this measurement."""
+    space = DiskSpace(core=None)
+    space.level, space.free_bytes = level, free_bytes
+    return space
+
+
 def replica_double(**members):
     """A `Replica` that is a healthy leader, except where `members` says otherwise."""
     healthy_leader = {
@@ -40,6 +49,7 @@ def replica_double(**members):
         "is_stalled": False,
         "state_lost": False,
         "membership": Membership.of({1: "replica:1"}),
+        "disk_space": disk_space(),
         "check_serving": lambda: None,
         "read_barrier": lambda: None,
         "guard_read": nullcontext,

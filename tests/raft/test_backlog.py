@@ -38,7 +38,7 @@ class Scene:
     async def start(self, state_bytes: int) -> Scene:
         self.leader = self.world.replicas[await self.world.leader()]
         self.leader.backlog._state_bytes = lambda: state_bytes
-        original = self.leader.open_snapshot
+        original = self.leader.machine.open_snapshot
 
         async def slowly():
             source = await original()
@@ -46,7 +46,7 @@ class Scene:
             await self.arrives.wait()
             return source
 
-        self.leader.open_snapshot = slowly
+        self.leader.machine.open_snapshot = slowly
         await self.write(3 * UNIT)
         await self.world.converge()
         return self

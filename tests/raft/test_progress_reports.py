@@ -67,7 +67,7 @@ async def test_the_report_of_a_repair_says_why_the_snapshot_is_rejected(world: R
     def reject(meta):
         raise ValueError("its format is too new")
 
-    world.machine(victim).open_sink = reject
+    world.replicas[victim].node.snapshots.receiver._open_sink = reject
     await asyncio.sleep(1.0)
     assert status(world.replicas[victim]).damage.refused == "its format is too new"
 

@@ -91,13 +91,13 @@ async def test_the_last_replica_with_a_state_leaves_the_group_only_after_the_rep
     for node in victims:
         flip(world.disks[node])
     replica = world.replicas[whole]
-    may_open, open_snapshot = asyncio.Event(), replica.open_snapshot
+    may_open, open_snapshot = asyncio.Event(), replica.machine.open_snapshot
 
     async def open_late() -> SnapshotSource:
         await may_open.wait()
         return await open_snapshot()
 
-    replica.open_snapshot = open_late
+    replica.machine.open_snapshot = open_late
     await world.start(victims)
     leaving = asyncio.ensure_future(reconfigure(replica, {node: f"n{node}" for node in victims}))
     await asyncio.sleep(10.0)

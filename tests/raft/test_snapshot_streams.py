@@ -159,7 +159,7 @@ class Held:
         self._replica.node.snapshots.receiver._open_sink = self._open
 
     def _open(self, meta: SnapshotMeta) -> SnapshotSink:
-        sink = self._replica.open_sink(meta)
+        sink = self._replica.machine.open_sink(meta)
         write, abort = sink.write, sink.abort
 
         async def counted(data: bytes) -> None:
@@ -248,7 +248,7 @@ async def test_one_snapshot_is_enough_however_long_the_leader_reads_it_before_it
 ) -> None:
     """Meanwhile the log grows by twice its usual size, and is retained from the snapshot on."""
     leader = world.replicas[await world.leader()]
-    original, opened, stop = leader.open_snapshot, list[Index](), False
+    original, opened, stop = leader.machine.open_snapshot, list[Index](), False
 
     async def slowly() -> SnapshotSource:
         source = await original()
@@ -263,7 +263,7 @@ async def test_one_snapshot_is_enough_however_long_the_leader_reads_it_before_it
             await world.propose(f"{count}" + "x" * 1000)
             await asyncio.sleep(0.05)
 
-    leader.open_snapshot = slowly  # type: ignore[method-assign]
+    leader.machine.open_snapshot = slowly  # type: ignore[method-assign]
     loading = asyncio.ensure_future(load())
     await world.until(lambda: leader.core.log.base_index > 0)
     await world.add(4)

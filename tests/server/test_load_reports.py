@@ -32,7 +32,6 @@ from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import TableExtent, middle_between
 from shardkv.wire.kv.frames import NO_SESSION, PUT, Section
-from shardkv.wire.status import ReplicaStatus
 from tests.doubles import controller_double, replica_double
 from tests.sim.environment.disk import SimDisk
 from tests.sim.loop import run
@@ -91,10 +90,9 @@ def reporter_of(shards: int) -> tuple[LoadReporter, Any, Any]:
         gid=1,
         now_ms=lambda: 0,
     )
-    replica = replica_double(space=Space.ENOUGH)
+    replica = replica_double()
     controller: Any = None
     unscanned = mock.Mock(scanned_bytes=lambda shard: None)
-    replica.space_status = ReplicaStatus()
     return (
         LoadReporter(replica, machine, controller, mock.Mock(), unscanned, lambda: (0, 0, 0), WriteBacklog()),
         machine,
@@ -346,7 +344,7 @@ def test_a_load_report_covers_its_own_window_only() -> None:
     machine.ownership.descriptors[
         2
     ].state = State.SERVING  # The migration is rolled back before the window ends.
-    replica.space = Space.LOW
+    replica.disk_space.level = Space.LOW
     report = reporter._report(window, 2.0)
     assert (report.work, report.settled, report.low_on_space, report.write_us) == (0, False, True, 0)
     window = reporter._start_window(2.0, window.stats)

@@ -17,7 +17,7 @@ from shardkv.state import commands
 from shardkv.state.change_log import MINUTE_MS
 from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.status import Members, ReplicaStatus, VolumeStatus
-from tests.doubles import replica_double
+from tests.doubles import disk_space, replica_double
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 
@@ -41,7 +41,8 @@ class Leader:
     membership = Membership(frozenset({1, 2, 3}))
 
     def __init__(self, own, *followers):
-        self.space_status, self._statuses = own, dict(zip(("b:1", "c:1"), followers, strict=True))
+        self.disk_space = SimpleNamespace(status=own)
+        self._statuses = dict(zip(("b:1", "c:1"), followers, strict=True))
         self.members = Members(voters={"1": "a:1", "2": "b:1", "3": "c:1"}, outgoing={})
         self.spawn = asyncio.ensure_future
         self.log = SimpleNamespace(size_bytes=LOG_BYTES, state=SimpleNamespace(minute_ms=0))
@@ -161,9 +162,8 @@ class Engine:
 @in_virtual_time
 async def test_deleted_keys_are_compacted_at_once_only_while_the_disk_is_low(space, is_compacted):
     replica = replica_double(
-        space=space,
+        disk_space=disk_space(space, free_bytes=1000),
         is_disk_full=False,
-        space_status=ReplicaStatus(free_bytes=1000),
         is_stopped=False,
         spawn=asyncio.ensure_future,
     )

@@ -327,10 +327,10 @@ def _raft_metrics(replica: Replica) -> Iterator[Metric]:
         replica.wall_ahead_ms / 1000,
     )
     yield _gauge(
-        "disk_free_bytes", "Free bytes on the data directory's file system", replica.space_status.free_bytes
+        "disk_free_bytes", "Free bytes on the data directory's file system", replica.disk_space.free_bytes
     )
-    yield _gauge("disk_space_state", "Disk space: 0 enough, 1 low, 2 full", replica.space)
-    yield _gauge("disk_room", "Older name of `shardkv_disk_space_state`", replica.space)
+    yield _gauge("disk_space_state", "Disk space: 0 enough, 1 low, 2 full", replica.disk_space.level)
+    yield _gauge("disk_room", "Older name of `shardkv_disk_space_state`", replica.disk_space.level)
     yield _gauge(
         "raft_disk_silent_seconds",
         "How long the pending log write has waited for the disk",

@@ -26,7 +26,7 @@ class DiskSurvey:
     def disks(self, now: float) -> list[ctl.ReplicaDisk]:
         """The known disks of this replica and of the other voters. Starts a poll if one is due."""
         replica = self._replica
-        own = _disk_of(replica.space_status)
+        own = _disk_of(replica.disk_space.status)
         if own is None:
             return []
         if now - self._polled_at >= POLL_SECONDS:

@@ -274,7 +274,7 @@ class LoadReporter(Service):
             settled=peers == frozenset() and has_all_sizes,
             partners=sorted(peers or ()) if has_all_sizes else (),
             waiting=sorted(queued_peers),
-            low_on_space=self._replica.space is not Space.ENOUGH,
+            low_on_space=self._replica.disk_space.level is not Space.ENOUGH,
             disks=self._survey.disks(now),
             restore_generation=max((each.restore_generation for each in descriptors.values()), default=0),
             work=sum(work_by_shard.values()),

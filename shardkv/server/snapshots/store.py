@@ -240,7 +240,7 @@ class SnapshotStore:
             return
         self._limit_memory()
         options = self._options
-        spare_bytes = self._replica.spare_bytes
+        spare_bytes = self._replica.disk_space.spare_bytes
         max_bytes = options.max_held_bytes
         if spare_bytes is not None:
             max_bytes = min(max_bytes, max(0, spare_bytes // 2))
