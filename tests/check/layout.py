@@ -518,23 +518,23 @@ def raft_driver_stays_private(source: Source) -> Iterator[str]:
 
 
 def replicas_are_complete(source: Source) -> Iterator[str]:
-    """Only the constructor and `start` assign to a `Replica` or its parts, and only `run.py` starts one."""
+    """Only the constructor and `attach` assign to a `Replica` or its parts, and only `run.py` attaches."""
     if source.name == "raft/replica.py":
         classes = {node.name: node for node in source.nodes if isinstance(node, ast.ClassDef)}
         for method in classes["Replica"].body if "Replica" in classes else ():
-            if isinstance(method, ast.FunctionDef) and method.name in ("__init__", "start"):
+            if isinstance(method, ast.FunctionDef) and method.name in ("__init__", "attach"):
                 continue
             for target in filter(re.compile(r"self\.[a-z]").match, _assigned(ast.walk(method))):
                 if target != "self.node.is_awaited":  # This flag changes with every `Ready`.
-                    yield f"{target} is assigned after the start"
+                    yield f"{target} is assigned after construction"
     elif not any(found.file == "raft/replica.py" for found in source.imports):
         return  # Here, a `replica` is a record, such as that of a replica's machine.
     for target in filter(re.compile(r"(\b|_)replica\.").search, _assigned(source.nodes)):
         yield f"{target} is assigned from outside: pass it to `open_replica`, or add it to `Hooks`"
     for node in source.nodes:
-        is_start = isinstance(node, ast.Call) and dotted(node.func).endswith("replica.start")
-        if is_start and source.name != "shardkv/process/serving/run.py":
-            yield "only shardkv/process/serving/run.py starts a replica"
+        attaches = isinstance(node, ast.Call) and dotted(node.func).endswith("replica.attach")
+        if attaches and source.name != "shardkv/process/serving/run.py":
+            yield "only shardkv/process/serving/run.py attaches hooks"
 
 
 def _assigned(nodes: Iterable[ast.AST]) -> Iterator[str]:

@@ -34,7 +34,7 @@ from shardkv.raft.protocol.messages import (
     SnapshotMeta,
     TimeoutNow,
 )
-from shardkv.raft.replica import Hooks, ReplicaOptions, open_replica
+from shardkv.raft.replica import ReplicaOptions, open_replica
 from tests.raft.envelopes import HEARTBEAT
 from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import DiskFaults, SimDisk
@@ -123,7 +123,8 @@ class Script:
             disks,
             on_repaired=self.on_repaired if state_lost else None,
         )
-        self.replica.start(hooks or Hooks())
+        if hooks:
+            self.replica.attach(hooks)
         self.node = self.replica.node
         self.core = self.replica.core
 

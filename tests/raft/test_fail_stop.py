@@ -143,10 +143,14 @@ async def test_only_the_first_fault_is_reported():
 
 
 @in_virtual_time
-async def test_a_replica_cannot_be_started_again_with_other_hooks():
-    async with as_follower() as script:
-        with pytest.raises(AssertionError, match="starts only once"):
-            script.replica.start(Hooks())
+async def test_hooks_are_attached_once_and_get_an_earlier_fault():
+    async with as_follower(may_fail=True) as script:
+        faults, error = [], OSError("early")
+        script.node.fail(error)
+        script.replica.attach(Hooks(on_fault=faults.append))
+        assert faults == [error]
+        with pytest.raises(AssertionError, match="only once"):
+            script.replica.attach(Hooks())
 
 
 @in_virtual_time

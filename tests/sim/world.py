@@ -266,7 +266,7 @@ class World(Inspection):
             self.invariants.watch_gate(server.machine, server.gate)
         # Ignore a dead process that is still shutting down. Its group ID may belong to another group by then.
         replica.on_ready.append(lambda: self.invariants.on_ready(process.gid, replica) if host.alive else None)
-        replica.start(replace(server.hooks, on_fault=partial(self._faulted, process, host, directory)))
+        replica.attach(replace(server.hooks, on_fault=partial(self._faulted, process, host, directory)))
         if self.settings.users and process.gid == CONTROLLER:
             server.host.server, server.host.dialer = server, server.outward_dialer
         if self.settings.users and process.gid != CONTROLLER:

@@ -19,7 +19,7 @@ from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.raft.replica import Hooks, Replica, ReplicaOptions, open_replica
+from shardkv.raft.replica import Replica, ReplicaOptions, open_replica
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.planner import initialize, join
 from shardkv.shardctrler.shard_map import Config, Group
@@ -240,7 +240,6 @@ def test_a_replica_that_dies_after_a_flush_has_what_was_written_during_it(tmp_pa
             lambda: 1_700_000_000_000,
             options,
         )
-        replica.start(Hooks())
         while not replica.is_leader:
             await replica.wait_for_ready()
         yield replica, engine

@@ -76,7 +76,7 @@ class LevelGuard:
         self._stored_level = max(self._levels_in(replica.stored_entries()), default=0)
 
     def before_append(self, entries: Iterable[Entry]) -> None:
-        """The replica must be started with this hook."""
+        """The replica must get this hook."""
         for level in self._levels_in(entries):
             self._record(level)
 

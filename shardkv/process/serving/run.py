@@ -132,7 +132,7 @@ async def serve(options: ProcessOptions) -> None:
         kind = ControllerProcess if options.gid == CONTROLLER_GROUP else GroupProcess
         process = kind(resources, replica)
         hooks = replace(process.server.hooks, before_append=guard.before_append, on_fault=process.on_fault)
-        replica.start(hooks)  # No `await` may come between `open_replica` and this.
+        replica.attach(hooks)  # No `await` may come between `open_replica` and this.
         if options.preferred_leader:
             tasks.append(asyncio.create_task(keep_preferred_leader(replica, options.preferred_leader)))
         if certificates is not None:

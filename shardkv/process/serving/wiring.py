@@ -2,7 +2,7 @@
 
 A process passes the real ones, and the simulator passes its own. So production and the simulator run the same
 code. Both call `open_replica`, and then, without awaiting in between, `build_controller_server` or
-`build_group_server`, and `Replica.start` with that server's `hooks`. Every other controller client of the
+`build_group_server`, and `Replica.attach` with that server's `hooks`. Every other controller client of the
 process must use the server's `controllers`.
 """
 
@@ -95,7 +95,7 @@ class Settings:
 async def open_replica(
     identity: Identity, disks: IncarnationTracker, interfaces: Interfaces, settings: Settings
 ) -> tuple[Replica, asyncio.Task[None]]:
-    """Open a replica. Also returns the task that watches the free disk space. Raises StorageError."""
+    """Start a replica. Also returns the task that watches the free disk space. Raises StorageError."""
     replica = await open_or_repair(
         identity.replica,
         disks.bootstrap,

@@ -142,7 +142,7 @@ class ModelMachine:
         )
         server = wiring.build_controller_server(replica, name, interfaces, settings, SimControllerHost())
         server.nodes.executor.options = self._cluster.node_options
-        replica.start(replace(server.hooks, on_fault=self._cluster.failures.append))
+        replica.attach(replace(server.hooks, on_fault=self._cluster.failures.append))
         self._cluster.steps.watch(host)
         self.controller = server
         try:

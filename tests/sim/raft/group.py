@@ -25,7 +25,7 @@ from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.repair import open_or_repair
-from shardkv.raft.replica import Hooks, Replica, ReplicaOptions, membership_of
+from shardkv.raft.replica import Replica, ReplicaOptions, membership_of
 from tests.helpers.waiting import eventually
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.environment.disk import SimDisk
@@ -131,7 +131,6 @@ class RaftWorld:
                 IncarnationTracker(node, self.incarnations[node], first),
             )
             replica.on_ready.append(partial(self.check, replica))
-            replica.start(Hooks())
             self.replicas[node] = replica
 
             def on_one_way(
