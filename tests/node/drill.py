@@ -38,7 +38,6 @@ ADMIN = -1
 DATA = "/var/lib/shardkv"
 MOUNT_DISK = f"mount -t tmpfs -o size=256m,mode=700 disk {DATA}"
 SPEEDUP = 60  # An alert's `for` is this many times shorter than the shipped one.
-# The admin types most commands, so that machine has a nursery. The others start each process as usual.
 RUN_NURSERY, RUN_SHARDKV = nursery.machine_scripts()
 # These programs replace what a real machine has and a test lacks. The service runs as root.
 PROGRAMS = {
@@ -56,8 +55,8 @@ PROGRAMS = {
         start() {
             ! is_active || return 0
             touch node.log; before=$(grep -c "uses the ports" node.log)
-            (cd /; INVOCATION_ID=1 exec setsid $(sed -n 's/^ExecStart=//p' "$unit")) &>> node.log < /dev/null &
-            echo $! > node.pid
+            arguments=$(sed -n 's/^ExecStart=.* -m shardkv //p' "$unit")
+            (cd /; INVOCATION_ID=1 NURSERY_PID_FILE=~/node.pid shardkv $arguments) &>> node.log < /dev/null
             while [ "$(grep -c "uses the ports" node.log)" = "$before" ]; do
                 is_active || { tail -n 3 node.log >&2; exit 1; }
                 sleep 0.2
@@ -105,7 +104,9 @@ class Drill:
                 (self._directory / "bin" / name).chmod(0o700)
             self._inits = [self._boot(host) for host in range(len(self.homes))]
             self._browser = self._stack.enter_context(ThreadPoolExecutor(1, initializer=self._enter_network))
-            self.run(ADMIN, f"sleep infinity 2> /dev/null | ({RUN_NURSERY}) &> nursery.log &")
+            for host in range(len(self.homes)):
+                self.run(host, f"sleep infinity 2> /dev/null | ({RUN_NURSERY}) &> nursery.log &")
+            until(lambda: all((home / ".nursery").exists() for home in self.homes))
             self._found()
             self._stack = self._stack.pop_all()
         return self

@@ -13,7 +13,6 @@ from tests.harness import nursery
 ADMIN = 5
 WHEEL, OLD_WHEEL = (f"shardkv-{version}-py3-none-any.whl" for version in (__version__, "0.7.1"))
 MOUNTS = "mount --bind etc /etc; mount --bind lib /var/lib\n"
-# The admin types most commands, so that machine has a nursery. The others start each process as usual.
 RUN_NURSERY, RUN_SHARDKV = nursery.machine_scripts()
 # These programs replace what a real machine has and a test lacks. `systemctl` runs the unit's command as root.
 PROGRAMS = {
@@ -36,16 +35,23 @@ PROGRAMS = {
             *) exit 0 ;;
         esac
         unset "${!SHARDKV_TLS_@}"  # A service does not inherit them, and they would override its own files.
-        setsid $(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$2.service") >> node.log 2>&1 < /dev/null &
+        command=$(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$2.service")
+        if [ -e .nursery ] && [ "$2" = shardkv-node ]; then
+            NURSERY_PID_FILE=node.pid exec shardkv ${command#* -m shardkv } >> node.log 2>&1 < /dev/null
+        fi
+        setsid $command >> node.log 2>&1 < /dev/null &
         echo $! > node.pid
     """,
 }
 
 
 class Machines:
-    """Runs blocks of the page. Each host has its own home directory, /etc and data directory."""
+    """Runs blocks of the page. Each host has its own home directory, /etc and data directory.
 
-    def __init__(self, hosts, directory):
+    The admin's machine and the hosts in `with_nursery` have a nursery. The others start each process as usual.
+    """
+
+    def __init__(self, hosts, directory, with_nursery=()):
         self._hosts, self._bin = hosts, directory / "bin"
         self.homes = [directory / address for address in hosts.addresses]
         self._bin.mkdir()
@@ -64,7 +70,9 @@ class Machines:
         (self.homes[ADMIN] / "etc/host.conf").write_text("multi on\n")
         # The archiver's user must reach Python, which may be in a directory that only root can enter.
         (self.homes[ADMIN] / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\nshardkv:x:0:0::/:/bin/false\n")
-        self._nursery = self.start(ADMIN, RUN_NURSERY, stdin=subprocess.PIPE)
+        self._nurseries = [
+            self.start(host, RUN_NURSERY, stdin=subprocess.PIPE) for host in (ADMIN, *with_nursery)
+        ]
 
     def publish(self, *members):
         """Let the common DNS name lead to these hosts on the admin machine."""
@@ -104,10 +112,11 @@ class Machines:
         return sorted(path for path in (self.homes[host] / "data").glob(pattern) if path.is_dir())
 
     def close(self):
-        self._nursery.stdin.close()
-        self._nursery.stdout.close()
-        self._nursery.wait()
         for host, home in enumerate(self.homes):
             self.kill(host)
             if (home / "node.log").exists():
                 print(home.name, (home / "node.log").read_text(), sep="\n")
+        for each in self._nurseries:
+            each.stdin.close()
+            each.stdout.close()
+            each.wait()

@@ -34,7 +34,7 @@ def test_three_machines_move_to_another_network_with_all_keys(tmp_path):
     certificates, install, init, schedule = blocks(r"\d\. ")
     add_alias, start, can_stop, replace, retire, remove_alias, finish = steps(HEADING)
     procedure = Procedure(HEADING)
-    with Hosts(6, "10.0.0") as hosts, closing(Machines(hosts, tmp_path)) as machines:
+    with Hosts(6, "10.0.0") as hosts, closing(Machines(hosts, tmp_path, NODES)) as machines:
 
         def admin(text):
             return machines.type(ADMIN, init[: init.index("shardkv init")] + text)
