@@ -78,7 +78,7 @@ REMOVED = {
     "shardkv.web.document": {"filter_for_user"},
     "shardkv.wire.rpc.acceptor": {"Tracker", "Untracked"},
     "shardkv.wire.rpc.candidates": {"ResolvingDialer"},
-    "shardkv.wire.rpc.dialer": {"CallbackDialer", "MeasuringDialer", "WithdrawingDialer"},
+    "shardkv.wire.rpc.dialer": {"MeasuringDialer"},
     "shardkv.wire.rpc.handshake": {"anonymous_hello"},
     "shardkv.wire.util.pool": {"ClerkPool"},
 }

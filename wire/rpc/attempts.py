@@ -52,7 +52,7 @@ class ObservingDialer(Protocol):
 def is_connected(dialer: Dialer, address: str) -> bool:
     """See `ObservingDialer`."""
     # Hot path: on Python 3.11, `isinstance` with a protocol lists its members anew each time.
-    if not hasattr(dialer, "is_connected"):
+    if not (hasattr(dialer, "is_connected") and hasattr(dialer, "seconds_since_transfer")):
         return True  # So no replica ever counts as absent.
     return bool(dialer.is_connected(address))
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from socket import gaierror
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 from shardkv.wire.calls import (
     BACKGROUND_CALLS,
@@ -1001,6 +1001,25 @@ class TcpDialer:
             self._connections.pop(address, None)
 
 
+@runtime_checkable
+class CallbackDialer(Protocol):
+    """A `Dialer` that can pass replies to a callback.
+
+    `hasattr` would also accept a user's wrapper with `__getattr__`, and the calls would bypass its `call`.
+    """
+
+    def start_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None: ...
+
+
+@runtime_checkable
+class WithdrawingDialer(Protocol):
+    """A `Dialer` that can withdraw calls that were not sent yet."""
+
+    def withdraw_unsent(self, address: str) -> None: ...
+
+
 RttLookup = Callable[[str], float]
 """Returns the network RTT to an address in seconds, without the server's processing time, or 0 if it is
 unknown.
@@ -1019,7 +1038,7 @@ def adopt_founding_of(dialer: Dialer) -> Callable[[str], None]:
 
 def withdraw_unsent_of(dialer: Dialer) -> Callable[[str], None]:
     """Return the dialer's `withdraw_unsent`, or a function that does nothing."""
-    return dialer.withdraw_unsent if hasattr(dialer, "withdraw_unsent") else lambda address: None
+    return dialer.withdraw_unsent if isinstance(dialer, WithdrawingDialer) else lambda address: None
 
 
 def start_bulk_call_of(dialer: Dialer) -> StartCall:
@@ -1033,7 +1052,7 @@ def start_call_of(dialer: Dialer) -> StartCall:
     If the dialer supports callbacks, this avoids a task per call, which costs a lone caller two loop
     iterations.
     """
-    if hasattr(dialer, "start_call"):
+    if isinstance(dialer, CallbackDialer):
         return dialer.start_call
     # The event loop has only weak references to tasks, so keep strong ones.
     tasks: set[asyncio.Task[bytes]] = set()
