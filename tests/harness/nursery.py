@@ -302,7 +302,12 @@ def _serve(listener: socket.socket, life: int, owner: str) -> None:
         if listener.fileno() in ready:
             line = listener.accept()[0]
             size, files, _, _ = socket.recv_fds(line, 4, MAX_FILES)
-            request = marshal.loads(line.recv(int.from_bytes(size), socket.MSG_WAITALL))
+            try:
+                request = marshal.loads(line.recv(int.from_bytes(size), socket.MSG_WAITALL))
+            except EOFError:  # A test has killed the caller, such as a node that was starting a replica.
+                for file in (line.detach(), *files):
+                    os.close(file)
+                continue
             pid = os.fork()
             if not pid:
                 signal.set_wakeup_fd(-1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -15,7 +16,7 @@ import pytest
 from bench.live import SHARDKV, free_port_base
 from shardkv.wire.util.platform import die_with_parent
 from tests.check.sources import ROOT
-from tests.harness.nursery import FORK_REPLICAS, FromNursery, environment_of, shell_command
+from tests.harness.nursery import FORK_REPLICAS, OWN_PATH, FromNursery, _line, environment_of, shell_command
 from tests.helpers.waiting import until
 
 pytestmark = [
@@ -136,3 +137,13 @@ def test_a_command_of_a_shell_script_ends_when_its_relay_is_killed(tmp_path: Pat
         assert relay.stderr.readline()
         relay.kill()
         relay.communicate(timeout=30)  # The pipe stays open for as long as the server runs.
+
+
+@pytest.mark.parametrize("sent", [b"", (100).to_bytes(4), (100).to_bytes(4) + b"{"])
+def test_the_nursery_survives_a_caller_that_dies_during_its_request(sent: bytes) -> None:
+    with _line(OWN_PATH) as line:
+        line.sendall(sent)
+        line.shutdown(socket.SHUT_WR)
+        assert not line.recv(4)
+    with subprocess.Popen([*SHARDKV, "--version"], stdout=subprocess.DEVNULL) as command:
+        assert command._line is not None and command.wait(30) == 0
