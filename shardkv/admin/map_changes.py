@@ -83,7 +83,7 @@ async def _explain_repetition(
     """The error for a change that is made already. It must not suggest that a running move has finished."""
     if still_needed := await describe_still_needed(session, request.leave.gids, timeout):
         return Failed(still_needed, kind=rejection.kind)
-    text = f"{rejection}. The map has this change already: with --wait, that is no error"
+    text = f"{rejection}. The map has this change already. Add --wait to treat that as success"
     if request.HasField("move"):
         move, overview = request.move, await session.overview(timeout, with_sizes=False)
         if is_unfinished(overview, lambda shard: shard.id == move.shard):

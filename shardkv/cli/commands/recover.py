@@ -23,7 +23,7 @@ from shardkv.wire.util.address import single_address
     "--address",
     default="",
     metavar="HOST:PORT",
-    help="Address of the replica. Required if the group's members never changed.",
+    help="Address of the replica. Needed only if the command asks for it.",
 )
 @click.option(
     "--writes-may-be-lost",
