@@ -135,6 +135,7 @@ MOVED = {
     "process.users": "process.serving.user_sources",
     "process.users_wait": "process.cluster_wide.users_wait",
     "process.wiring": "process.serving.wiring",
+    "resp.run": "proxy.run",
     "resp.tls_files": "proxy.tls_files",
     "web.verdict": "observe.diagnosing.verdict",
     "wire.auth": "wire.security.auth",

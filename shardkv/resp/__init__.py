@@ -1,7 +1,7 @@
 """The Redis proxy: it speaks RESP, the Redis protocol, so that programs written for Redis can use a cluster.
 
-Begin with `connection.py`, which runs the commands of one client in order. `run.py` starts the process, and
-`proxy.py` accepts the clients, both with `shardkv/proxy/`. A command passes these files in order:
+Begin with `connection.py`, which runs the commands of one client in order. `proxy.py` accepts the clients,
+with the help of `shardkv/proxy/`. A command passes these files in order:
 
     parser.py       parses it from the client's bytes
     session.py      checks the client's login, and executes commands on the connection itself, such as AUTH

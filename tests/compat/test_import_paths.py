@@ -67,6 +67,7 @@ REMOVED = {
     "shardkv.raft.machine": {"pack_state", "unpack_state"},
     "shardkv.raft.node": {"RejectionCounter"},
     "shardkv.raft.protocol.message_checks": {"KnownState"},
+    "shardkv.resp.run": {"run"},
     "shardkv.server.expiry.throttle": {"TtlThrottle", "weight_of"},
     "shardkv.server.writes.compaction_throttle": {"CompactionThrottle"},
     "shardkv.shardctrler.access.accounts": {"prefix_end"},

@@ -380,23 +380,15 @@ def redis(
     Example, beside an application:
       shardkv serve redis --port 6379 --controllers c1:7400,c2:7400,c3:7400
     """
-    from shardkv.resp.run import CannotOpen, run
+    from shardkv.proxy.run import CannotOpen, run_proxy
+    from shardkv.resp.proxy import RedisProxy
 
     _rotate_proxy_log()
     tls = find_tls()
+    create = partial(RedisProxy, find_controllers(controllers), timeout, prefix)
     announce = partial(_announce_proxy, "Redis", host, tls is not None, output)
     with convert_errors(CannotOpen, Failed):
-        run(
-            find_controllers(controllers),
-            host,
-            port,
-            timeout,
-            prefix,
-            tls,
-            announce,
-            is_plaintext=plaintext,
-            metrics=metrics,
-        )
+        run_proxy(create, host, port, tls, announce, is_plaintext=plaintext, metrics=metrics)
 
 
 @serve.command()
