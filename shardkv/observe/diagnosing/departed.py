@@ -127,6 +127,11 @@ async def find_departed(
     running = [gid for gid, replicas in everyone.groups.items() if gid not in gids or _has_map(replicas)]
     config_num = overview.config.num
     reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
+    # A group that left before `rebuild-map` never learns the new map, so nobody waits for it to do so.
+    foreign = {group.gid for status in reachable(overview.controllers).values() for group in status.strangers}
+    for gid in foreign & gids:
+        if (report := reports.get(gid)) is not None:
+            report.config_num = config_num
     archiver, silent_seconds = _archiver_record(overview.controllers)
     found = []
     for gid, replicas in groups.items():
