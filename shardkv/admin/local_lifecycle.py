@@ -16,6 +16,7 @@ from shardkv.admin.session import Session
 from shardkv.admin.spread import Show, spread_shards
 from shardkv.admin.startup import (
     READY_TIMEOUT_SECONDS,
+    check_needs_no_rebuild,
     departed_replicas,
     find_unarchived,
     reasons_to_keep,
@@ -92,6 +93,7 @@ class Lifecycle:
         self.cluster = cluster
         self._connector = connector
         self._notify = notify
+        self.waits_for_rebuild = True  # Whether a start waits for an admin to run `rebuild-map`.
 
     def start(self, interrupted: Callable[[], bool], display: StartDisplay) -> list[Process]:
         """Start the processes that are down, and return them. Raises Failed, NeedsRepair, Interrupted."""
@@ -144,7 +146,12 @@ class Lifecycle:
                 last = await spread_shards(session, num, SPLIT_SECONDS, SPLIT_SECONDS, show, self._notify)
             display.show_changes(await session.changes_between(num - 1, last, READY_TIMEOUT_SECONDS))
 
-        with display.waiting() as on_poll:
+        def on_poll(overview: Overview) -> None:
+            if not self.waits_for_rebuild:
+                check_needs_no_rebuild(overview)
+            show_waiting(overview)
+
+        with display.waiting() as show_waiting:
             overview = self._connector.with_session(
                 lambda session: wait_ready(session, cluster, started, interrupted, admitted, on_poll, on_join)
             )

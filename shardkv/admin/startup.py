@@ -16,8 +16,9 @@ from shardkv.client import ShardClerk
 from shardkv.observe.collecting.overview import Overview, fetch_controller_statuses, wait_until_served
 from shardkv.observe.diagnosing.departed import find_departed, unarchived_groups
 from shardkv.observe.diagnosing.diagnosis import problems, restore_problems
+from shardkv.observe.diagnosing.ownership import orphaned_pulls, ownership_problems
 from shardkv.observe.symptoms.backup_problems import backup_problems
-from shardkv.observe.symptoms.replica_problems import no_leader_problem
+from shardkv.observe.symptoms.replica_problems import map_problems, no_leader_problem
 from shardkv.observe.symptoms.slow_parts import SLOW_KINDS
 from shardkv.process.directory.identity import Identity, UnsupportedFormat
 from shardkv.process.file_names import IDENTITY
@@ -79,8 +80,10 @@ async def reasons_to_keep(session: Session, gids: Collection[int], timeout: floa
     reasons = {
         gid: f"group {gid} has not left the cluster: run `shardkv admin leave {gid} --wait` first"
         for gid in gids
-        if gid in overview.config.groups or gid not in known
+        if gid in overview.config.groups
     }
+    for gid in set(gids) - known - reasons.keys():  # A rebuilt map may lack the group's history.
+        reasons[gid] = f"the controllers do not know group {gid}: stop the whole cluster with `shardkv down`"
     departed = [gid for gid in gids if gid not in reasons]
     if departed:
         found = await find_departed(overview, session.controller, session.dialer, timeout, departed)
@@ -176,6 +179,8 @@ async def wait_ready(
     for gid in sorted(joined.intersection(cluster.left)):  # An admin has joined it again while it was stopped.
         started += cluster.start_left(gid)
     new = [gid for gid in cluster.gids() if gid not in config.groups and gid not in cluster.left]
+    # A group that has lost its disks is not running, and is not new, even if a rebuilt map has forgotten it.
+    new = [gid for gid in new if _has_intact_majority(cluster.replicas("group", gid))]
     if new:  # A group with a registered incarnation was removed by an admin, and stays out.
         known = {gid for gid, _ in await session.controller.incarnations(READY_TIMEOUT_SECONDS)}
         new = [gid for gid in new if gid not in known]
@@ -204,6 +209,23 @@ async def wait_ready(
         reasons += describe_exits(cluster, [process for process in started if not process.running])
         raise Failed("\n! ".join(["not every shard serves", *reasons]), UNREACHABLE)
     return await session.overview()
+
+
+def check_needs_no_rebuild(overview: Overview) -> None:
+    """Raise Failed if some shard cannot be served until an admin runs `rebuild-map`."""
+    waiting = {
+        gid
+        for gid, leader in overview.leaders().items()
+        if leader.config_num > overview.config.num or (leader.recovery and leader.recovery.awaits_map)
+    }
+    is_held_back = any(shard.gid in waiting for shard in overview.unserved())
+    if (overview.awaits_rebuild and is_held_back) or any(orphaned_pulls(overview)):
+        reasons = [*map_problems(overview.controllers), *ownership_problems(overview)]
+        raise Failed("\n! ".join(["not every shard serves: repair this, and run `up` again", *reasons]))
+
+
+def _has_intact_majority(replicas: list[Process]) -> bool:
+    return 2 * sum(process.is_lost for process in replicas) < len(replicas)
 
 
 def run_smoke_test(clerk: ShardClerk) -> float:

@@ -673,9 +673,7 @@ def sync_members(cluster: Cluster, members: Mapping[int, Members]) -> list[str]:
             is_member = now.get(process.index + 1) == process.address
             if is_member == process.retired:
                 process.retired = not is_member
-                became = (
-                    "is a member again" if is_member else "is no longer a member: it will not be started again"
-                )
+                became = "is a member again" if is_member else "is no longer a member, so `up` leaves it out"
                 changes.append(
                     f"replica {process.index + 1} of {_group_name(gid)} at {process.address} {became}"
                 )

@@ -46,7 +46,7 @@ def has_lost_quorum(cluster: Cluster, replicas: Statuses) -> bool:
 
 
 def repair_advice(cluster: Cluster, lost: Sequence[Process]) -> Iterator[str]:
-    """Yield repair instructions for each group that is lost entirely, and for each other replica in `lost`."""
+    """Yield the lines of advice for each group that is lost entirely, and for each other replica in `lost`."""
     lost_gids = set(lost_groups(cluster)) & {process.gid for process in lost if process.role == "group"}
     for gid in sorted(lost_gids):
         directories = ", ".join(process.data for process in lost if process.gid == gid)
@@ -59,61 +59,50 @@ def repair_advice(cluster: Cluster, lost: Sequence[Process]) -> Iterator[str]:
         if process.role == "group" and process.gid in lost_gids:
             continue
         if process.retired:
-            yield (
-                f"{process.role} at {process.address} has lost its data, and the others go on without it. "
-                f"To have it back, {_rejoin_steps(cluster, process)}"
-            )
+            yield f"{process.role} at {process.address} has lost its data, and the others go on without it."
+            yield from _rejoin_steps(cluster, process)
             continue
         yield (
             f"{process.role} at {process.address} was not started: its directory {process.data} has lost its "
-            "data or is not mounted. Mount the directory and run `up` again. If the data is lost, "
-            f"{_recovery_steps(cluster, process)}"
+            "data or is not mounted. Mount the directory and run `up` again."
         )
+        yield from _recovery_steps(cluster, process)
 
 
-def _recovery_steps(cluster: Cluster, process: Process) -> str:
-    """Return the steps that bring a lost replica back, depending on how many of its group survive."""
+def _recovery_steps(cluster: Cluster, process: Process) -> Iterator[str]:
+    """Yield the steps that bring a lost replica back, depending on how many of its group survive."""
     members = [member for member in cluster.members if (member.role, member.gid) == (process.role, process.gid)]
     survivors = [member for member in members if not member.is_lost]
-    start = (
-        "start the replica on the empty directory with its usual command: "
-        f"{shlex.join(cluster.command(process))}"
-    )
-    if 2 * len(survivors) > len(members):
-        number = process.index + 1
-        return (
-            f"{start}; then add it to the group: shardkv admin member replace {process.gid} {number} "
-            f"{number}={process.address}"
-        )
-    if not survivors:
-        return (
-            f"{start}; do so for each controller, then make the map again from the groups: shardkv admin "
-            "rebuild-map"
-        )
+    has_majority = 2 * len(survivors) > len(members)
+    if has_majority or not survivors:
+        yield "If the data is lost, start the replica on the empty directory with its usual command:"
+        yield f"  {shlex.join(cluster.command(process))}"
+        if has_majority:
+            number = process.index + 1
+            yield "Then add it to the group:"
+            yield f"  shardkv admin member replace {process.gid} {number} {number}={process.address}"
+        else:
+            yield "Do so for each controller. Then rebuild the map from the groups:"
+            yield "  shardkv admin rebuild-map"
+        return
     have_data = "has its data" if len(survivors) == 1 else "have their data"
-    few = f"only {len(survivors)} of {len(members)} replicas {have_data}, so"
+    few = f"If the data is lost, only {len(survivors)} of {len(members)} replicas {have_data}, so"
     if len(survivors) > 1:
-        alone = (
-            "the one with the newest log has to continue alone first: `shardkv status` names it, and the "
-            "commands"
-        )
+        yield f"{few} the one with the newest log has to continue alone first: `shardkv status` names it."
     else:
-        (survivor,) = survivors
-        alone = (
-            f"{survivor.address} has to continue alone first: unless it does already, stop it, run `shardkv "
-            f"recover {shlex.quote(survivor.data)} --writes-may-be-lost --address {survivor.address}`, and run "
-            "`up` again"
-        )
-    return f"{few} {alone}. After that, {_rejoin_steps(cluster, process)}"
+        address, data = survivors[0].address, shlex.quote(survivors[0].data)
+        yield f"{few} {address} has to continue alone first. Unless it does already, stop it, and run:"
+        yield f"  shardkv recover {data} --writes-may-be-lost --address {address}"
+        yield "Then run `up` again."
+    yield from _rejoin_steps(cluster, process)
 
 
-def _rejoin_steps(cluster: Cluster, process: Process) -> str:
-    """Return the steps that add a replica again after its group has removed it."""
+def _rejoin_steps(cluster: Cluster, process: Process) -> Iterator[str]:
+    """Yield the steps that add a replica again after its group has removed it."""
     command = cluster.command(process)
     if "--peers" in command:
         position = command.index("--peers")
         command[position : position + 2] = ["--join", process.address]
-    return (
-        f"start this replica as a new one, {shlex.join(command)}, and add it: "
-        f"`shardkv admin member add {process.gid} {process.index + 1}={process.address}`"
-    )
+    yield "To have the lost replica back, start it as a new one in the background, and then add it:"
+    yield f"  {shlex.join(command)}"
+    yield f"  shardkv admin member add {process.gid} {process.index + 1}={process.address}"

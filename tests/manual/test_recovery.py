@@ -11,7 +11,7 @@ from tests.helpers.waiting import until
 
 HEADING = "Recover a local cluster"
 # The two commands that `up` prints for a lost replica, and the replica's address.
-REJOIN = re.compile(r"as a new one, (.+ --join (\S+) .+), and add it: `(.+)`")
+REJOIN = re.compile(r"^  (.+ --join (\S+) .+)\n  (shardkv admin member add .+)\n", re.MULTILINE)
 
 
 @pytest.mark.processes
@@ -27,6 +27,8 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         shell.type("shardkv up --detach --groups 1 && shardkv put greeting hello")
         shell.type(f"{command(1)} && rm -r data/controller-[12] data/group-1-[12]")
         shell.run(recover)
+        # A detached start does not wait for the rebuild.
+        shell.type("! shardkv up --detach 2>refusal && grep -A1 'repair this' refusal | grep -q rebuild-map")
         shell.type(f"{command(3)} &>{log} &")
         until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
         shell.run(rebuild_map)

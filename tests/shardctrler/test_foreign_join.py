@@ -9,6 +9,8 @@ import asyncio
 
 import pytest
 
+from shardkv.admin.errors import Failed
+from shardkv.admin.startup import check_needs_no_rebuild
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.shardctrler.server import ControllerServer
 from tests.sim.environment.network import SimDialer
@@ -81,3 +83,37 @@ async def test_keys_stay_available_if_the_group_starts_only_after_the_join(world
     await world.lose_group(2)
     await world.settle()
     await check_keys(world)
+
+
+@in_world(groups=(1, 2))
+async def test_a_group_that_left_before_a_recovery_of_the_controllers_can_be_stopped(world: World) -> None:
+    console = Console(world)
+    await world.leave(2)
+    await world.settle()
+    await asyncio.sleep(5)
+    for process in world.of(2) + world.of(0):
+        world.kill(process)
+    await world.recover(world.of(0)[0])
+    await asyncio.sleep(15)
+    check_needs_no_rebuild(await world.overview())  # Every shard is served even before the rebuild.
+    done = await console.type("admin", "rebuild-map", "--yes")
+    assert done.exit_code == 0, done.output
+    await world.settle()
+    await start_group_2(world)
+    status = (await console.type("status")).output
+    assert "follows another map" in status and "group 2 has left and is no longer needed" in status, status
+
+
+@in_world(groups=(1, 2))
+async def test_a_detached_start_does_not_wait_for_controllers_that_lack_a_move(world: World) -> None:
+    await world.settle()
+    survivor = world.of(0)[0]
+    world.kill(survivor)
+    await world.leave(2)
+    await world.settle()
+    for process in world.of(0)[1:]:
+        world.kill(process)
+    await world.recover(survivor)
+    await asyncio.sleep(15)
+    with pytest.raises(Failed, match="shardkv admin rebuild-map"):
+        check_needs_no_rebuild(await world.overview())
