@@ -20,7 +20,8 @@ from click.testing import Result
 
 from shardkv.access.accounts import AccountsFollower
 from shardkv.access.authorizer import AccessControl
-from shardkv.admin.errors import UNREACHABLE
+from shardkv.admin.errors import UNREACHABLE, Failed
+from shardkv.admin.startup import check_needs_no_rebuild
 from shardkv.backup.restoring import cluster_writer
 from shardkv.client import OutcomeUnknown
 from shardkv.observe.collecting.backup_times import BackupTimes, announce_periods
@@ -298,7 +299,10 @@ async def a_recovered_source_waits_for_its_target(operator: Operator) -> None:
 @scenario_for(ProblemKind.LOST_SHARD, controllers=1)
 async def a_recovered_target_has_lost_a_shard(operator: Operator) -> None:
     await recover_without_a_move(operator, 2)
-    done = await operator.follow(await operator.wait_for_problem(ProblemKind.LOST_SHARD), "--yes")
+    line = await operator.wait_for_problem(ProblemKind.LOST_SHARD)
+    with pytest.raises(Failed, match="rebuild-map --data-is-lost"):  # `up --detach` does not wait for it.
+        check_needs_no_rebuild(await operator.world.overview())
+    done = await operator.follow(line, "--yes")
     assert done.output.count("is LOST, and begins empty at group 2") == 1
     assert "shardkv backup put-back URL" in done.output
 
