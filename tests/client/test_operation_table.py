@@ -6,8 +6,8 @@ import pytest
 
 from shardkv.client import DeadlineExceeded, OutcomeUnknown
 from shardkv.client.operation_table import ABANDON_SECONDS, OperationTable
-from shardkv.client.operations import WRITE_TRAFFIC, Operation
-from shardkv.wire.kv.frames import ABANDON, PUT, Status
+from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, Operation
+from shardkv.wire.kv.frames import ABANDON, GET, PUT, Status
 
 
 @pytest.fixture
@@ -53,3 +53,12 @@ def test_a_failed_write_leaves_the_earlier_one_as_the_last_of_its_key(table):
     assert table.last_writes == {b"key": first}
     table.fail(first, DeadlineExceeded("late"))
     assert not table.last_writes and not table.outstanding
+
+
+def test_of_the_cancelled_operations_only_a_write_that_was_sent_is_abandoned(table):
+    (sent, _), (parked, _) = add_put(table), add_put(table)
+    get = Operation(GET, b"other", b"", 105.0, Future())
+    table.add(get, READ_TRAFFIC)
+    get.sent = True
+    assert [table.should_send_cancelled(each) for each in (get, parked, sent)] == [False, False, True]
+    assert list(table.outstanding) == [sent] and sent.kind == ABANDON
