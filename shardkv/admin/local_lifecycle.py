@@ -146,9 +146,13 @@ class Lifecycle:
                 last = await spread_shards(session, num, SPLIT_SECONDS, SPLIT_SECONDS, show, self._notify)
             display.show_changes(await session.changes_between(num - 1, last, READY_TIMEOUT_SECONDS))
 
+        previous: Overview | None = None
+
         def on_poll(overview: Overview) -> None:
-            if not self.waits_for_rebuild:
-                check_needs_no_rebuild(overview)
+            nonlocal previous
+            if previous is not None and not self.waits_for_rebuild:
+                check_needs_no_rebuild(previous, overview)
+            previous = overview
             show_waiting(overview)
 
         with display.waiting() as show_waiting:

@@ -211,17 +211,27 @@ async def wait_ready(
     return await session.overview()
 
 
-def check_needs_no_rebuild(overview: Overview) -> None:
-    """Raise Failed if some shard cannot be served until an admin runs `rebuild-map`."""
+def check_needs_no_rebuild(previous: Overview, latest: Overview) -> None:
+    """Raise Failed if two successive overviews show a shard that waits for an admin to run `rebuild-map`.
+
+    One overview is no proof: a migration that ends between the statuses of its two groups looks orphaned.
+    """
+    if _needs_rebuild(previous) and _needs_rebuild(latest):
+        reasons = [*map_problems(latest.controllers), *ownership_problems(latest)]
+        raise Failed("\n! ".join(["not every shard serves: repair this, and run `up` again", *reasons]))
+
+
+def _needs_rebuild(overview: Overview) -> bool:
+    unserved = overview.unserved()
     waiting = {
         gid
         for gid, leader in overview.leaders().items()
         if leader.config_num > overview.config.num or (leader.recovery and leader.recovery.awaits_map)
     }
-    is_held_back = any(shard.gid in waiting for shard in overview.unserved())
-    if (overview.awaits_rebuild and is_held_back) or any(orphaned_pulls(overview)):
-        reasons = [*map_problems(overview.controllers), *ownership_problems(overview)]
-        raise Failed("\n! ".join(["not every shard serves: repair this, and run `up` again", *reasons]))
+    controller = overview.leader(0)  # A follower may not have applied the rebuild yet.
+    if controller and controller.in_doubt and any(shard.gid in waiting for shard in unserved):
+        return True
+    return bool(unserved) and any(orphaned_pulls(overview))
 
 
 def _has_intact_majority(replicas: list[Process]) -> bool:

@@ -301,7 +301,7 @@ async def a_recovered_target_has_lost_a_shard(operator: Operator) -> None:
     await recover_without_a_move(operator, 2)
     line = await operator.wait_for_problem(ProblemKind.LOST_SHARD)
     with pytest.raises(Failed, match="rebuild-map --data-is-lost"):  # `up --detach` does not wait for it.
-        check_needs_no_rebuild(await operator.world.overview())
+        check_needs_no_rebuild(await operator.world.overview(), await operator.world.overview())
     done = await operator.follow(line, "--yes")
     assert done.output.count("is LOST, and begins empty at group 2") == 1
     assert "shardkv backup put-back URL" in done.output

@@ -11,6 +11,7 @@ import pytest
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.startup import check_needs_no_rebuild
+from shardkv.observe.diagnosing.ownership import orphaned_pulls
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.shardctrler.server import ControllerServer
 from tests.sim.environment.network import SimDialer
@@ -95,7 +96,8 @@ async def test_a_group_that_left_before_a_recovery_of_the_controllers_can_be_sto
         world.kill(process)
     await world.recover(world.of(0)[0])
     await asyncio.sleep(15)
-    check_needs_no_rebuild(await world.overview())  # Every shard is served even before the rebuild.
+    # Every shard is served even before the rebuild.
+    check_needs_no_rebuild(await world.overview(), await world.overview())
     done = await console.type("admin", "rebuild-map", "--yes")
     assert done.exit_code == 0, done.output
     await world.settle()
@@ -116,4 +118,21 @@ async def test_a_detached_start_does_not_wait_for_controllers_that_lack_a_move(w
     await world.recover(survivor)
     await asyncio.sleep(15)
     with pytest.raises(Failed, match="shardkv admin rebuild-map"):
-        check_needs_no_rebuild(await world.overview())
+        check_needs_no_rebuild(await world.overview(), await world.overview())
+
+
+@in_world(groups=(1, 2))
+async def test_a_detached_start_accepts_a_migration_that_ends_between_two_statuses(world: World) -> None:
+    await world.settle()
+    for process in world.of(2):
+        world.kill(process)
+    await world.leave(2)
+    await asyncio.sleep(15)
+    mixed = await world.overview()
+    for _, _, row in mixed.all_shards():
+        row.reason = "not_learned"  # The first reply of a source that has just started.
+    await start_group_2(world)
+    await world.settle()
+    mixed.groups[2] = {process.address: process.server.status() for process in world.of(2)}
+    assert any(orphaned_pulls(mixed))
+    check_needs_no_rebuild(mixed, await world.overview())
