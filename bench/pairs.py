@@ -46,6 +46,8 @@ LOADS = (  # Each load is run as one block per round.
     Load("put", 1, 150),
     Load("put", 64, 4_000),
     Load("put", 1_000, 15_000),
+    Load("get", 1, 300),
+    Load("get", 64, 8_000),
     Load("get", 1_000, 25_000),
 )
 
