@@ -195,7 +195,9 @@ CONFTEST = "from tests.harness import nursery; nursery.install()\n"
 def project(tmp_path, monkeypatch):
     """A repository with our layout and tool, and with uncommitted changes to its only source file."""
     shutil.copytree(ROOT / "scripts", tmp_path / "scripts", ignore=shutil.ignore_patterns("__pycache__"))
-    nursery = (ROOT / "tests/harness/nursery.py").read_text().replace("\n    _import_everything()", "")
+    original = (ROOT / "tests/harness/nursery.py").read_text()
+    nursery, removed = re.subn(r"^ +_import_everything\(\)\n", "", original, flags=re.MULTILINE)
+    assert removed == 1
     files = {
         ".gitignore": "build/\n__pycache__/\n",
         "pytest.ini": "[pytest]\nmarkers = processes\n",
