@@ -25,17 +25,14 @@ class OptingOut(Echoing):
     start_call = withdraw_unsent = None
 
 
-@pytest.mark.parametrize(
-    "dialer",
-    [
-        OptingOut(),
-        pytest.param(
-            Wrapper(),
-            marks=pytest.mark.skipif(sys.version_info < (3, 12), reason="protocols use `__getattr__` there"),
-        ),
-    ],
-)
-def test_a_dialer_without_its_own_callback_method_sees_the_calls(dialer):
+# Before Python 3.12, a protocol's check uses `__getattr__`, so a wrapper does have the callback method there.
+WITHOUT_CALLBACKS = [OptingOut, Wrapper] if sys.version_info >= (3, 12) else [OptingOut]
+
+
+@pytest.mark.parametrize("dialer_class", WITHOUT_CALLBACKS)
+def test_a_dialer_without_its_own_callback_method_sees_the_calls(dialer_class):
+    dialer = dialer_class()
+
     async def scenario():
         reply = asyncio.get_running_loop().create_future()
         start_call_of(dialer)("server:1", "echo", b"payload", 1.0, reply.set_result)
