@@ -28,7 +28,7 @@ from shardkv.process.child import (
     spawn,
 )
 from shardkv.process.directory.identity import Identity
-from shardkv.process.directory.pauses import DirectoryLock, is_pause_requested
+from shardkv.process.directory.pauses import PAUSE_POLL_SECONDS, DirectoryLock, is_pause_requested
 from shardkv.process.exit_report import EXIT_REPORT_VARIABLE, ExitReason, ExitReportPipe
 from shardkv.process.file_names import IDENTITY, LOG_FILE
 from shardkv.raft.disk import RealDirectory, free_bytes
@@ -43,7 +43,6 @@ from shardkv.wire.util.platform import die_with_parent
 log = logging.getLogger(__name__)
 
 SURVEY_SECONDS = 10.0  # The interval at which the directories are measured.
-PAUSE_POLL_SECONDS = 0.5  # The interval at which each replica's directory is checked for a pause.
 
 
 class RealMachine:
@@ -152,8 +151,7 @@ class RealMachine:
         if not is_pause_requested(path):
             with ExitStack() as stack:
                 reason = await self._run_process(replica, cluster, controllers, stack)
-            # A process that was still starting may have exited because the requester had locked its files.
-            if reason is not None and not is_pause_requested(path):
+            if reason is not None:
                 return reason
         log.warning("%s stays stopped while a command such as `recover` locks it", describe_replica(replica))
         while is_pause_requested(path):
@@ -163,8 +161,7 @@ class RealMachine:
     async def offer_pauses(self, lock: DirectoryLock) -> None:
         """Lock the node's directory, to show that it obeys requests for a pause. Runs until cancelled."""
         with suppress(OSError):  # If the file system has no such locks, `recover` needs a stopped node.
-            while not lock.try_acquire(is_shared=True):
-                await asyncio.sleep(PAUSE_POLL_SECONDS)
+            await lock.acquire_shared()
         await asyncio.Event().wait()
 
     async def _run_process(

@@ -1,4 +1,4 @@
-"""A node's side of a pause, with real locks but no processes. `test_recover.py` has a real node."""
+"""A node and a replica during a pause, with real locks. `test_recover.py` has real processes."""
 
 import asyncio
 import errno
@@ -7,16 +7,25 @@ from unittest import mock
 
 import pytest
 
-from shardkv.node import machine as machine_module
 from shardkv.node.machine import RealMachine
 from shardkv.node.options import SupervisorOptions
-from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node
+from shardkv.process.directory.pauses import (
+    PAUSE_POLL_SECONDS,
+    DirectoryLock,
+    between_pauses,
+    has_pausing_node,
+    is_pause_requested,
+)
+from shardkv.process.options import ProcessOptions
+from shardkv.process.serving.run import _open_directory
+from shardkv.raft.disk import RealDirectory
+from shardkv.raft.errors import DirectoryInUse
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import directory_name
 from tests.sim import loop
 
 REPLICA = pb.Assignment(gid=1, replica=4)
-SEVERAL_POLLS_SECONDS = 10 * machine_module.PAUSE_POLL_SECONDS  # The loop's time is simulated.
+SEVERAL_POLLS_SECONDS = 10 * PAUSE_POLL_SECONDS  # The loop's time is simulated.
 
 
 @pytest.fixture
@@ -30,29 +39,78 @@ def lock_exclusively(locks, directory):
     assert locks.enter_context(closing(DirectoryLock(directory))).try_acquire()
 
 
-@pytest.mark.parametrize("is_requested", [False, True])
-@pytest.mark.parametrize("reason", [None, "it has crashed"])
-def test_an_exit_counts_as_a_failure_only_without_a_request_for_a_pause(
-    machine, tmp_path, caplog, reason, is_requested
-):
-    async def main(locks):
-        async def run_process(*_):
-            if is_requested:
-                lock_exclusively(locks, tmp_path / directory_name(REPLICA))
-            return reason
+def test_an_exit_is_reported_at_once(machine, caplog):
+    with mock.patch.object(machine, "_run_process", return_value="it has crashed"):
+        assert loop.run(machine.run(REPLICA, "c", []), 100.0) == "it has crashed"
+    assert "stays stopped" not in caplog.text
 
-        with mock.patch.object(machine, "_run_process", run_process):
+
+def test_a_stop_for_a_pause_lasts_until_the_request_ends_and_is_no_failure(machine, tmp_path, caplog):
+    async def main(locks):
+        async def stop_for_a_pause(*_):
+            lock_exclusively(locks, tmp_path / directory_name(REPLICA))
+
+        with mock.patch.object(machine, "_run_process", stop_for_a_pause):
             running = asyncio.create_task(machine.run(REPLICA, "c", []))
             await asyncio.sleep(SEVERAL_POLLS_SECONDS)
-        assert running.done() != is_requested
+        assert not running.done()
         locks.close()
-        return await running
+        assert await running is None
 
     with ExitStack() as locks:
-        result = loop.run(main(locks), 100.0)
-    has_failed = reason is not None and not is_requested
-    assert result == (reason if has_failed else None)
-    assert ("stays stopped" in caplog.text) != has_failed
+        loop.run(main(locks), 100.0)
+    assert "stays stopped" in caplog.text
+
+
+def replica_options(data, founding):
+    return ProcessOptions(1, ("127.0.0.1:1",), data, "c", founding=founding)
+
+
+def test_a_starting_replica_of_a_node_waits_for_the_end_of_a_pause(tmp_path):
+    async def main(locks):
+        lock_exclusively(locks, tmp_path)
+        locks.enter_context(closing(RealDirectory(tmp_path)))
+        opening = asyncio.create_task(_open_directory(replica_options(tmp_path, founding=7)))
+        await asyncio.sleep(SEVERAL_POLLS_SECONDS)
+        assert not opening.done()
+        locks.close()
+        locks.enter_context(closing(await opening))
+        lock_exclusively(locks, tmp_path)  # The next pause can be requested.
+
+    with ExitStack() as locks:
+        loop.run(main(locks), 100.0)
+
+
+def test_a_request_for_a_pause_waits_while_a_replica_locks_its_files(tmp_path):
+    async def main(request):
+        async with between_pauses(tmp_path):
+            assert not request.try_acquire()
+            assert not is_pause_requested(tmp_path)
+        assert request.try_acquire()
+
+    with closing(DirectoryLock(tmp_path)) as request:
+        loop.run(main(request), 100.0)
+
+
+def test_a_replica_of_a_node_fails_if_its_files_are_in_use_without_a_pause(tmp_path):
+    with closing(RealDirectory(tmp_path)), pytest.raises(DirectoryInUse):
+        loop.run(_open_directory(replica_options(tmp_path, founding=7)), 100.0)
+
+
+def test_a_replica_of_a_node_starts_if_directories_cannot_be_locked(tmp_path):
+    with mock.patch.object(DirectoryLock, "try_acquire", side_effect=OSError(errno.EBADF, "Bad descriptor")):
+        directory = loop.run(_open_directory(replica_options(tmp_path, founding=7)), 100.0)
+    with closing(directory):
+        assert directory.path == tmp_path
+
+
+def test_a_replica_without_a_node_ignores_a_lock_on_its_directory(tmp_path):
+    """A script may run `flock DIRECTORY shardkv serve …`."""
+    with ExitStack() as locks:
+        lock_exclusively(locks, tmp_path)
+        directory = loop.run(_open_directory(replica_options(tmp_path, founding=0)), 100.0)
+    with closing(directory):
+        assert directory.path == tmp_path
 
 
 def test_a_replica_is_not_started_during_a_pause(machine, tmp_path):
@@ -87,7 +145,7 @@ def test_a_node_offers_pauses_once_no_probe_is_in_the_way(machine, tmp_path, is_
 
 
 def test_a_node_keeps_running_on_a_file_system_without_locks(machine):
-    lock = mock.Mock(**{"try_acquire.side_effect": OSError(errno.ENOLCK, "No locks available")})
+    lock = mock.Mock(**{"acquire_shared.side_effect": OSError(errno.ENOLCK, "No locks available")})
 
     async def main():
         offering = asyncio.create_task(machine.offer_pauses(lock))

@@ -5,6 +5,8 @@
   the replica, and starts it again once the lock is free.
 - The replica has stopped when the file `.lock` in its directory can be locked (`RealDirectory`). That lock
   alone protects the files, so a request that is missed or late cannot corrupt them.
+- A node's replica takes that lock only while no pause is requested (`between_pauses`). A pause may begin and
+  end between two polls, so the node could not tell that it has made a starting replica fail.
 
 The kernel releases a lock when its holder dies, so no pause outlasts the process that has requested it. A
 request survives a restart of the node. The locks are on the directories themselves, so they need no disk space,
@@ -15,10 +17,15 @@ and leave no file behind that could have the wrong owner. A script can use flock
 
 from __future__ import annotations
 
+import asyncio
 import os
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
 from shardkv.wire.util.platform import lock_file
+
+PAUSE_POLL_SECONDS = 0.5  # The interval at which a directory's lock is checked.
 
 
 class DirectoryLock:
@@ -35,8 +42,22 @@ class DirectoryLock:
             return False
         return True
 
+    async def acquire_shared(self) -> None:
+        while not self.try_acquire(is_shared=True):
+            await asyncio.sleep(PAUSE_POLL_SECONDS)
+
     def close(self) -> None:
         os.close(self._descriptor)
+
+
+@asynccontextmanager
+async def between_pauses(replica_directory: Path) -> AsyncIterator[None]:
+    """Wait until no pause is requested, and keep new requests waiting during the block."""
+    with ExitStack() as stack:
+        with suppress(OSError):  # The directory may be gone, or its file system may have no such locks.
+            lock = stack.enter_context(closing(DirectoryLock(replica_directory)))
+            await lock.acquire_shared()
+        yield
 
 
 def is_pause_requested(replica_directory: Path) -> bool:

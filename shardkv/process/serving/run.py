@@ -26,6 +26,7 @@ from shardkv.observe.exporting.log_output import configure
 from shardkv.observe.exporting.metrics import Metrics, replica_metrics
 from shardkv.process.directory.identity import CannotStart, Identity, claim_directory, learn_cluster, open_data
 from shardkv.process.directory.level_guard import LevelGuard, check_recorded_level
+from shardkv.process.directory.pauses import between_pauses
 from shardkv.process.exit_report import report_to_node
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.options import CONTROLLER_GROUP, LOG_FILE, ProcessOptions
@@ -105,7 +106,7 @@ async def serve(options: ProcessOptions) -> None:
     Raises CannotStart, StorageError, StateCorrupted, or the fault that has stopped the replica.
     """
     rng = Random(random.SystemRandom().getrandbits(128))
-    directory = open_data(options.data)
+    directory = await _open_directory(options)
     certificates = TlsFiles(options.tls) if options.tls is not None else None
     reload = certificates.wake if certificates is not None else _nothing_to_reload
     asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)
@@ -144,6 +145,13 @@ async def serve(options: ProcessOptions) -> None:
     finally:
         cancel(*tasks)
         directory.close()
+
+
+async def _open_directory(options: ProcessOptions) -> RealDirectory:
+    if not options.founding:  # Only a node's replicas are paused.
+        return open_data(options.data)
+    async with between_pauses(options.data):
+        return open_data(options.data)
 
 
 def _open_resources(
