@@ -3,6 +3,7 @@
 import asyncio
 import errno
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -17,9 +18,9 @@ from shardkv.process.directory.pauses import (
     is_pause_requested,
 )
 from shardkv.process.options import ProcessOptions
-from shardkv.process.serving.run import _open_directory
+from shardkv.process.serving.run import _open_directory, record_corruption_when_space_is_free
 from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import DirectoryInUse
+from shardkv.raft.errors import CorruptState, DirectoryInUse
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import directory_name
 from tests.sim import loop
@@ -79,6 +80,16 @@ def test_a_starting_replica_of_a_node_waits_for_the_end_of_a_pause(tmp_path):
 
     with ExitStack() as locks:
         loop.run(main(locks), 100.0)
+
+
+def test_a_replica_records_corruption_only_after_a_pause(tmp_path):
+    options = replace(replica_options(tmp_path, founding=7), reserve_bytes=0)
+    with ExitStack() as locks:
+        lock_exclusively(locks, tmp_path)
+        locks.enter_context(closing(RealDirectory(tmp_path)))
+        # The pause ends as soon as the replica waits for it.
+        with mock.patch("asyncio.sleep", side_effect=lambda _: locks.close()):
+            assert record_corruption_when_space_is_free(options, CorruptState("1.sst", "bad checksum")) == 0.0
 
 
 def test_a_request_for_a_pause_waits_while_a_replica_locks_its_files(tmp_path):

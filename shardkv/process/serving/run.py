@@ -236,7 +236,7 @@ def record_corruption_when_space_is_free(options: ProcessOptions, corruption: Co
     """
     while True:
         _wait_for_space(options)
-        directory = RealDirectory(options.data)
+        directory = asyncio.run(_open_directory(options))
         try:
             delay = asyncio.run(try_record_corruption(directory, corruption))
         finally:
