@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
@@ -49,12 +49,13 @@ class Nodes:
         self.addresses = [f"127.0.0.1:{self._first + n * PORTS}" for n in range(3)]
         self.processes = {}
 
-    def start(self, n):
+    def start(self, n, stderr=None):
         options = f"--address 127.0.0.1 --port {self._first + n * PORTS} --slots 1 --no-metrics --data data-{n}"
         command = [*SHARDKV, "node", *options.split(), "--join", ",".join(self.addresses)]
         variables = os.environ | {"POD": f"pod-{n}", "NAMESPACE": "space"}
         prefix = AS_OWNER if n == 0 and os.geteuid() == 0 else []
-        process = self._stack.enter_context(subprocess.Popen([*prefix, *command], cwd=self.top, env=variables))
+        process = subprocess.Popen([*prefix, *command], cwd=self.top, env=variables, stderr=stderr)
+        self._stack.enter_context(process)
         self._stack.callback(process.kill)
         self.processes[n] = process
 
@@ -72,8 +73,17 @@ class Nodes:
         return run(f"{line} --controllers {self.addresses[0]}")
 
 
+def owners_of_files(top):
+    owners = set()
+    for parent, directories, files in os.walk(top):
+        for name in directories + files:
+            with suppress(FileNotFoundError):  # A replica that starts deletes and renames files.
+                owners.add(Path(parent, name).lstat().st_uid)
+    return owners
+
+
 @pytest.mark.timeout(240)
-def test_recover_works_beside_a_node_and_survives_interruptions(capfd):
+def test_recover_works_beside_a_node_and_survives_interruptions(tmp_path):
     with ExitStack() as stack:
         nodes = Nodes(stack)
         for n in range(3):
@@ -104,14 +114,13 @@ def test_recover_works_beside_a_node_and_survives_interruptions(capfd):
         assert_fails(recover, "in use by another command")
         until(lambda: f"has locked {group}" in nodes.run("status --timeout 1").stdout)
         nodes.kill(0)
-        capfd.readouterr()
-        nodes.start(0)
-        logged = []
-        until(lambda: logged.append(capfd.readouterr().err) or "".join(logged).count("stays stopped") == 2)
+        log = tmp_path / "node.log"
+        nodes.start(0, stderr=stack.enter_context(log.open("w")))
+        until(lambda: log.read_text().count("stays stopped") == 2, describe=log.read_text)
         assert not nodes.replicas(0), "the pause outlasts a restart of the node"
         frozen.kill()
         until(lambda: len(nodes.replicas(0)) == 2)
-        assert {path.lstat().st_uid for path in group.parent.rglob("*")} == {OWNER}
+        assert owners_of_files(group.parent) == {OWNER}
 
         # A new interpreter shows whether anything is imported late, when only OWNER's files are readable.
         command = [sys.executable, "-c", "from shardkv.cli.main import main; main()", *recover.split()]
@@ -124,4 +133,4 @@ def test_recover_works_beside_a_node_and_survives_interruptions(capfd):
         subprocess.run(["flock", group, "flock", group / ".lock", "true"], check=True, timeout=60)
         until(lambda: len(nodes.replicas(0) - {replaced}) == 2)
         assert nodes.run("put key new").exit_code == 0
-        assert "has exited" not in capfd.readouterr().err
+        assert "has exited" not in log.read_text()
