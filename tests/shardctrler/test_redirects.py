@@ -425,7 +425,7 @@ async def test_a_check_that_loses_the_controllers_leader_is_retried(world):
     server = world.of(0)[0].controller
     fetch = mock.AsyncMock(side_effect=[ControllerUnavailable("an election"), await world.overview()])
     server.host.preflight = PreflightChecks(server, SimDialer(world.network, "guard:1"), fetch).check
-    with pytest.raises(AdminRefused, match="With --force"):
+    with pytest.raises(AdminRefused, match=r"With --force .* no longer be undone"):
         await world.controller.admin(pb.AdminRequest(merge=pb.MergeShard(shard=1)), 30)
     assert fetch.await_count == 2
 
