@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from shardkv.process.local_cluster import Cluster
 from tests.check.procedures import Procedure
 from tests.check.shell_blocks import open_shell, shell_blocks
 from tests.helpers.waiting import until
@@ -18,13 +19,15 @@ REJOIN = re.compile(r"^  (.+ --join (\S+) .+)\n  (shardkv admin member add .+)\n
 @pytest.mark.timeout(240)
 def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
     procedure, log = Procedure(HEADING), tmp_path / "up.log"
-    recover, rebuild_map, add = (each for each in shell_blocks("docs/failures.md") if each.heading == HEADING)
+    blocks = [each for each in shell_blocks("docs/failures.md") if each.heading == HEADING]
+    recover, rebuild_map, add, empty_drained_group = blocks
 
     def command(step):
         return shlex.join(["shardkv", *procedure.arguments(step)])
 
     with open_shell(tmp_path) as shell:
-        shell.type("shardkv up --detach --groups 1 && shardkv put greeting hello")
+        shell.type("shardkv up --detach --groups 2 && shardkv put greeting hello")
+        shell.type("shardkv admin leave 2 --wait && shardkv down --group 2")
         shell.type(f"{command(1)} && rm -r data/controller-[12] data/group-1-[12]")
         shell.run(recover)
         # A detached start does not wait for the rebuild.
@@ -45,4 +48,9 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         shell.type("shardkv down", ["stopped 6 processes"])
         shell.type("shardkv up --detach")
         shell.type(f"{command(6)} >status && ! grep '^!' status && [ $(grep -c follower status) = 4 ]")
+        shell.type("shardkv get greeting", ["hello"])
+
+        shell.run(empty_drained_group)
+        addresses = ",".join(Cluster.load(tmp_path / "work/data").addresses("group", 2))
+        shell.type(f"shardkv admin join 2 {addresses} --wait")
         shell.type("shardkv get greeting", ["hello"])
