@@ -18,6 +18,7 @@ from shardkv.process.directory.pauses import (
     is_pause_requested,
 )
 from shardkv.process.options import ProcessOptions
+from shardkv.process.serving import run
 from shardkv.process.serving.run import _open_directory, record_corruption_when_space_is_free
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState, DirectoryInUse
@@ -90,6 +91,18 @@ def test_a_replica_records_corruption_only_after_a_pause(tmp_path):
         # The pause ends as soon as the replica waits for it.
         with mock.patch("asyncio.sleep", side_effect=lambda _: locks.close()):
             assert record_corruption_when_space_is_free(options, CorruptState("1.sst", "bad checksum")) == 0.0
+
+
+def test_a_directory_that_turns_read_only_before_the_record_gives_one_line(tmp_path):
+    options = replace(replica_options(tmp_path, founding=7), reserve_bytes=0)
+    corrupted = run.StateCorrupted(CorruptState("1.sst", "bad checksum"), pause_seconds=None)
+    read_only = OSError(errno.EROFS, "Read-only file system")
+    with (
+        mock.patch.object(run, "_end_on_sigterm"),
+        mock.patch.object(RealDirectory, "__init__", side_effect=read_only),
+        pytest.raises(run.CannotServe, match=r"this replica has stopped: .*ead-only"),
+    ):
+        run._restart_for_repair(options, corrupted)
 
 
 def test_a_request_for_a_pause_waits_while_a_replica_locks_its_files(tmp_path):

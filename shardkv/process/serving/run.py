@@ -230,7 +230,7 @@ async def try_record_corruption(directory: RealDirectory, corruption: CorruptSta
 
 
 def record_corruption_when_space_is_free(options: ProcessOptions, corruption: CorruptState) -> float:
-    """Wait for disk space, and then record the corruption. Raises OSError.
+    """Wait for disk space, and then record the corruption. Raises CannotStart, OSError.
 
     The process must not restart before that, or it would use the corrupt state again.
     """
@@ -320,6 +320,8 @@ def _restart_for_repair(options: ProcessOptions, error: StateCorrupted) -> None:
             delay = record_corruption_when_space_is_free(options, error.corruption)
         except OSError as failed:
             raise CannotServe("Disk", f"this replica has stopped: {describe_os_error(failed)}") from None
+        except CannotStart as failed:
+            raise CannotServe("Disk", f"this replica has stopped: {failed}") from None
     if delay:
         print(
             "shardkv: corruption keeps recurring, probably because of the disk: replace it. Waiting "
