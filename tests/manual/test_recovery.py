@@ -27,7 +27,8 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
 
     with open_shell(tmp_path) as shell:
         shell.type("shardkv up --detach --groups 2 && shardkv put greeting hello")
-        shell.type("shardkv admin leave 2 --wait && shardkv down --group 2")
+        shell.type("until shardkv admin leave 2 --wait | grep 'no longer needed'; do sleep 0.1; done")
+        shell.type("shardkv down --group 2")
         shell.type(f"{command(1)} && rm -r data/controller-[12] data/group-1-[12]")
         shell.run(recover)
         # A detached start does not wait for the rebuild.
@@ -50,7 +51,9 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         shell.type(f"{command(6)} >status && ! grep '^!' status && [ $(grep -c follower status) = 4 ]")
         shell.type("shardkv get greeting", ["hello"])
 
-        shell.run(empty_drained_group)
         addresses = ",".join(Cluster.load(tmp_path / "work/data").addresses("group", 2))
-        shell.type(f"shardkv admin join 2 {addresses} --wait")
+        join = f"shardkv admin join 2 {addresses} --wait"
+        shell.type(f"! {join} 2>refusal && grep 'follows another map' refusal")
+        shell.run(empty_drained_group)
+        shell.type(join)
         shell.type("shardkv get greeting", ["hello"])
