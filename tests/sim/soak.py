@@ -193,6 +193,10 @@ def _keeps_full_load(settings: Settings, rng: Random, seed: int) -> bool:
     is_drawn = rng.random() >= 0.7
     if _trickles(settings):
         return False
+    # Renewals and releases of locks are never slowed, and each adds an item to a journal. A copy that needs a
+    # commit for each item cannot outrun them. Users cannot configure such chunks.
+    if settings.migration.chunk_items < 10:
+        return False
     if seed % 3 != 1:
         return is_drawn
     # Between distant sites, the full load fills a journal faster than small chunks can copy it. Few distant
