@@ -176,6 +176,8 @@ class FullQuorumDetector:
             while replica.has_low_follower:
                 members = replica.members
                 statuses = await _poll_followers(replica, self._dialer)
+                if not replica.has_low_follower:
+                    return  # The other statuses have become outdated while the poll waited for a silent voter.
                 spaces = {node: None if status is None else status.space for node, status in statuses.items()}
                 # During joint consensus, a commit needs a majority of the old voters and of the new ones.
                 is_blocked = any(_is_blocked(voters, spaces) for voters in (members.voters, members.outgoing))

@@ -69,6 +69,22 @@ async def test_a_quorum_without_space_accepts_only_deletes_and_recovers(world: W
     assert await clerk.get(b"during") is None, "the rejected write was not applied"
 
 
+@in_world(groups=(1,))
+async def test_a_disk_that_is_freed_while_the_leader_polls_a_silent_voter_blocks_no_write(world: World) -> None:
+    clerk = world.clerk()
+    await clerk.put(b"key", b"0")
+    leader = await world.leader(1)
+    full, silent = (process for process in world.of(1) if process is not leader)
+    world.network.isolate(silent.address, [leader.address, full.address])
+    world.set_space(full, Space.FULL)
+    await eventually(lambda: leader.raft.has_low_follower, poll_seconds=0.01)
+    world.set_space(full, Space.ENOUGH)
+    await eventually(lambda: not leader.raft.has_low_follower, poll_seconds=0.01)
+    for _ in range(20):  # These writes outlast the poll.
+        await clerk.put(b"key", b"1")
+        await asyncio.sleep(0.1)
+
+
 @pytest.mark.costly
 @in_world(groups=(1,))
 async def test_one_full_replica_blocks_no_writes_and_catches_up_later(world: World) -> None:
