@@ -16,7 +16,9 @@ from unittest import mock
 
 from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.client.queues import clock
+from shardkv.raft.protocol.space import quorum_has_space
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
+from tests.helpers.waiting import eventually
 from tests.sim import loop
 from tests.sim.faults.schedule import ADMIN_SECONDS, Faults
 from tests.sim.seeds import (
@@ -97,7 +99,13 @@ class Scenario:
         await asyncio.gather(*admins)
         await join_if_empty(world, 1)
         await world.settle(SETTLE_SECONDS)
+        await eventually(self.has_noticed_free_space, poll_seconds=0.05)
         self.counts += faults.counts
+
+    def has_noticed_free_space(self) -> bool:
+        """A replica polls its disk, and its leader learns the result from a later reply."""
+        cores = [process.raft.core for process in self.world.processes.values() if process.server is not None]
+        return all(quorum_has_space(core) if core.is_leader else not core.health.low_on_space for core in cores)
 
     async def split_and_move(self, clerk: AsyncShardClerk) -> None:
         """Split the queue at one of its keys, and move the upper part to another group."""
