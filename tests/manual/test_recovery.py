@@ -27,7 +27,7 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
 
     with open_shell(tmp_path) as shell:
         shell.type("shardkv up --detach --groups 2 && shardkv put greeting hello")
-        shell.type("until shardkv admin leave 2 --wait | grep 'no longer needed'; do sleep 0.1; done")
+        until(lambda: "no longer needed" in shell.type("shardkv admin leave 2 --wait"))
         shell.type("shardkv down --group 2")
         shell.type(f"{command(1)} && rm -r data/controller-[12] data/group-1-[12]")
         shell.run(recover)
