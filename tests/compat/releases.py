@@ -29,6 +29,7 @@ COMMITS = {
     "0.10": "3329b5ff",
     "0.11": "b30707a8",
     "0.12": "b8cb57b1",
+    "0.13": "70cce959",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 

@@ -22,7 +22,7 @@ from tests.helpers.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 
-# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.12.
+# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.13.
 COMMITS = (
     "0bab198",
     "5ca526b",
@@ -34,6 +34,7 @@ COMMITS = (
     "3329b5ff",
     "b30707a8",
     "b8cb57b1",
+    "70cce959",
 )
 
 

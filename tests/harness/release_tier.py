@@ -8,8 +8,8 @@ import re
 
 PATTERNS = (
     # The releases between the oldest one and the latest ones.
-    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.[3-9]",
-    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.[78]",
+    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|10)",
+    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.([78]|11)",
     # Further variants of a procedure with real processes.
     r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
     r"node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
