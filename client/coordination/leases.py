@@ -540,6 +540,7 @@ class LeaseKeepAlive:
     async def release_at_exit(self, keeps_locks: bool, timeout: float) -> None:
         """Release the registrations, and the locks unless `keeps_locks`. Wait for the replies."""
         for lease in list(self._leases):
+            lease.caller.forget_frames()  # They would keep Python from finalizing the program's variables.
             if lease.is_registration or not keeps_locks:
                 self.release_in_background(lease)
         if self._releases:

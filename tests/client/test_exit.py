@@ -155,3 +155,40 @@ def test_a_silent_cluster_delays_the_exit_only_briefly_and_fails_no_daemon_threa
             _, errors = program.communicate(timeout=60)
             assert time.monotonic() - began < STOP_SECONDS
     assert (program.returncode, errors) == (0, "")
+
+
+WRITER = """
+import asyncio, sys, threading, time
+from shardkv import AsyncShardClerk, ShardClerk
+mode, controller, folder = sys.argv[1:]
+
+def hold():
+    lock = clerk.lock(f"writer/{mode}", ttl=2)
+    lock.acquire()
+    (local := open(f"{folder}/local", "w")).write("written")
+    if mode == "lost":
+        clerk.delete("writer/lost")
+        lock.lost.wait()
+    return lock
+
+async def hold_async():
+    lock = AsyncShardClerk([controller]).lock("writer/async")
+    await lock.acquire()
+    (local := open(f"{folder}/local", "w")).write("written")
+    return lock
+
+if mode == "async":
+    lock = asyncio.run(hold_async())
+else:
+    clerk = ShardClerk([controller])
+    lock = hold()
+threading.Thread(target=time.sleep, args=(100,), daemon=True).start()
+report = open(f"{folder}/global", "w")
+report.write("written")
+"""
+
+
+@pytest.mark.parametrize("mode", ["blocking", "lost", "async"])
+def test_a_lock_does_not_keep_unclosed_files_from_being_written_at_exit(controller, tmp_path, mode):
+    subprocess.run([sys.executable, "-c", WRITER, mode, controller, tmp_path], check=True, timeout=60)
+    assert [(tmp_path / name).read_text() for name in ("local", "global")] == ["written", "written"]
