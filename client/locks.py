@@ -16,6 +16,7 @@ import asyncio
 import threading
 import warnings
 from collections.abc import Callable
+from contextvars import ContextVar
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,6 +25,7 @@ from math import inf
 from sys import is_finalizing
 from types import FrameType
 from typing import Any, Self
+from weakref import ref
 
 from shardkv.client.coordination.leases import DEFAULT_TTL as DEFAULT_TTL
 from shardkv.client.coordination.leases import (
@@ -36,11 +38,19 @@ from shardkv.client.coordination.leases import (
 )
 from shardkv.client.coordination.leases import Holder as Holder
 from shardkv.client.coordination.leases import make_lock_request as make_lock_request
-from shardkv.client.coordination.reentry import CallSite
+from shardkv.client.coordination.reentry import CallSite, calling_exit_stack
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
 from shardkv.client.requests import check_seconds, check_value, quoted
 from shardkv.client.waiting import Event, LoopCall
 from shardkv.wire.util.tasks import running_loop
+
+
+class BlockId:
+    """Identifies the code that acts for a `with` block, and may acquire the lock again in its name."""
+
+
+# A task or `asyncio.to_thread` inherits these from the block that starts it, but another caller does not.
+_block_ids = ContextVar[tuple[ref[BlockId], ...]]("shardkv_block_ids", default=())
 
 
 @dataclass(eq=False)
@@ -55,6 +65,28 @@ class Acquisition:
     task: asyncio.Task[object] | None = None  # The task that is inside the `async with` block.
     cancelling: int = 0  # That task's pending cancellations at the start of the block.
     has_cancelled: bool = False
+    exit_stack: int | None = None  # The `ExitStack` that has entered the block.
+    block_id: BlockId | None = None  # Only an open block has one.
+    made_for: tuple[Acquisition, ...] = ()  # The blocks on whose behalf `acquire` was called.
+
+    def issue_id(self) -> None:
+        """Let the current context, and those that are copied from it from now on, act for this block."""
+        self.block_id = BlockId()
+        valid = [each for each in _block_ids.get() if each() is not None]
+        _block_ids.set((*valid, ref(self.block_id)))
+
+    def is_resumed_by(self, caller: CallSite) -> bool:
+        """Return whether an `acquire` that `caller` begins now is made on behalf of this block."""
+        block_id = self.block_id
+        if block_id is None or ref(block_id) not in _block_ids.get():
+            return False
+        return self.lease is None or caller.runner is self.caller.runner
+
+    def belongs_to(self, block: Acquisition) -> bool:
+        """Return whether the end of `block` must release this. Another task that still runs keeps its lock."""
+        runner = self.caller.runner
+        is_running_task = isinstance(runner, asyncio.Task) and not runner.done()
+        return block in self.made_for and (runner is block.caller.runner or not is_running_task)
 
 
 class LockBase:
@@ -71,6 +103,7 @@ class LockBase:
         self._find_keep_alive, self._check, self._request = find_keep_alive, check, request
         # The callers that hold the lock, the oldest first. Only a semaphore has more than one.
         self._holders: list[Acquisition] = []
+        self._waiters: list[Acquisition] = []  # The callers that are still acquiring it, the oldest first.
         self._blocks: list[Acquisition] = []  # The open `with` blocks, even if they have released the lock.
         # Only a view has these two: the acquisition of its block, and the semaphore, which it keeps alive.
         self._slot: Acquisition | None = None
@@ -117,7 +150,11 @@ class LockBase:
         if sum(waits_for(holder.caller) for holder in self._holders[:] if holder.lease) >= request.capacity:
             raise reentry_error(request, caller)
         self._slot = None  # A view that is acquired again works like its semaphore from then on.
-        return Acquisition(caller, self._find_keep_alive(), lost, is_block)
+        made_for = () if is_block else tuple(block for block in self._blocks[:] if block.is_resumed_by(caller))
+        exit_stack = calling_exit_stack(frame)
+        return Acquisition(
+            caller, self._find_keep_alive(), lost, is_block, exit_stack=exit_stack, made_for=made_for
+        )
 
     async def _acquire_lease(self, acquisition: Acquisition, request: LockRequest, on_lost: OnLost) -> Lease:
         """Acquire a lease, and join the holders. This runs on the core's event loop.
@@ -165,7 +202,7 @@ class LockBase:
         if block in holders:
             return block
         if block is not None:  # It has released the lock, but may have called `acquire` since.
-            holders = [each for each in holders if not each.is_block and each.caller.may_act_for(block.caller)]
+            holders = [each for each in holders if each.belongs_to(block)]
         return self._callers_own(holders)
 
     def _current(self) -> tuple[Acquisition, Lease]:
@@ -179,21 +216,29 @@ class LockBase:
 
     def _begin_block(self, block: Acquisition) -> Self:
         """Return the target of `with … as`. For a semaphore, that is a view of the block's own slot."""
+        block.issue_id()
         self._blocks.append(block)
         if self._request.capacity == 1:
             return self
-        view = copy(self)  # It shares the lists of holders and blocks.
+        view = copy(self)  # It shares the lists of holders, waiters and blocks.
         view._slot, view._origin = block, self._origin or self
         view._last_lost = block.lost
         return view
 
-    def _end_block(self) -> Acquisition | None:
+    def _pause_block(self, holder: Acquisition) -> None:
+        """If a block releases its lock itself, the tasks that it has started so far become other callers."""
+        if holder.block_id is not None and holder.caller.runner is self._runner():
+            holder.issue_id()
+
+    def _end_block(self, exit_stack: int | None) -> Acquisition | None:
         """End the caller's block, and return the acquisition to release, if there is one."""
-        block = self._callers_own(self._blocks[:])
+        on_stack = [each for each in self._blocks[:] if exit_stack and each.exit_stack == exit_stack]
+        block = on_stack[-1] if on_stack else self._callers_own(self._blocks[:])
         while block is not None and not _try_remove(self._blocks, block):
             block = self._callers_own(self._blocks[:])
         holder = self._holder(block)
         if block is not None:
+            block.block_id = None
             block.caller.forget_frames()
         is_inherited = any(each.keep_alive.is_forked for each in (block, holder) if each is not None)
         return None if is_inherited else holder
@@ -207,16 +252,22 @@ class LockBase:
         self._request = replace(self._request, text=check_value(text, self._request.limits))
         return holder.keep_alive, lease
 
+    def _watched(self) -> Acquisition | None:
+        """Return the acquisition that `lost` refers to. A watcher may begin before the lock is granted."""
+        # The waiters are read first, because another thread may turn one into a holder meanwhile.
+        waiters = self._waiters[:] if self._slot is None else []
+        return self._holder(self._slot) or next(reversed(waiters), None)
+
     @property
     def lost(self) -> Any:
-        holder = self._holder(self._slot)
-        return self._last_lost if holder is None else holder.lost
+        acquisition = self._watched()
+        return self._last_lost if acquisition is None else acquisition.lost
 
     @lost.setter
     def lost(self, event: Any) -> None:
         self._last_lost = event
-        if holder := self._holder(self._slot):
-            holder.lost = event
+        if acquisition := self._watched():
+            acquisition.lost = event
 
     @property
     def fence(self) -> int:
@@ -321,16 +372,21 @@ class AsyncLock(LockBase):
         acquisition = self._begin(request, frame, asyncio.Event(), is_block)
         on_lost = partial(self._on_lost, acquisition)
         try:
+            self._waiters.append(acquisition)
             acquisition.lease = await self._acquire_lease(acquisition, request, on_lost)
         except BaseException:
             _try_remove(self._holders, acquisition)
             raise
+        finally:
+            _try_remove(self._waiters, acquisition)
         self._last_lost = acquisition.lost
         return acquisition
 
     async def release(self) -> None:
         """Release the lock. Raises LockLost if it was lost, or RuntimeError if it is not held."""
-        if await self._release(*self._current()):
+        holder, lease = self._current()
+        self._pause_block(holder)
+        if await self._release(holder, lease):
             raise self._lost_error()
 
     async def update(self, text: str | bytes) -> None:
@@ -365,7 +421,7 @@ class AsyncLock(LockBase):
             holder.task.cancel()
 
     async def __aexit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        holder = self._end_block()
+        holder = self._end_block(calling_exit_stack(currentframe()))
         if holder is None or holder.lease is None:
             return
         if holder.task is not None and holder.has_cancelled:
@@ -408,6 +464,7 @@ class Lock(LockBase):
         holder, lease = self._current()
         while not _try_remove(self._holders, holder):  # Another thread has released that slot.
             holder, lease = self._current()
+        self._pause_block(holder)
         if self._release(holder, lease):
             raise self._lost_error()
 
@@ -423,11 +480,14 @@ class Lock(LockBase):
         work = partial(self._acquire_lease, acquisition, request, lambda _: lost.set())
         attempt = LoopCall(keep_alive.loop, work)
         try:
+            self._waiters.append(acquisition)
             acquisition.lease = attempt.start().result()
             self._last_lost = lost
+            _try_remove(self._waiters, acquisition)
             return self._begin_block(acquisition) if is_block else self
         except BaseException:
             acquisition.lease = None
+            _try_remove(self._waiters, acquisition)
             attempt.cancel(undo=keep_alive.release_in_background)
             # Only the loop can tell that the attempt will not join the holders any more.
             keep_alive.loop.call_soon_threadsafe(_try_remove, self._holders, acquisition)
@@ -456,7 +516,7 @@ class Lock(LockBase):
         return self._acquire(self._request, currentframe(), is_block=True)
 
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
-        holder = self._end_block()
+        holder = self._end_block(calling_exit_stack(currentframe()))
         if holder is None or (lease := holder.lease) is None:
             return
         if self._release(holder, lease) and kind is None:

@@ -8,12 +8,15 @@ release. So the test uses the call stack, and reports only two cases:
 
 Both see through `contextlib` and other context managers that wrap a lock. In any other case, the caller waits.
 Two requests through one lock object are compared more strictly (`repeats`). The stack also tells apart the
-holders of a shared semaphore (`affinity`).
+holders of a shared semaphore (`affinity` and `calling_exit_stack`).
+
+Add no further case to this inference. No rule can decide them all, and an object for each use needs none.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 from inspect import CO_ASYNC_GENERATOR, CO_GENERATOR
 from opcode import opname
@@ -85,13 +88,19 @@ class CallSite:
             return 2 + is_same_runner
         return int(is_same_runner and not holder.is_with_statement)
 
-    def may_act_for(self, other: CallSite) -> bool:
-        """Return whether `other` has made this request, or may have had a pool or `wait_for` make it."""
-        return self.runner is other.runner or not self._acquirers
-
     def forget_frames(self) -> None:
         """Free the local variables of the frames, once the lock is released."""
         self._blocks, self._acquirers, self._frames = set(), set(), []
+
+
+def calling_exit_stack(frame: FrameType | None) -> int | None:
+    """Identify the `ExitStack` or `AsyncExitStack` that has called the method of `frame`, if one has."""
+    caller = frame.f_back if frame is not None else None
+    if caller is None or caller.f_globals is not vars(contextlib):
+        return None
+    # The queue of callbacks stands for the stack, because `pop_all` passes it on to a new one.
+    callbacks = getattr(caller.f_locals.get("self"), "_exit_callbacks", None)
+    return None if callbacks is None else id(callbacks)
 
 
 def _acts_for_caller(frame: FrameType) -> bool:
