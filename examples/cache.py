@@ -17,6 +17,7 @@ from shardkv import Change, DeadlineExceeded, LockTimeout, ShardClerk
 def cached(clerk: ShardClerk, key: str, load: Callable[[str], bytes], ttl: float = 60) -> bytes:
     """Return the value of `key`. If it is missing, one caller stores `load(key)` for `ttl` seconds."""
     while (value := clerk.get(key)) is None:
+        # Each caller has its own lock object, so it can release only its own acquisition.
         with suppress(LockTimeout), clerk.lock(f"loading/{key}", wait=0):
             if (value := clerk.get(key)) is None:
                 value = load(key)

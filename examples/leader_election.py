@@ -17,6 +17,7 @@ from shardkv import DeadlineExceeded, LockLost, ShardClerk, Unavailable
 
 def lead(clerk: ShardClerk, name: str) -> None:
     """Wait to be elected, and then work until the leadership is lost."""
+    # A new lock object for each term means that `fence` and `lost` always belong to this one.
     with clerk.lock("scheduler/leader", ttl=5, text=name) as lock:
         print(f"{name} leads with fencing token {lock.fence}", flush=True)
         while not lock.lost.is_set():
