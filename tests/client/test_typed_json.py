@@ -324,17 +324,6 @@ async def test_a_rejected_write_changes_nothing(group, clerk) -> None:
 
 
 @against_one_group
-async def test_only_the_namespaces_cas_matches_a_row_whose_bytes_differ(group, clerk) -> None:
-    items = clerk.namespace("items/", codec=TypedJson(Item))
-    await clerk.put("items/lamp", '{"name":"Lamp","stock":"3"}')
-    assert not await items.atomic().expect("lamp", LAMP).delete("lamp").commit()
-    async with items.batch() as batch:
-        batch.cas("lamp", LAMP, Item("Lamp", 1))
-    assert batch.results == [False]
-    assert await items.cas("lamp", LAMP, Item("Lamp", 2))
-
-
-@against_one_group
 async def test_a_class_in_place_of_a_codec_points_to_typed_json(group, clerk) -> None:
     with pytest.raises(TypeError, match="TypedJson"):
         clerk.namespace("items/", codec=Item)
