@@ -202,7 +202,10 @@ class AsyncTransactionBase(Block):
             raise TransactionMisused(OVERLAP)
 
     def _free_read_lock(self) -> threading.Lock:
-        """Return the lock that a read must hold. Raises as `_check_idle` does."""
+        """Return the lock that a read must hold. Raises as `_check_idle` does.
+
+        The application's iterators, codecs and callbacks may read too, so none may run under this lock.
+        """
         self._read_requests += 1
         self._check_idle()
         return self._read_lock

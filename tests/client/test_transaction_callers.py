@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import count
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
 
@@ -23,6 +24,7 @@ from shardkv.client import (
     TransactionMisused,
 )
 from shardkv.client._sync import driver
+from tests.client.both_clerks import both_clerks, done
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import OneGroup
 
@@ -152,16 +154,61 @@ def test_each_write_of_several_threads_is_committed_or_raises(clerk):
     assert clerk.count(prefix="w/") == sum(each.result() for each in writers)
 
 
-def test_a_read_of_another_thread_excludes_reads_but_not_writes(clerk, in_pool):
-    def keys():  # The transaction consumes them during its read.
+def test_a_read_of_another_thread_excludes_reads_but_not_writes(clerk, in_pool, monkeypatch):
+    multi_get = clerk.multi_get
+
+    def read_from_the_servers(keys, timeout):
         with pytest.raises(TransactionMisused, match="overlap"):
             in_pool(tx.get, "b")
         in_pool(tx.put, "b", "1")
-        yield "b"
+        return multi_get(keys, timeout=timeout)
 
+    monkeypatch.setattr(clerk, "multi_get", read_from_the_servers)
     with clerk.transaction() as tx:
-        assert tx.get_many(keys()) == {"b": b"1"}
+        assert tx.get_many(["b"]) == {"b": b"1"}
     assert clerk.get("b") == b"1"
+
+
+@pytest.mark.parametrize("method", ["get_many", "multi_get", "get_entries"])
+@pytest.mark.parametrize("in_namespace", [False, True])
+def test_the_keys_of_a_read_may_come_from_other_reads(clerk, method, in_namespace):
+    clerk.put("email/ada", "user/1")
+    clerk.put("user/1", "Ada")
+    with clerk.transaction() as tx:
+        view = clerk.namespace(b"").within(tx) if in_namespace else tx
+        found = getattr(view, method)(view[f"email/{name}"] for name in ["ada"])
+    assert list(found) == [b"user/1"]
+    assert getattr(found[b"user/1"], "value", found[b"user/1"]) == b"Ada"
+
+
+@both_clerks
+def test_no_iterator_or_codec_runs_under_the_read_lock(run_scenario):
+    @run_scenario
+    async def scenario(group, clerk):
+        was_locked = []
+
+        def record(value):
+            was_locked.append(tx._read_lock.locked())
+            return value
+
+        async def read():
+            view = clerk.namespace("", codec=SimpleNamespace(encode=record, decode=record)).within(tx)
+            view.put("a", b"1")
+            for reader in tx, view:
+                for method in reader.get_many, reader.multi_get, reader.get_entries:
+                    await done(method(map(record, ["a"])))
+            await done(view.get("a"))
+            await done(view.get_entry("a"))
+            await done(view.scan())
+
+        tx = clerk.transaction()
+        if isinstance(clerk, ShardClerk):
+            with tx:
+                await read()
+        else:
+            async with tx:
+                await read()
+        assert was_locked == [False] * 13
 
 
 @against_one_group
