@@ -5,6 +5,7 @@ from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, NamedTuple
+from unittest.mock import Mock
 
 import pydantic
 import pytest
@@ -23,6 +24,8 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from shardkv import BatchError, TypedJson
+from shardkv.client import type_schema
+from tests.client.both_clerks import both_clerks, done
 from tests.client.lane_world import now, simulate
 from tests.server.four_shards import against_one_group
 
@@ -140,6 +143,24 @@ def test_an_output_only_alias_changes_no_other_part_of_a_value(value_type, value
 
 def test_a_codec_may_be_created_before_its_type_is_complete():
     assert TREES.decode(b'[{"later": {"madeOn": 1}}]') == [Tree(later=Later(made_on=1))]
+
+
+@both_clerks
+def test_the_first_use_inspects_each_of_many_linked_models_once(run_scenario, monkeypatch):
+    models = []
+    for number in range(10):
+        links = {f"link_{at}": (earlier | None, None) for at, earlier in enumerate(models[-3:])}
+        models.append(create_model(f"Part{number}", **links))
+    inspect = Mock(wraps=type_schema._output_keys)
+    monkeypatch.setattr(type_schema, "_output_keys", inspect)
+
+    @run_scenario
+    async def scenario(group, clerk):
+        parts = clerk.namespace("", codec=TypedJson(models[-1]))
+        await done(parts.put("k", models[-1]()))
+        assert await done(parts.get("k")) == models[-1]()
+
+    assert inspect.call_count == len(models)
 
 
 def test_invalid_json_is_reported_by_the_validator():
