@@ -322,3 +322,26 @@ def test_only_the_excluded_field_may_be_lost(kind):
     assert codec.encode({"k": [kind(text="a", cache="b")]}) == b'{"k":[{"text":"a"}]}'
     with pytest.raises(ValueError, match="text would not read back equal"):
         codec.encode({"k": [kind(text=(1,), cache="b")]})
+
+
+class Login(BaseModel):
+    password_hash: str = Field("", exclude=True)
+
+
+class Member(BaseModel):
+    id: int
+    login: Login
+
+    def __eq__(self, other):
+        return self.id == other.id
+
+
+@both_clerks
+def test_a_field_that_only_an_enclosing_object_ignores_is_not_dropped(run_scenario):
+    @run_scenario
+    async def scenario(group, clerk):
+        members = clerk.namespace("", codec=TypedJson(Member))
+        await done(members.put("k", Member(id=1, login=Login())))
+        with pytest.raises(ValueError, match=r"value\.login\.password_hash would not read back equal"):
+            await done(members.put("k", Member(id=2, login=Login(password_hash="secret"))))
+        assert group.value(b"k") == b'{"id":1,"login":{}}'
