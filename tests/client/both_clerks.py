@@ -29,8 +29,7 @@ def run_with_blocking_clerk(scenario):
     group = OneGroup()
     with patch.object(driver, "TcpDialer", lambda **_: group), ShardClerk(["c:1"]) as clerk:
         # With this clerk, `done` never suspends, so the scenario ends in one step and needs no event loop.
-        with pytest.raises(StopIteration):
-            scenario(group, clerk).send(None)
+        assert list(scenario(group, clerk).__await__()) == []
 
 
 both_clerks = pytest.mark.parametrize(

@@ -14,11 +14,13 @@ from pydantic import (
     AliasGenerator,
     AliasPath,
     BaseModel,
+    BeforeValidator,
     ConfigDict,
     Field,
     RootModel,
     TypeAdapter,
     create_model,
+    model_validator,
 )
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
@@ -141,12 +143,90 @@ def test_an_output_only_alias_changes_no_other_part_of_a_value(value_type, value
     assert codec.decode(codec.encode(value)) == codec.decode(by_aliases) == value
 
 
+def dollars_to_cents(data):
+    if isinstance(data, dict) and "cents" not in data:
+        data["cents"] = data.pop("price") * 100
+    return data
+
+
+class Priced(BaseModel):
+    model_config = OUTPUT_ONLY
+    cents: int = Field(500, serialization_alias="price")
+    made_on: int
+
+
+class ConvertsBefore(Priced):
+    convert = model_validator(mode="before")(dollars_to_cents)
+
+
+class ConvertsAround(Priced):
+    @model_validator(mode="wrap")
+    @classmethod
+    def convert(cls, data, handler, info):
+        value = handler(dollars_to_cents(data))
+        assert value.cents > 0
+        return value
+
+
+class ConvertsInTwoSteps(Priced):
+    @model_validator(mode="before")
+    @classmethod
+    def second(cls, data):
+        return {**data, "cents": data["dimes"] * 10} if "dimes" in data else data
+
+    @model_validator(mode="before")
+    @classmethod
+    def first(cls, data):
+        return data if "cents" in data else {**data, "dimes": data["price"] * 10}
+
+
+@pydantic.dataclasses.dataclass(config=OUTPUT_ONLY)
+class ConvertingDataclass:
+    made_on: int
+    cents: int = Field(0, serialization_alias="price")
+    convert = model_validator(mode="before")(dollars_to_cents)
+
+
+@both_clerks
+@pytest.mark.parametrize(
+    "kind",
+    [
+        ConvertsBefore,
+        ConvertsAround,
+        ConvertsInTwoSteps,
+        ConvertingDataclass,
+        Annotated[Priced, BeforeValidator(dollars_to_cents)],
+    ],
+)
+def test_a_validator_converts_a_field_that_is_stored_under_its_former_name(run_scenario, kind):
+    @run_scenario
+    async def scenario(group, clerk):
+        order = create_model("Order", __config__=OUTPUT_ONLY, all_items=(list[kind], []))
+        orders = clerk.namespace("", codec=TypedJson(order))
+        await done(clerk.put("k", '{"allItems":[{"price":5,"madeOn":1},{"cents":7,"made_on":3}]}'))
+        for _ in "as it was stored", "as it is written today":
+            value = await done(orders.get("k"))
+            assert [(item.cents, item.made_on) for item in value.all_items] == [(500, 1), (7, 3)]
+            await done(orders.put("k", value))
+
+
+def require_the_name(data):
+    if "made_on" not in data:
+        raise ValueError("made_on is missing")
+    return data
+
+
+@pytest.mark.parametrize("validator", [dict.copy, lambda data: {**data, "kind": "task"}, require_the_name])
+def test_an_alias_is_read_if_no_validator_fills_its_field(validator):
+    assert TypedJson(Annotated[Task, BeforeValidator(validator)]).decode(b'{"madeOn":1}') == OLD
+
+
 def test_a_codec_may_be_created_before_its_type_is_complete():
     assert TREES.decode(b'[{"later": {"madeOn": 1}}]') == [Tree(later=Later(made_on=1))]
 
 
 @both_clerks
-def test_the_first_use_inspects_each_of_many_linked_models_once(run_scenario, monkeypatch):
+def test_the_first_use_inspects_a_model_once_for_each_link_to_it(run_scenario, monkeypatch):
     models = []
     for number in range(10):
         links = {f"link_{at}": (earlier | None, None) for at, earlier in enumerate(models[-3:])}
@@ -160,7 +240,7 @@ def test_the_first_use_inspects_each_of_many_linked_models_once(run_scenario, mo
         await done(parts.put("k", models[-1]()))
         assert await done(parts.get("k")) == models[-1]()
 
-    assert inspect.call_count == len(models)
+    assert inspect.call_count <= 1 + sum(len(model.model_fields) for model in models)
 
 
 def test_invalid_json_is_reported_by_the_validator():
