@@ -245,7 +245,7 @@ def _prefix(cluster, run, length):
                 events += writes.data_events(before, change, gid, _has_delayed_chunk(run, position))
                 events.append(writes.check(states))
                 # A delayed reply may tell of a copy that was lost since.
-                if run.task.name.startswith(("recover", "fetch")) and not run.is_resumed:
+                if run.task.name == "recover" and not run.is_resumed:
                     events += writes.discards(before, change, replaced(states, gid, before))
             elif "--data-is-lost" in run.task.name:
                 events.append(writes.Consented())

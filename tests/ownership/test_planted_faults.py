@@ -80,17 +80,6 @@ def a_recovery_deletes_every_partial_copy(patch):
     patch.setattr(Reconciler, "_run_round", run_round)
 
 
-def silence_ends_a_cancelled_move(patch):
-    original = PeerClient.call
-
-    async def call(self, gid, addresses, method, payload):
-        body = await original(self, gid, addresses, method, payload)
-        is_unanswered_pull = body is None and method == "shard.pull"
-        return pb.PullReply(ended=True).SerializeToString() if is_unanswered_pull else body
-
-    patch.setattr(PeerClient, "call", call)
-
-
 def a_repair_overlooks_all_copies(patch):
     original = reassignment.Reassignment._assign
     patch.setattr(reassignment.Reassignment, "_assign", lambda self, span, copies: original(self, span, []))
@@ -116,7 +105,6 @@ def a_release_raises(patch):
         (a_target_confirms_a_partial_copy, ONE_MOVE, LOST_WRITE),
         (a_repair_overlooks_all_copies, Scope(kinds="lose"), LOST_WRITE),
         (a_recovery_deletes_every_partial_copy, ONE_RECOVERY, LAST_COPY),
-        (silence_ends_a_cancelled_move, Scope(groups=2, kinds="lose"), LAST_COPY),
         (status_reports_no_disagreement, ONE_RECOVERY, STUCK),
         (a_release_raises, ONE_MOVE, CRASH),
     ],

@@ -5,8 +5,7 @@ in every state.
 
 1. A key has at most one owner.
 2. No *protected* write is lost: some group has it in a complete copy, and so does every owner of its key.
-3. While no group has a complete copy of a key, a recovery deletes a partial one only after `--data-is-lost`. So
-   does a cancelled move, unless its source has reported that it served a later epoch, which outdates the copy.
+3. While no group has a complete copy of a key, a recovery deletes a partial one only after `--data-is-lost`.
 
 A write is protected from its acknowledgement on. That ends in only two ways:
 
@@ -243,19 +242,11 @@ def discards(before, change, states):
     if not change.dropped:
         return ()
     partial = [each for each in before.view.ownership.in_state(State.PULLING) if each.cursor != START]
-    if change.entry[0] == commands.ENDED:
-        partial = [each for each in partial if not _has_source_served_since(each, states)]
     uncopied = [key for key, copies in zip(KEYS, check(states).copies, strict=True) if not copies]
     keys = [
         key for key in _dropped_keys(change) if key in uncopied and any(each.contains(key) for each in partial)
     ]
     return (Discarded(before.gid, tuple(keys)),) if keys else ()
-
-
-def _has_source_served_since(partial, states):
-    source = states[partial.peer.gid]
-    at_source = source and source.view.ownership.find(partial.shard)
-    return bool(at_source) and at_source.served_epoch > partial.epoch
 
 
 def _dropped_keys(change):

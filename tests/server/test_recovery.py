@@ -478,7 +478,7 @@ def test_a_partial_copy_stays_until_its_source_replies(change):
 
 
 @pytest.mark.parametrize("source", cases(["is lost", "is replaced", "starts"], fast=1))
-def test_a_cancelled_move_keeps_its_partial_copy_until_the_source_replies(source):
+def test_a_cancelled_move_deletes_its_partial_copy_without_the_source(source):
     async def scenario(site):
         world = site.world
         await site.begin_slow_move()
@@ -488,18 +488,36 @@ def test_a_cancelled_move_keeps_its_partial_copy_until_the_source_replies(source
             world.wipe_group(1)
         if source == "is replaced":
             await world.start_all()
+        assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
         await world.move(1, 1)
         await asyncio.sleep(20)
-        assert list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
+        assert not list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
         if source == "starts":
             await world.start_all()
         else:
             await site.admin("leave 1 --data-is-lost --yes")
         await world.settle()
         assert await site.read() == (dict.fromkeys(KEYS, OLD) if source == "starts" else {})
-        assert not list(site.group(2).machine.engine.scan(b"d1/", b"d10"))
 
     simulate(scenario)
+
+
+@simulated
+async def test_a_cancelled_move_does_not_wait_for_a_source_that_has_left_and_stopped(site):
+    world = site.world
+    await site.change("move 2 3")
+    await site.begin_slow_move()
+    (source,), (target,) = world.of(1), world.of(2)
+    world.kill(target, power=False)
+    await world.move(1, 1)
+    await site.admin("leave 2")
+    assert "can be stopped" in await site.admin("leave 1 --wait")
+    world.kill(source)
+    await world.start(target)
+    await asyncio.sleep(5)
+    await site.admin(f"join 2 {target.address} --wait")
+    await site.admin("move 1 2 --wait")
+    assert await site.read() == dict.fromkeys(KEYS, OLD)
 
 
 # ---- While others are silent
