@@ -44,6 +44,8 @@ GRPC_OPTIONS = (
     # By default, gRPC cancels calls at random once 1,000 wait for Python, and those have no reason.
     ("grpc.server.max_pending_requests", 8 * LIMITS.calls_per_owner),
     ("grpc.server.max_pending_requests_hard_limit", 8 * LIMITS.calls_per_owner),
+    # It also cancels a call that has waited 30 s for Python, whatever its deadline. This is the largest value.
+    ("grpc.server_max_unrequested_time_in_server", (1 << 31) - 1),
     ("grpc.http2.lookahead_bytes", 64 << 10),
     ("grpc.max_metadata_size", 8 << 10),
     ("grpc.max_connection_idle_ms", 600_000),

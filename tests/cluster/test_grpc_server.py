@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -111,6 +112,37 @@ def test_no_call_that_a_client_has_queued_is_refused(monkeypatch: pytest.MonkeyP
         assert replies == [health_pb2.HealthCheckResponse()] * 2000
 
     asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("has_limit", [False, True])
+def test_calls_that_wait_for_python_are_not_cancelled(monkeypatch: pytest.MonkeyPatch, has_limit: bool) -> None:
+    """gRPC ignores unknown options. A limit of 0 s shows that it knows this one, without a wait of 30 s."""
+    name, options = "grpc.server_max_unrequested_time_in_server", dict(grpc_server.GRPC_OPTIONS)
+    assert options[name] > 24 * 3600
+    if has_limit:
+        monkeypatch.setattr(grpc_server, "GRPC_OPTIONS", (options | {name: 0}).items())
+
+    def add_services(server: Any) -> None:
+        health_pb2_grpc.add_HealthServicer_to_server(health.aio.HealthServicer(), server)
+
+    async def scenario() -> set[grpc.StatusCode]:
+        server = GrpcServer(AllowAll(), 1 << 20, add_services)
+        with grpc.insecure_channel(f"unix:{await server.address()}") as channel:
+            check = health_pb2_grpc.HealthStub(channel).Check
+            await asyncio.to_thread(check, REQUEST)
+            # From here on, the server's event loop is blocked.
+            calls = [check.future(REQUEST) for _ in range(10)]
+            # gRPC rejects this call without Python, and has then received the earlier ones.
+            oversized = check.future(REQUEST, metadata=[("filler", "x" * 20_000)])
+            assert oversized.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
+            time.sleep(0.05)  # noqa: ASYNC251
+            codes = {await asyncio.to_thread(call.code) for call in calls}
+        await server.stop()
+        return codes
+
+    assert asyncio.run(scenario()) - {grpc.StatusCode.OK} == (
+        {grpc.StatusCode.CANCELLED} if has_limit else set()
+    )
 
 
 def test_the_servers_share_one_limit_of_concurrent_calls(monkeypatch: pytest.MonkeyPatch) -> None:
