@@ -56,10 +56,12 @@ class ArchiveRunner:
         self.archiver = Archiver(session.controller, session.dialer, store, accounts=accounts)
 
     async def run_once(self) -> None:
-        """Start the archiver, and run one round."""
+        """Start the archiver, and run one round. If a group fails, this raises after archiving the others."""
         await self.archiver.start()
         async with self.archiver.retaining_logs():
             await self._run_round()
+        if self.archiver.round_failure is not None:
+            raise self.archiver.round_failure
 
     async def run_until_failure(self) -> None:
         """Start the archiver, and run rounds without retrying any."""

@@ -65,8 +65,12 @@ class Compacted(BackupError):
         self.base_index = base_index
 
 
-class MaybeCompacted(SourceLost):
+class MaybeCompacted(Compacted):
     """The replicas that reply have compacted the requested entries, but another member may still have them."""
+
+    def __init__(self, base_index: int, after: int, silent: Sequence[str]) -> None:
+        super().__init__(base_index, after)
+        self.silent = silent  # The addresses of the members that cannot be read.
 
 
 class ClockReply(NamedTuple):
@@ -333,7 +337,7 @@ async def read_log(
     """Read the entries that a group has applied after an index, from any replica that has them.
 
     This waits for an election, unless too few replicas reply to hold one. Raises BackupError, and Compacted
-    once every member has replied that it lacks the entries.
+    if the replicas that reply lack the entries. That is a MaybeCompacted unless every member has replied.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + LEADER_WAIT_SECONDS
@@ -377,9 +381,7 @@ async def _read_log_once(
     # The addresses may include former members, which will never reply.
     if silent and (status := await fetch_status(dialer, min(bases), "kv.status", payload=WITHOUT_SIZES)):
         silent = [address for _, address in status.members.everyone() if address in silent]
+    base_index = min(bases.values())  # Report the replica with the longest log.
     if silent:
-        raise MaybeCompacted(
-            f"only {' or '.join(silent)} may still have the entries after {after}, and cannot be read: start "
-            "that replica, or replace it to accept a gap"
-        )
-    raise Compacted(min(bases.values()), after)  # Report the replica with the longest log.
+        raise MaybeCompacted(base_index, after, silent)
+    raise Compacted(base_index, after)

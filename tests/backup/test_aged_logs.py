@@ -1,4 +1,4 @@
-"""The aging of a log leaves no gap in the archive, and a gap is recorded only once it is certain."""
+"""The aging of a log leaves no gap in the archive, and a gap is recorded only after a wait for a restart."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.archiving.archiver import MEMBER_WAIT_SECONDS, Archiver
 from shardkv.backup.source import Compacted, MaybeCompacted, read_log
 from shardkv.raft.log_aging import AgingOptions
 from shardkv.wire.status import BackupStatus
@@ -131,34 +131,33 @@ def test_a_group_that_no_archiver_has_called_asks_the_controllers(archive, is_dr
 
 
 @aging_world
-async def test_a_gap_waits_for_every_member_but_not_for_a_former_one(world):
+async def test_a_silent_member_may_have_the_entries_but_a_former_one_does_not(world):
     await write_and_age(world)
-    addresses = [each.address for each in world.of(1)]
-    with pytest.raises(Compacted):
-        await read_log(world._dialer, [*addresses, "former:1"], 0, 0.0, barrier=True)
+    addresses = [*(each.address for each in world.of(1)), "former:1"]
+    with pytest.raises(Compacted) as certain:
+        await read_log(world._dialer, addresses, 0, 0.0, barrier=True)
+    assert certain.type is Compacted
 
     dead = world.of(1)[0]
     await world.crash(dead)
-    with pytest.raises(MaybeCompacted, match=f"only {dead.address} may still have the entries after 0"):
+    with pytest.raises(MaybeCompacted) as uncertain:
         await read_log(world._dialer, addresses, 0, 0.0, barrier=True)
-    store = InMemory()
-    assert await archive_once(world, store) == []
-
-    await world.replace_disk(dead, 60)
-    await asyncio.sleep(5)
-    (result,) = await archive_once(world, store)
-    assert result.gap_after
+    assert uncertain.value.silent == [dead.address]
 
 
-@aging_world
-async def test_the_archiver_waits_for_the_only_replica_that_has_the_entries(world):
-    keeper = world.of(1)[0]
-    keeper.raft.compactor.last_unneeded_index = mock.AsyncMock(return_value=0)
-    await write_and_age(world)
-    await world.crash(keeper)
-    store = InMemory()
-    assert await archive_once(world, store) == []
-    await world.start(keeper)
-    await asyncio.sleep(2)
-    (result,) = await archive_once(world, store)
-    assert not result.gap_after
+@pytest.mark.parametrize("down_seconds", [MEMBER_WAIT_SECONDS - 2, MEMBER_WAIT_SECONDS + 10])
+def test_the_archiver_waits_as_long_as_a_restart_takes_for_the_only_replica_with_the_entries(down_seconds):
+    @aging_world
+    async def scenario(world):
+        keeper = world.of(1)[0]
+        keeper.raft.compactor.last_unneeded_index = mock.AsyncMock(return_value=0)
+        await write_and_age(world)
+        await world.crash(keeper)
+        archiving = asyncio.create_task(archive_once(world, InMemory()))
+        await asyncio.sleep(down_seconds)
+        await world.start(keeper)
+        (result,) = await archiving
+        assert result.entries
+        assert bool(result.gap_after) == (down_seconds > MEMBER_WAIT_SECONDS)
+
+    scenario()

@@ -88,6 +88,7 @@ def test_a_lost_group_serves_nothing_and_its_number_can_be_used_again(tmp_path: 
         assert refused.returncode == 1 and "has already joined" in refused.stderr
         archived = attempt(cluster, "backup", "archive", archive, "--once")
         assert "cannot archive group 1 now" in archived.stderr, archived.stderr
+        assert archived.returncode == 1 and "group 1 was not archived" in archived.stderr
         cluster.run("admin", "leave", "1")
         for shard in lost:  # Each migration is reported once it has been stalled for long enough itself.
             problems_with(cluster, f"shard {shard} is stuck")

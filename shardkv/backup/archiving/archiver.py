@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Sequence, Set
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from statistics import median_low
 from typing import NamedTuple
 
@@ -69,6 +70,10 @@ MAX_TRANSFERS = 16
 # A group whose first reply takes longer is slow, for example because its nearest replica has to time out before
 # each read. Slow groups share another `MAX_TRANSFERS` (a bulkhead), so that they only wait for each other.
 SLOW_REPLY_SECONDS = 1.0
+# A silent member may have the only log with the next entries. It gets about as long as a restart takes to
+# return, and is polled at this interval. After that, the archive continues with a gap.
+MEMBER_WAIT_SECONDS = 30.0
+MEMBER_POLL_SECONDS = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +141,7 @@ class Archiver:
         self._readings: dict[ArchivedGroup, list[pb.ClockReading]] = {}
         # This has each group with a gap or a fork, by its first series.
         self.breaks: dict[ArchivedGroup, Break] = {}
+        self.round_failure: Exception | None = None  # Why the last round has missed a group, if it has.
         self._roster = Roster(controller, dialer)
         self._watermarks = Watermarks(store)
         self._admission = Admission(self._roster, self._watermarks, store)
@@ -344,11 +350,13 @@ class Archiver:
 
         Raises BackupError if the store fails.
         """
+        self.round_failure = None
         has_controllers = True
         try:
             await self._admission.admit_new()
         except ControllerUnavailable as error:
             has_controllers = False
+            self.round_failure = error
             log.warning("%s; continuing with the known groups", error)
         # The accounts come first, so that their record is older than the watermarks, and `--at latest` has it.
         accounts_error = None
@@ -421,6 +429,7 @@ class Archiver:
             error = task.exception()
             if isinstance(error, SourceLost):
                 log.warning("cannot archive group %d now: %s", name.gid, error)
+                self.round_failure = SourceLost(f"group {name.gid} was not archived: {error}")
             elif error is not None:
                 errors.append(error)
             elif result := task.result():
@@ -484,8 +493,7 @@ class Archiver:
         until = MAX_INDEX
         while True:
             try:
-                async with transfers:
-                    copied = await self._copy_segment(group, addresses, last)
+                copied = await self._copy_or_wait(group, addresses, last, transfers)
             except Compacted as error:
                 gap_after = max(1, last)  # 0 would mean that there is no gap.
                 last = error.base_index
@@ -520,6 +528,33 @@ class Archiver:
                 await self._watermarks.check_listed(group)
             member.archived_at = began_at
         return RoundResult(gid, last, count, gap_after, member.name.incarnation)
+
+    async def _copy_or_wait(
+        self, group: ArchivedGroup, addresses: tuple[str, ...], after: Index, transfers: asyncio.Semaphore
+    ) -> _Copied | None:
+        """Like `_copy_segment`, but wait for a silent member that may have the entries, outside `transfers`."""
+        loop = asyncio.get_running_loop()
+        deadline = inf
+        while True:
+            began_at = loop.time()
+            try:
+                async with transfers:
+                    return await self._copy_segment(group, addresses, after)
+            except MaybeCompacted as error:
+                is_known_gap = error.base_index <= self.breaks.get(group.first_series, Break()).min_index
+                if is_known_gap or began_at >= deadline:
+                    raise
+                if deadline == inf:
+                    deadline = loop.time() + MEMBER_WAIT_SECONDS
+                    log.warning(
+                        "group %d: only %s may still have the entries after %d: waiting %.0f s for a reply",
+                        group.gid,
+                        " or ".join(error.silent),
+                        after,
+                        MEMBER_WAIT_SECONDS,
+                    )
+            transfers = self._slow_transfers  # Each call to a silent member may have to time out.
+            await asyncio.sleep(MEMBER_POLL_SECONDS)
 
     async def _copy_segment(
         self, group: ArchivedGroup, addresses: tuple[str, ...], after: Index
@@ -563,7 +598,7 @@ class Archiver:
         """The term of an entry in the group's log, or 0 if it is compacted or beyond the end."""
         try:
             reply = await read_log(self._dialer, addresses, index - 1, 0.0, barrier=True)
-        except (Compacted, MaybeCompacted):
+        except Compacted:
             return 0
         return reply.entries[0].term if reply.entries else 0
 

@@ -23,7 +23,6 @@ from shardkv.backup.source import (
     RETRY_SECONDS,
     Compacted,
     GroupView,
-    MaybeCompacted,
     Metadata,
     SourceLost,
     read_log,
@@ -103,7 +102,7 @@ class LogTail:
             try:
                 reply = await self._request()
                 self._check_same_log(reply)
-            except (Compacted, MaybeCompacted, TailBroken) as error:
+            except (Compacted, TailBroken) as error:
                 self.failure = TailBroken(str(error))
                 raise self.failure from None
             self._add(reply.entries)

@@ -9,6 +9,7 @@ admin operations in progress. Begin with `model.py`, and then read `soak.py`, wh
     operations.py      The admin operations, which go through the real command line and preflight checks.
     probes.py          The calls of clerks and gRPC callers that must work.
     failing_calls.py   The calls that may fail, but must end.
+    archiving.py       An archiver, whose archive must advance.
     timers.py          The timers that the faults of a long run must outlast.
     reports.py         Checks `status` against the probes, and follows its advice.
     cells.py           Chosen combinations, in which the bugs of `tests/mutants/liveness.py` show.

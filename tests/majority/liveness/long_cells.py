@@ -11,6 +11,7 @@ import asyncio
 from shardkv.state.ownership import State
 from tests.helpers.waiting import eventually
 from tests.majority.liveness import probes
+from tests.majority.liveness.archiving import RunningArchiver
 from tests.majority.liveness.cells import admin, cut, leader_and_followers, strike
 from tests.majority.liveness.situation import CLIENT, Situation
 from tests.majority.liveness.soak import LivenessRun
@@ -27,6 +28,19 @@ async def full_disks_at_rest(run: LivenessRun) -> None:
         await strike(run, "dead", "whole group", gid)
     for gid in (1, CONTROLLER):
         await strike(run, "full", "whole group", gid)
+
+
+async def minorities_and_a_new_archiver(run: LivenessRun) -> None:
+    """The archiver needs entries that only the faulty replicas may still have."""
+    for process in run.world.processes.values():
+        await process.raft.compactor._flush_and_compact()
+        assert process.raft.core.log.base_index
+    for gid, kind in ((1, "dead"), (2, "full"), (3, "frozen"), (CONTROLLER, "dead")):
+        await strike(run, kind, "leader", gid)
+    run.archiver = RunningArchiver(run.world)
+    await admin(run, "move 1 2")
+    await admin(run, "move 3 3")
+    await admin(run, "move 4 1")
 
 
 async def full_disks(run: LivenessRun) -> None:
@@ -72,8 +86,8 @@ async def hung_replicas(run: LivenessRun) -> None:
 
 # Each cell, with the rows that it has.
 ROWS = {
+    minorities_and_a_new_archiver: ["A minority of each group is dead, hung, cut off or out of space."],
     full_disks: [
-        "A minority of each group is dead, hung, cut off or out of space.",
         "A majority of the key's group is LOW on space.",
         "A majority of the key's group is FULL.",
         "A majority of the target is LOW or FULL.",

@@ -27,6 +27,7 @@ from shardkv.server.migration.pacing import Pacer
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.shard_map import Config
 from tests.majority.liveness import failing_calls, probes, reports
+from tests.majority.liveness.archiving import RunningArchiver
 from tests.majority.liveness.faults import LastingFaults
 from tests.majority.liveness.model import Caller
 from tests.majority.liveness.operations import AREAS, Operation, choose_operation
@@ -71,6 +72,9 @@ class LivenessRun:
         self.counts = Counter[str]()
         self._steps: list[str] = []  # The operations and faults so far, for the message of a failure.
         self.gateway: Process | None = None  # The replica that gets the calls of the running gRPC callers.
+        self.archiver: RunningArchiver | None = (
+            None  # A cell in which every group has a majority may start one.
+        )
         self._probes: list[probes.Probe] = []
         self._impatient_clerk = probes.new_clerk(world, timeout=failing_calls.TIMEOUT_SECONDS)
         self._command: asyncio.Task[None] | None = None
@@ -186,6 +190,8 @@ class LivenessRun:
         self.counts["probes"] += calls
         self._demand(failures)
         self._demand(await self._locked_keys())
+        if self.archiver is not None:
+            self._demand(await self.archiver.check_and_stop())
         failed = await failing_calls.call_unavailable_shards(self.world, self._impatient_clerk)
         self.counts["calls that failed in time"] += failed
         self._demand(await reports.check_status(self.world))
