@@ -10,6 +10,7 @@ from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.requests import MAX_OUTSTANDING_PER_CALL
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
+from shardkv.gateway.open_calls import LIMITS as CALL_LIMITS
 from shardkv.http.connection import HttpLimits
 from shardkv.resp.session import MAX_WATCHED
 from shardkv.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
@@ -55,6 +56,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Transaction's groups": [MAX_PARTS],
         "Clerk's batch": [MAX_OUTSTANDING_PER_CALL],
         "gRPC batch": [MAX_OPERATIONS],
+        "Requests of a gRPC channel's waiting calls": [CALL_LIMITS.parked_bytes_per_connection],
         "Clerk's outstanding operations": [MAX_OUTSTANDING],
         "Open snapshots per group": [snapshots.max_open, snapshots.max_open_per_user],
         "Job's payload": [MAX_PAYLOAD_BYTES],
