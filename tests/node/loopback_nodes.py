@@ -11,7 +11,7 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from tests.helpers.waiting import until
 from tests.node.command_line import run
-from tests.node.processes import PORTS, has_exited
+from tests.node.processes import PORTS, PORTS_PER_SLOT, has_exited
 
 HOSTS = [f"127.0.64.{n}" for n in range(1, 5)]
 
@@ -19,7 +19,7 @@ HOSTS = [f"127.0.64.{n}" for n in range(1, 5)]
 class Nodes(ExitStack):
     def __init__(self, login):
         super().__init__()
-        self.port, self.login, self.running = free_port_base(PORTS + 1), login, {}
+        self.port, self.login, self.running = free_port_base(PORTS + PORTS_PER_SLOT + 1), login, {}
         self.addresses = [f"{host}:{self.port}" for host in HOSTS[:3]]
         self.join = ",".join(self.addresses)
 
@@ -28,8 +28,8 @@ class Nodes(ExitStack):
         self.callback(process.kill)
         return process
 
-    def start(self, n, data="data", **variables):
-        line = f"node --address {HOSTS[n]} --port {self.port} --join {self.join} --slots 1 --no-metrics"
+    def start(self, n, data="data", slots=1, **variables):
+        line = f"node --address {HOSTS[n]} --port {self.port} --join {self.join} --slots {slots} --no-metrics"
         line += f" --data {data}-{n} {self.login(n)}"
         self.running[n] = self.spawn([*SHARDKV, *line.split()], env=os.environ | variables)
 

@@ -5,6 +5,7 @@ from contextlib import suppress
 import psutil
 
 PORTS = 23  # A node with one slot has this many.
+PORTS_PER_SLOT = 4
 
 
 def has_exited(process):
