@@ -77,16 +77,19 @@ class Acquisition:
 
     def is_resumed_by(self, caller: CallSite) -> bool:
         """Return whether an `acquire` that `caller` begins now is made on behalf of this block."""
+        if caller.is_inside(self.caller):  # Each step of a generator may run in another context.
+            return True
         block_id = self.block_id
         if block_id is None or ref(block_id) not in _block_ids.get():
             return False
         return self.lease is None or caller.runner is self.caller.runner
 
     def belongs_to(self, block: Acquisition) -> bool:
-        """Return whether the end of `block` must release this. Another task that still runs keeps its lock."""
+        """Return whether the end of `block` must release this. Code that may still run keeps its lock."""
         runner = self.caller.runner
-        is_running_task = isinstance(runner, asyncio.Task) and not runner.done()
-        return block in self.made_for and (runner is block.caller.runner or not is_running_task)
+        # Nothing shows when a function ends in another thread, unless that function was `acquire` itself.
+        may_still_run = not runner.done() if isinstance(runner, asyncio.Task) else self.caller.has_acquirer
+        return block in self.made_for and (runner is block.caller.runner or not may_still_run)
 
 
 class LockBase:
@@ -255,8 +258,10 @@ class LockBase:
     def _watched(self) -> Acquisition | None:
         """Return the acquisition that `lost` refers to. A watcher may begin before the lock is granted."""
         # The waiters are read first, because another thread may turn one into a holder meanwhile.
-        waiters = self._waiters[:] if self._slot is None else []
-        return self._holder(self._slot) or next(reversed(waiters), None)
+        waiters = [each for each in self._waiters[:] if not each.keep_alive.is_forked]
+        if holder := self._holder(self._slot):
+            return holder
+        return waiters[-1] if waiters and self._slot is None else None
 
     @property
     def lost(self) -> Any:

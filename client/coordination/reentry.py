@@ -61,6 +61,11 @@ class CallSite:
         """Whether a `with` statement has made the request. Its frame is then on the stack of the release."""
         return bool(self._blocks)
 
+    @property
+    def has_acquirer(self) -> bool:
+        """Whether a function of the program has called `acquire`, instead of passing that method to a pool."""
+        return bool(self._acquirers)
+
     def would_deadlock(self, holder: CallSite) -> bool:
         """Return whether the lock that `holder` has acquired cannot be released while this request waits."""
         if self.runner is not holder.runner:  # A task that starts eagerly has its creator's frames below it.

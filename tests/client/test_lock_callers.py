@@ -1,8 +1,8 @@
 """Which acquisition of a lock object a watcher, the end of a block, or an `ExitStack` refers to."""
 
 import asyncio
+import os
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from contextvars import copy_context
@@ -12,6 +12,7 @@ import pytest
 from shardkv import LockLost
 from shardkv.client import locks
 from tests.client.one_clerk import against_one_group
+from tests.helpers.waiting import until
 
 # ---- Tasks, in virtual time
 
@@ -176,10 +177,7 @@ def test_a_thread_that_watches_a_pending_lock_learns_of_its_loss(shardkv_clerk, 
     unused = lock.lost
     with shardkv_clerk.lock("a"):
         pending = pool.submit(lock.acquire)
-        deadline = time.monotonic() + 30
-        while lock.lost is unused:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        until(lambda: lock.lost is not unused)
         assert not lock.acquire(blocking=False)  # Another caller's failure does not replace the event.
         event = lock.lost
     assert pending.result() and not event.is_set()
@@ -188,16 +186,18 @@ def test_a_thread_that_watches_a_pending_lock_learns_of_its_loss(shardkv_clerk, 
     with pytest.raises(LockLost):
         lock.release()
     assert not shardkv_clerk.holder("a") and lock.lost is event
+    assert not lock._waiters
 
 
 @pytest.mark.processes
 def test_a_block_releases_the_lock_that_it_has_taken_again(shardkv_clerk, pool):
-    def in_a_thread(*calls):
-        """Make the calls as `asyncio.to_thread` does."""
-        pool.submit(copy_context().run, lambda: [call() for call in calls]).result()
+    def in_a_thread(call):
+        """Make the call as `asyncio.to_thread` does."""
+        pool.submit(copy_context().run, call).result()
 
     with shardkv_clerk.lock("a") as lock:
-        in_a_thread(lambda: lock.release(), lambda: lock.acquire())
+        in_a_thread(lock.release)
+        in_a_thread(lock.acquire)
     assert shardkv_clerk.holder("a") is None
     with shardkv_clerk.lock("a") as outer, shardkv_clerk.lock("b") as inner:
         pool.submit(outer.release).result()
@@ -205,6 +205,52 @@ def test_a_block_releases_the_lock_that_it_has_taken_again(shardkv_clerk, pool):
         outer.acquire()
         in_a_thread(inner.acquire)
     assert shardkv_clerk.holder("a") is shardkv_clerk.holder("b") is None
+
+
+@pytest.mark.processes
+def test_a_generators_block_releases_its_lock_although_each_step_has_another_context(shardkv_clerk):
+    def steps():
+        with shardkv_clerk.lock("a") as lock:
+            lock.release()
+            yield True
+            lock.acquire()
+
+    generator = steps()
+    while copy_context().run(next, generator, False):
+        pass
+    assert shardkv_clerk.holder("a") is None
+
+
+@pytest.mark.processes
+def test_a_block_leaves_the_lock_of_a_worker_that_it_has_started(shardkv_clerk, pool):
+    lock, has_acquired, has_block_ended = shardkv_clerk.lock("a"), threading.Event(), threading.Event()
+
+    def work():
+        lock.acquire()
+        has_acquired.set()
+        assert has_block_ended.wait(30)
+        lock.release()  # This raises RuntimeError if the block has released it.
+
+    with lock:
+        lock.release()
+        worker = pool.submit(copy_context().run, work)
+        assert has_acquired.wait(30)
+    has_block_ended.set()
+    worker.result()
+
+
+@pytest.mark.processes
+def test_a_forked_child_does_not_watch_the_waiter_of_its_parent(shardkv_clerk, pool):
+    lock = shardkv_clerk.lock("a", wait=30)
+    unused = lock.lost
+    with shardkv_clerk.lock("a"):
+        pending = pool.submit(lock.acquire)
+        until(lambda: lock.lost is not unused)
+        if (child := os.fork()) == 0:
+            os._exit(0 if lock.lost is unused else 1)
+        assert os.waitpid(child, 0)[1] == 0
+    assert pending.result()
+    lock.release()
 
 
 @pytest.mark.processes
