@@ -122,3 +122,22 @@ def test_a_failed_read_is_the_outcome_of_its_cas_alone(run_scenario):
             await done(batch.execute())
         assert isinstance(batch.results[0], ShardKVError)
         assert (batch.results[1], group.value(b"k")) == (1, b"[ 1 ]")
+
+
+def test_an_absent_key_is_not_taken_for_an_empty_value(run_scenario):
+    @run_scenario
+    async def scenario(group, clerk):
+        lenient = SimpleNamespace(encode=lambda text: f"{text} ".encode(), decode=lambda data: data.strip())
+        assert not await replace_if(clerk, lenient, "batch", "", "new")
+        assert len(group.frames) == 2  # There is one attempt, and one read.
+
+
+def test_no_key_is_read_if_it_must_be_absent(run_scenario):
+    @run_scenario
+    async def scenario(group, clerk):
+        await done(clerk.put("k", "null"))
+        group.frames.clear()
+        assert not await replace_if(clerk, JSON, "batch", None, 1)
+        assert not await done(clerk.namespace("", codec=JSON).cas("k", None, 1))
+        assert not await done(clerk.namespace("", codec=TEXT).cas("k", "other", "new"))
+        assert len(group.frames) == 3

@@ -180,6 +180,18 @@ class ConvertsInTwoSteps(Priced):
         return data if "cents" in data else {**data, "dimes": data["price"] * 10}
 
 
+class ConvertsAfterAFailure(Priced):
+    cents: int = Field(serialization_alias="price")
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def convert(cls, data, handler):
+        try:
+            return handler(data)
+        except pydantic.ValidationError:
+            return handler(dollars_to_cents(data))
+
+
 @pydantic.dataclasses.dataclass(config=OUTPUT_ONLY)
 class ConvertingDataclass:
     made_on: int
@@ -194,6 +206,7 @@ class ConvertingDataclass:
         ConvertsBefore,
         ConvertsAround,
         ConvertsInTwoSteps,
+        ConvertsAfterAFailure,
         ConvertingDataclass,
         Annotated[Priced, BeforeValidator(dollars_to_cents)],
     ],
@@ -216,9 +229,28 @@ def require_the_name(data):
     return data
 
 
-@pytest.mark.parametrize("validator", [dict.copy, lambda data: {**data, "kind": "task"}, require_the_name])
-def test_an_alias_is_read_if_no_validator_fills_its_field(validator):
+@pytest.mark.parametrize(
+    "validator",
+    [
+        dict.copy,
+        lambda data: {**data, "kind": "task"},
+        lambda data: {"made_on": TODAY, **data},
+        require_the_name,
+    ],
+)
+def test_an_alias_is_read_if_no_validator_converts_it(validator):
     assert TypedJson(Annotated[Task, BeforeValidator(validator)]).decode(b'{"madeOn":1}') == OLD
+
+
+def test_a_wrap_validator_gets_only_real_results():
+    results = []
+
+    def register(data, handler):
+        results.append(handler(data))
+        return results[-1]
+
+    assert TypedJson(Annotated[Task, pydantic.WrapValidator(register)]).decode(b'{"madeOn":1}') == OLD
+    assert {type(result) for result in results} == {Task}
 
 
 def test_a_codec_may_be_created_before_its_type_is_complete():
