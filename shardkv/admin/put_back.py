@@ -12,6 +12,7 @@ from shardkv.admin.session import Session
 from shardkv.backup.history.last_holders import HeldRange
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.restoring.incident_advice import (
+    check_single_failure,
     explaining_rejection,
     how_to_restore_consistently,
     past_incident_warnings,
@@ -72,7 +73,9 @@ class PutBackRun:
         work = Restore(self._store, scratch)
         clerk = AsyncShardClerk(session.addresses, PUT_BACK_SECONDS, dialer=session.dialer)
         try:
-            lost = await lost_groups(session.controller, point.manifest, CONTROLLER_TIMEOUT_SECONDS)
+            lost = await lost_groups(
+                session.controller, point.manifest, CONTROLLER_TIMEOUT_SECONDS, timeline.windows
+            )
             if request.at is None and not request.is_before_loss:
                 await self._warn_of_stale_values(timeline, point.manifest, lost)
             ranges = await self._rebuild(work, timeline, point)
@@ -96,15 +99,20 @@ class PutBackRun:
         config = await controller.query(None, CONTROLLER_TIMEOUT_SECONDS)
         terms = await running_terms(self._session.dialer, config)
         terms |= await departed_terms(controller, self._session.dialer)
-        recoveries = []
+        incidents = []
         for cluster in await group_by_cluster(store, await catalog.list_backups(store)):
             timeline = Timeline(store, cluster, joins)
             if timeline.is_running:
-                recoveries += [each for each in await timeline.incidents(terms=terms) if each.incident.recovery]
+                incidents += await timeline.incidents(terms=terms)
+        recoveries = [each for each in incidents if each.incident.recovery]
         manifest, end_ms = await before_loss(
             store, controller, CONTROLLER_TIMEOUT_SECONDS, self._warn, recoveries, self._request.key_range
         )
-        return RestorePoint(await cluster_of(store, manifest), manifest, end_ms)
+        cluster = await cluster_of(store, manifest)
+        await check_single_failure(
+            Timeline(store, cluster, joins), incidents, manifest, self._request.put_back_command
+        )
+        return RestorePoint(cluster, manifest, end_ms)
 
     async def _rebuild(self, work: Restore, timeline: Timeline, point: RestorePoint) -> list[HeldRange]:
         async with catalog.reading(self._store, point.manifest):

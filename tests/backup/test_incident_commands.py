@@ -68,6 +68,22 @@ class Operator:
         assert await self.clerk.count() == len(self.keys) - len(lagging)
         return failure
 
+    async def work(self, seconds=60):
+        """Write to all groups after a pause, and archive that."""
+        await asyncio.sleep(seconds)
+        await self.write()
+        await self.archive()
+
+    async def suffer(self, kind, gid):
+        """Lose or recover a group. After a "fork", the group lacks archived entries."""
+        survivor = Survivor(self.world, gid) if kind == "fork" else None
+        await self.work(5)
+        await asyncio.sleep(5)
+        if kind == "loss":
+            await self.lose(gid)
+        else:
+            await (survivor or Survivor(self.world, gid)).recover(self.now_ms())
+
     async def run(self, line, status=0):
         done = await Console(self.world).type(*shlex.split(line))
         assert done.exit_code == status, (done.output, done.exception)
@@ -158,12 +174,108 @@ def test_before_loss_covers_the_recovery_of_a_group_that_has_left_since(simulate
     simulate(scenario)
 
 
+@pytest.mark.parametrize("has_incident", [False, True])
+def test_before_loss_ignores_a_drained_group_that_the_controllers_have_forgotten(simulate, has_incident):
+    async def scenario(operator):
+        world, clerk = operator.world, operator.clerk
+        await clerk.put("deleted", "value")
+        await world.leave(2)
+        await world.settle()
+        await operator.archive()
+        world.kill(world.of(2)[0])
+        await clerk.delete("deleted")
+        await operator.work()
+        for gid in (0, 1) if has_incident else (0,):
+            await Survivor(world, gid).recover(operator.now_ms())
+        await asyncio.sleep(15)
+        await operator.run("admin rebuild-map --yes")
+        await operator.archive()
+        done = await operator.run("backup put-back URL --before-loss", status=0 if has_incident else 1)
+        assert await clerk.get("deleted") is None and "group 2" not in done.output
+        if has_incident:
+            consistent = re.search(r"consistent state, run `shardkv (.*?)`", done.stderr)[1]
+            assert await operator.restore(consistent) == (2, [])
+        else:
+            assert "no backup from before the loss" in done.stderr
+
+    simulate(scenario)
+
+
+def test_before_loss_covers_a_drained_group_that_has_joined_again_unseen_by_the_archiver(simulate):
+    async def scenario(operator):
+        world = operator.world
+        await operator.write()
+        await world.leave(2)
+        await world.settle()
+        await operator.archive()
+        await world.join(2)
+        await world.settle()
+        await operator.lose(2)
+        assert "1 is back" in (await operator.run("backup put-back URL --before-loss")).stdout
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "gid"),
+    [
+        ("loss", "loss", 2),
+        ("loss", "recovery", 2),
+        ("recovery", "loss", 2),
+        ("recovery", "recovery", 2),
+        ("recovery", "recovery", 3),
+        ("fork", "fork", 3),
+    ],
+)
+def test_before_loss_refuses_two_incidents_and_names_a_time_before_each(simulate, first, second, gid):
+    async def scenario(operator):
+        await operator.clerk.put("!deleted", "value")
+        await operator.suffer(first, 3)
+        await operator.clerk.delete("!deleted")
+        await operator.archive()
+        await operator.work()
+        await operator.suffer(second, gid)
+        await operator.archive()
+        await operator.clerk.delete_range(b"", b"")
+        refused = await operator.run("backup put-back URL --before-loss", status=1)
+        assert "2 separate incidents" in refused.stderr and await operator.clerk.count() == 0
+        earlier, later = re.findall(r"`(--at \S+)`", refused.stderr)
+        assert "3 are back" in (await operator.run(f"backup put-back URL {later}")).stdout
+        assert "1 is back" in (await operator.run(f"backup put-back URL {earlier}")).stdout
+
+    simulate(scenario, groups=(1, 2, 3))
+
+
+@pytest.mark.parametrize("second", ["loss", "recovery", "fork"])
+def test_a_failure_that_is_repaired_in_steps_is_one_incident(simulate, second):
+    async def scenario(operator):
+        world = operator.world
+        first, lagging = Survivor(world, 2), Survivor(world, 3)
+        await operator.write()
+        archiver = await operator.archive()
+        survivor = lagging if second == "fork" else Survivor(world, 3)
+        survivor.lose_others()
+        await asyncio.sleep(10)
+        await first.recover(operator.now_ms())
+        await asyncio.sleep(60)
+        await operator.clerk.put(operator.keys[2] + b"later", "value")
+        await archiver.run_round()
+        await (operator.lose(3) if second == "loss" else survivor.recover(operator.now_ms()))
+        await operator.archive()
+        await operator.run("backup put-back URL --before-loss")
+        assert await operator.clerk.count() == 4
+
+    simulate(scenario, groups=(1, 2, 3))
+
+
 def test_before_loss_names_the_command_for_an_earlier_loss(simulate):
     async def scenario(operator):
         await operator.write()
-        for gid in (3, 2):
-            await operator.archive()
-            await operator.lose(gid)
+        await operator.archive()
+        await operator.lose(3)
+        await operator.archive()
+        await operator.back_up()
+        await operator.lose(2)
         done = await operator.run("backup put-back URL --before-loss")
         assert "Its keys come back" in done.stderr
         assert "1 is back" in done.stdout and "(group 3 was lost)" in done.stderr

@@ -198,6 +198,11 @@ class Watermark:
         """For a group that has left, a time by which it had no shards."""
         return self.absent_from_ms or self.time_ms
 
+    @property
+    def is_drained(self) -> bool:
+        """Whether the group has left in good order. The log of a lost group is never read to its end."""
+        return self.has_left and self.absent_from_ms > 0 and not self.unread_from_ms
+
     def ends_before(self, time_ms: int) -> bool:
         """Whether the group had ceased to belong to the archive, so that a backup of this time needs no log."""
         if not self.joined:  # Earlier releases did not flag every departed group.

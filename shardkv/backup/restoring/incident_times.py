@@ -6,9 +6,10 @@
 
 No backup can be made while a group is down. So the incidents of one failure all follow the same backup, and
 are reported together. Their archives end at slightly different times, and a restore accepts only the earliest.
+A group that still ran after the others were repaired belongs to a later failure (`separate_failures`).
 
 A restore has no cluster to ask which groups were lost. It learns that from the shard map in the newest backup.
-Of a group that has departed since, the watermark does not say whether it was lost or has left.
+A group that has departed since may have been lost, unless the archiver has read its log to the end.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from shardkv.backup.history.archive import ArchivedGroup, Segment, SeriesEnd, wall_ms_of
+from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.incidents import Incident, count_recoveries, find_incidents
 from shardkv.backup.history.recovery_window import RecoveryWindows, has_left
 from shardkv.backup.manifest import Damaged, Manifest
@@ -46,6 +48,19 @@ class DatedIncident:
     has_kept_all: bool = False
     is_cut_short: bool = False  # Whether a gap hides writes that were archived after `before_ms`.
     is_behind_backup: bool = False  # Whether the archive continues a log that lacks entries of the backup.
+    # If the archive has not forked, `before_ms` may lie in the outage. This is then the last entry before it.
+    last_entry_ms: int | None = None
+    removed_ms: int | None = None  # For a loss, a time by which the cluster had gone on without the group.
+
+    @property
+    def running_ms(self) -> int:
+        """The last time at which the group is known to have run before the incident."""
+        return self.before_ms if self.last_entry_ms is None else self.last_entry_ms
+
+    @property
+    def repaired_ms(self) -> int:
+        """A time by which the incident was over. The clock of a recovered group may be a little behind."""
+        return self.after_ms + TOLERANCE_MS if self.after_ms else self.removed_ms or MAX_TIME_MS
 
     @property
     def backup(self) -> Manifest:
@@ -63,6 +78,31 @@ class DatedIncident:
     def may_surround(self, at_ms: int) -> bool:
         """Whether this time may lie between the end of the group's archive and the repair."""
         return self.before_ms < at_ms and (self.after_ms is None or at_ms < self.after_ms)
+
+
+def separate_failures(incidents: Sequence[DatedIncident]) -> list[list[DatedIncident]]:
+    """Group the incidents by failure, oldest first. A failure lasts until all of its groups are repaired."""
+    failures: list[list[DatedIncident]] = []
+    for incident in sorted(incidents, key=lambda each: each.running_ms):
+        if failures and any(incident.running_ms < each.repaired_ms for each in failures[-1]):
+            failures[-1].append(incident)
+        else:
+            failures.append([incident])
+    return failures
+
+
+async def drained_groups(
+    windows: RecoveryWindows, manifest: Manifest, joins: Sequence[pb.Claim]
+) -> set[ArchivedGroup]:
+    """The groups that have left in good order after this backup, and have not joined again."""
+    last_joins = {(join.gid, join.incarnation): join.joined for join in joins}
+    drained = set()
+    for group, all_series in (await windows.series_by_group(manifest.cluster)).items():
+        watermark = all_series[-1].watermark
+        if watermark and watermark.is_drained and not watermark.ends_before(manifest.time_ms):
+            if last_joins.get((group.gid, int(group.incarnation, 16)), 0) <= watermark.joined:
+                drained.add(group)
+    return drained
 
 
 class Timeline:
@@ -95,11 +135,13 @@ class Timeline:
                 if series.watermark is not None:
                     highest_terms[group] = max(highest_terms.get(group, 0), series.watermark.term)
         joins = self._joins or _stored_joins(backups[-1], config, archived)
-        dated = [
-            await self._date(incident, archived.get(incident.group, []))
-            for incident in await find_incidents(self._store, backups, joins, highest_terms)
-            if incident.earlier[-1].time_ms <= until_ms
-        ]
+        dated = []
+        for incident in await find_incidents(self._store, backups, joins, highest_terms):
+            backup, group = incident.earlier[-1], incident.group
+            if backup.time_ms > until_ms:
+                continue
+            if incident.recovery or group not in await drained_groups(self.windows, backup, joins):
+                dated.append(await self._date(incident, archived.get(group, [])))
         return sorted(dated, key=lambda each: each.before_ms)
 
     async def time_before(self, incidents: Sequence[DatedIncident]) -> int:
@@ -113,10 +155,13 @@ class Timeline:
         end_ms = await self.windows.last_end_ms(backup, lambda series: series.group.first_series == group)
         usable_ms = end_ms or backup.time_ms
         if not incident.recovery:
-            return DatedIncident(incident, usable_ms)
+            watermark = all_series[-1].watermark if all_series else None
+            removed_ms = watermark.absent_from_ms if watermark and watermark.has_left else None
+            return DatedIncident(incident, usable_ms, removed_ms=removed_ms)
 
         old_end_ms = None  # The end of the series that the recovery has replaced, or will replace.
         first_index, after_ms = 0, None
+        segments: Sequence[Segment] = ()
         for series in all_series:
             if series.watermark is None:
                 continue
@@ -138,7 +183,19 @@ class Timeline:
         if part is not None and first_index <= part.last:
             return DatedIncident(incident, backup.time_ms, after_ms, is_behind_backup=True)
         before_ms = max(backup.time_ms, min(usable_ms, after_ms - 1))
-        return DatedIncident(incident, before_ms, after_ms, has_kept_all=after_ms <= usable_ms)
+        last_entry_ms = max(backup.time_ms, min(before_ms, await self._last_entry_ms(segments, first_index)))
+        return DatedIncident(
+            incident, before_ms, after_ms, has_kept_all=after_ms <= usable_ms, last_entry_ms=last_entry_ms
+        )
+
+    async def _last_entry_ms(self, segments: Sequence[Segment], before: Index) -> int:
+        """The last timestamp before this index, or 0."""
+        for segment in reversed([each for each in segments if each.first < before]):
+            with suppress(Damaged):
+                for entry in reversed(await segment.entries(self._store)):
+                    if entry.index < before and (wall_ms := wall_ms_of(entry)):
+                        return wall_ms
+        return 0
 
     async def _find_recovery(
         self, segments: Sequence[Segment], recovery: int, known_ms: int

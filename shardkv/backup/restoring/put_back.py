@@ -18,7 +18,7 @@ from shardkv.backup.history.last_freeze import last_freeze_ms
 from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.restoring.incident_advice import describe
-from shardkv.backup.restoring.incident_times import DatedIncident
+from shardkv.backup.restoring.incident_times import DatedIncident, drained_groups
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import Store
 from shardkv.client import AsyncShardClerk
@@ -89,20 +89,31 @@ def _exceeds_default_limits(key: bytes, value: bytes) -> bool:
     return len(key) > DEFAULT_LIMITS.key_bytes or len(value) > DEFAULT_LIMITS.value_bytes
 
 
-async def lost_groups(controller: ControllerClient, manifest: Manifest, timeout: float) -> list[Gid]:
-    """The groups that have lost all of their data since the backup was made. Raises ControllerUnavailable."""
+async def lost_groups(
+    controller: ControllerClient, manifest: Manifest, timeout: float, windows: RecoveryWindows | None = None
+) -> list[Gid]:
+    """The groups that have lost all of their data since the backup was made.
+
+    With `windows`, this omits those that had left in good order. Raises BackupError, ControllerUnavailable.
+    """
     config = await controller.query(None, timeout)
     backed_up = {gid: int(backup.incarnation, 16) for gid, backup in manifest.groups.items()}
     known = await controller.incarnations(timeout)
     if known.isdisjoint(backed_up.items()):
         return []  # None of the backed-up groups is here, so no transaction can have partly survived.
     # `admin rebuild-map --data-is-lost` forgets a lost group, and `admin leave --data-is-lost` flags its join.
-    lost = {gid for gid, incarnation in backed_up.items() if (gid, incarnation) not in known}
-    for gid, joined in await controller.lost_joins(timeout):
+    lost = backed_up.items() - known
+    joins = await controller.joins(timeout)
+    for join in joins:
+        gid = join.gid
         was_replaced_before = gid in backed_up and config.claims.get(gid) == backed_up[gid]
-        if joined > manifest.config_num or (gid in backed_up and not was_replaced_before):
-            lost.add(gid)
-    return sorted(lost)
+        if join.lost and (join.joined > manifest.config_num or (gid in backed_up and not was_replaced_before)):
+            lost.add((gid, join.incarnation))
+    if lost and windows:
+        lost -= {
+            (each.gid, int(each.incarnation, 16)) for each in await drained_groups(windows, manifest, joins)
+        }
+    return sorted({gid for gid, _ in lost})
 
 
 async def before_loss(
@@ -120,22 +131,22 @@ async def before_loss(
 
     Raises BackupError, ControllerUnavailable.
     """
-    backups = await catalog.list_backups(store)
+    backups, windows = await catalog.list_backups(store), RecoveryWindows(store)
     if recoveries and any(key_range):
         # The command that was printed for a lost range must still work after a later recovery.
-        backups = await _until_loss_of(key_range, backups, controller, timeout)
+        backups = await _until_loss_of(key_range, backups, controller, timeout, windows)
         later = [each for each in recoveries if each.backup not in backups]
         if later:
             warn(f"this range comes from before its loss. Later, {describe(later)}: for that, give no range")
     for manifest in reversed(backups):
-        lost = await lost_groups(controller, manifest, timeout)
+        lost = await lost_groups(controller, manifest, timeout, windows)
         recovered = [each for each in recoveries if each.backup.id == manifest.id]
         if not lost and not recovered:
             continue
         # A group that has kept everything is dated by its recovery, which may follow that of another group.
         ends = [each.before_ms for each in recovered if not each.has_kept_all]
         if lost:
-            end_ms = await archive_end_ms(RecoveryWindows(store), controller, manifest, lost, timeout, warn)
+            end_ms = await archive_end_ms(windows, controller, manifest, lost, timeout, warn)
             ends.append(end_ms or manifest.time_ms)
         if recovered:
             _warn_of_recoveries(recovered, warn)
@@ -151,11 +162,15 @@ async def before_loss(
 
 
 async def _until_loss_of(
-    key_range: tuple[bytes, bytes], backups: list[Manifest], controller: ControllerClient, timeout: float
+    key_range: tuple[bytes, bytes],
+    backups: list[Manifest],
+    controller: ControllerClient,
+    timeout: float,
+    windows: RecoveryWindows,
 ) -> list[Manifest]:
     """The backups up to the last one in which a lost group has keys of this range, or else all of them."""
     for position, manifest in reversed(list(enumerate(backups))):
-        lost = await lost_groups(controller, manifest, timeout)
+        lost = await lost_groups(controller, manifest, timeout, windows)
         shards = [
             shard.key_range for gid, part in manifest.all_groups() if gid in lost for shard in part.ranges
         ]
