@@ -621,6 +621,7 @@ class ControllerClient:
         confirmed: str,
         timeout: float,
         lost: Sequence[Gid] = (),
+        cancels_moves: bool = False,
     ) -> dict[str, Any]:
         """Plan a map from the groups' holdings, or commit it if `confirmed` is the "plan" of an earlier reply.
 
@@ -628,7 +629,11 @@ class ControllerClient:
         AccessDenied, BadQuery, ControllerUnavailable.
         """
         request = pb.RebuildRequest(
-            addresses=addresses, data_is_lost=data_is_lost, confirmed=confirmed, lost=lost
+            addresses=addresses,
+            data_is_lost=data_is_lost,
+            confirmed=confirmed,
+            lost=lost,
+            cancels_moves=cancels_moves,
         )
         return parse_json(await self.call("ctl.rebuild", request, timeout, timeout, is_change=bool(confirmed)))
 

@@ -251,18 +251,20 @@ class HandOver(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., move: _Optional[_Union[_controller_pb2.Move, _Mapping]] = ..., closed: bool = ..., foreign_change: _Optional[int] = ...) -> None: ...
 
 class RebuildRequest(_message.Message):
-    __slots__ = ("addresses", "data_is_lost", "confirmed", "user", "lost")
+    __slots__ = ("addresses", "data_is_lost", "confirmed", "user", "lost", "cancels_moves")
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     DATA_IS_LOST_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
+    CANCELS_MOVES_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     data_is_lost: bool
     confirmed: str
     user: str
     lost: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., data_is_lost: bool = ..., confirmed: _Optional[str] = ..., user: _Optional[str] = ..., lost: _Optional[_Iterable[int]] = ...) -> None: ...
+    cancels_moves: bool
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., data_is_lost: bool = ..., confirmed: _Optional[str] = ..., user: _Optional[str] = ..., lost: _Optional[_Iterable[int]] = ..., cancels_moves: bool = ...) -> None: ...
 
 class ExportedState(_message.Message):
     __slots__ = ("format", "accounts", "auto", "config")

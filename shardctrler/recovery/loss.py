@@ -10,6 +10,9 @@ recovered group has an older copy. If the request names no lost group, they are 
 disagree. A group may wait for reassigned keys behind a lost group. It does not begin with an empty shard,
 because it is halted before the loss is proposed.
 
+A reassignment ends watches and retained changes. So the command first lets ordinary moves return the shards
+that their sources still serve, and then requests a new plan, which no longer has to reassign them.
+
 No two groups may serve a shard afterwards. So all other groups must first report their holdings. A replica of a
 lost group that comes back queries the controllers before it serves, and exits
 (`shardkv/process/serving/user_sources.py`).
@@ -40,10 +43,11 @@ from shardkv.shardctrler.recovery.foreign_groups import (
 )
 from shardkv.shardctrler.recovery.former_owners import possible_holders
 from shardkv.shardctrler.recovery.intact_map import check_intact, fetch_named
-from shardkv.shardctrler.recovery.reassignment import Reassignment, disputed_keys, with_copies
+from shardkv.shardctrler.recovery.reassignment import Reassignment, describe_kept, disputed_keys, with_copies
 from shardkv.shardctrler.recovery.rebuild import pending_migrations
+from shardkv.shardctrler.redistribution import Redistributor
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
-from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, KeyRange, Move, ShardId
+from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, KeyRange, Move, Shard, ShardId
 from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.rpc.status import request_status
 from shardkv.wire.status import ForeignGroup, Span
@@ -69,7 +73,7 @@ class _LossPlan:
         self._leaving = [gid for gid, group in sorted(config.groups.items()) if self._is_lost(group)]
         leave_moves = planner.leave(config, self._leaving).moves if self._leaving else ()
         self._moves = {move.shard: move for move in leave_moves}
-        pending = pending_migrations(found)
+        self._pending = pending = pending_migrations(found)
         self._broken = [(each.move.start, each.move.end) for each in pending if self._is_lost(each.target)]
         # The migrations from lost groups, whose targets begin with an empty shard.
         self.emptied = {each.move.shard: each.move for each in pending if self._is_lost(each.source)}
@@ -108,6 +112,27 @@ class _LossPlan:
                 self._moves[shard.id] = Move(shard.id, shard.start, shard.end, source, target)
         return reassignment
 
+    def returnable(self, reassignment: Reassignment) -> list[Shard]:
+        """The shards of `reassignment` that a move can return to their sources, or is returning already."""
+        # A recovered group may have forgotten that it had frozen a shard.
+        recovering = {each.group.gid for each in self._found if each.is_recovering}
+        sources = self._config.groups.keys() - recovering
+        latest = {each.move.shard: each for each in self._pending}
+        cancellable = set()
+        for each in self._pending:
+            mapped = self._config.by_id.get(each.move.shard)
+            if mapped is None or each.source.gid not in sources or not self._is_lost(each.target):
+                continue
+            is_last_change = (mapped.epoch, mapped.end) == (each.epoch, each.move.end)
+            if is_last_change or latest[mapped.id].returns(each):
+                cancellable.add((mapped.id, mapped.end, each.source.gid))
+        intact = set(reassignment.shards).difference(reassignment.lost)
+        return [
+            each
+            for each in reassignment.shards
+            if each in intact and (each.id, each.end, each.gid) in cancellable
+        ]
+
     def request(self) -> pb.Loss:
         loss = pb.Loss(num=self._config.num)
         for gid, joined in sorted(self._lost):
@@ -142,6 +167,7 @@ class _Proposal(NamedTuple):
     reassignment: Reassignment
     lines: list[str]
     lost_ranges: list[KeyRange]
+    returnable: list[Shard]
 
 
 class GroupLossRecovery:
@@ -160,12 +186,14 @@ class GroupLossRecovery:
         self._require_level = require_level
         self._foreign_groups = foreign_groups
         self._replica, self._machine, self._dialer, self._nodes = replica, machine, dialer, nodes
+        self._mover = Redistributor(replica, machine, dialer, shard_loads=dict)
 
     async def rebuild(self, request: pb.RebuildRequest, has_halted: bool = False) -> bytes:
         """Plan the loss of the groups `request.lost`, and propose it if `request.confirmed` is its digest.
 
         Returns JSON like `ForeignGroups.rebuild`. A refusal has "is_intact" if the map is known to need no
-        repair, and "is_settling" if the groups need a moment before that can be known. Raises RaftError.
+        repair, and "is_settling" if the groups need a moment before that can be known. It has "cancelled"
+        if shards are returning to their sources. Raises RaftError.
         """
         await self._replica.read_barrier()
         self._replica.check_leader()
@@ -173,7 +201,7 @@ class GroupLossRecovery:
             proposal = await self._plan(set(request.lost), request.addresses)
             if proposal is None:
                 return as_json([], refused=NOTHING_TO_REBUILD, is_intact=True)
-            loss, reassignment, lines, ranges = proposal
+            loss, reassignment, lines, ranges, returnable = proposal
             reassignment.check_consent(request.data_is_lost)
         except AdminRejection as rejected:
             is_settling = not request.lost and rejected.kind == RejectionCode.OUTDATED
@@ -181,6 +209,9 @@ class GroupLossRecovery:
         digest = plan_digest(loss, reassignment)
         if request.confirmed != digest:
             return as_json(lines, ranges, plan=digest)
+        if request.cancels_moves and (cancelled := await self._cancel_moves(returnable, request.user)):
+            reason = "the shards of the cancelled moves are not back at their sources yet: repeat the command"
+            return as_json([], refused=reason, kind=RejectionCode.OUTDATED, cancelled=cancelled)
         try:
             if loss.change.reassigned:
                 await self._require_level(REASSIGNMENT_LEVEL)
@@ -194,6 +225,16 @@ class GroupLossRecovery:
         if reply.refusal:
             return as_json(lines, refused=reply.message, kind=reply.refusal)
         return as_json([*lines, note] if note else lines, ranges, done=reply.num)
+
+    async def _cancel_moves(self, shards: Sequence[Shard], user: str) -> list[str]:
+        """Move these shards back to their sources. Returns a line for each that the map then has there."""
+        await self._mover.move_shards({shard.id: shard.gid for shard in shards}, "", user)
+        owners = {shard.id: shard.gid for shard in self._machine.config.in_order}
+        return [
+            f"{describe_kept(each)}. Its move is cancelled"
+            for each in shards
+            if owners.get(each.id) == each.gid
+        ]
 
     async def _commit(self, loss: pb.Loss, user: str) -> tuple[pb.AdminReply, str]:
         """Propose the loss, and let the nodes replace its groups. Also returns a note for the operator."""
@@ -236,7 +277,7 @@ class GroupLossRecovery:
                 "--data-is-lost`",
             )
         await check_replicas(self._dialer, reassignment)
-        return _Proposal(loss, reassignment, lines, ranges)
+        return _Proposal(loss, reassignment, lines, ranges, plan.returnable(reassignment))
 
     async def _lost_joins(self, gids: set[Gid]) -> set[Join]:
         """The joins of these groups whose data no replica has. Raises AdminRejection."""

@@ -167,7 +167,7 @@ class Reassignment:
     def _add_kept_shard(self, start: bytes, end: bytes, best: _Copy, copies: Sequence[_Copy]) -> None:
         id = best.shard.shard if start == best.shard.start else self._id_at(start)
         shard = self._add_shard(id, start, end, best.gid)
-        sentences = [f"{_describe(shard)} stays at group {best.gid}, which still has it"]
+        sentences = [describe_kept(shard)]
         if not best.shard.is_served:
             sentences.append("Any later write at another group is LOST")
         discards_writes = False
@@ -195,6 +195,10 @@ class Reassignment:
 
 def _describe(shard: Shard) -> str:
     return f"shard {shard.id} ({range_arguments(shard.start, shard.end, ' to ')})"
+
+
+def describe_kept(shard: Shard) -> str:
+    return f"{_describe(shard)} stays at group {shard.gid}, which still has it"
 
 
 def can_reassign(found: Iterable[pb.Holdings]) -> bool:

@@ -20,7 +20,7 @@ from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.codec import change_to_pb
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL, REASSIGNMENT_LEVEL
 from shardkv.shardctrler.shard_map import Change, Move, VoidedChain
-from shardkv.state.ownership import State
+from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.kv.features import Feature
 from tests.helpers.cases import cases
 from tests.mutants.recoveries import a_loss_ignores_silent_departed_groups
@@ -28,6 +28,7 @@ from tests.server.migrations import freeze, state_at
 from tests.server.retained_changes import listed, passed_time, retain
 from tests.sim.environment.network import SimDialer
 from tests.sim.faults.lost_data import give_up
+from tests.sim.loop import world_time
 from tests.sim.nodes.machine import older_release
 from tests.sim.workloads.console import Console
 from tests.sim.world import World, in_world
@@ -316,6 +317,7 @@ async def test_a_dead_replica_that_holds_a_level_back_can_be_removed_while_a_gro
     world: World,
 ) -> None:
     await stall_in_upgraded_cluster(world)
+    await world.move((await world.config()).lookup(KEY).id, 2)  # Only a reassignment ends this chain.
     dead = world.of(1)[2]
     await world.crash(dead)
     await asyncio.sleep(3)
@@ -455,3 +457,64 @@ async def test_a_loss_ends_retained_changes_from_the_first_to_the_last_reassigne
     for key in (first, between, last):
         with pytest.raises(ChangesLost):
             await listed(clerk, key, since)
+
+
+LEAVE_3 = ("admin", "leave", "3", "--data-is-lost")
+
+
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
+async def test_the_command_cancels_a_move_to_the_lost_group_and_keeps_watches_and_versions(
+    world: World,
+) -> None:
+    await retain(world, b"")
+    clerk, since = world.clerk(), await passed_time(world)
+    await stall(world)
+    await world.controller.admin(pb.AdminRequest(pin={"shard": 1, "pinned": False}), 60)
+    world.wipe_group(3)
+    num, entry = (await world.config()).num, await clerk.get_entry(KEY)
+    assert "stays at group 1" in (await Console(world).type(*LEAVE_3)).stdout
+    assert (await world.config()).num == num
+    async with clerk.watch(KEY, reset=False, synced=True) as events:
+        while not isinstance(await events.next(60), Synced):
+            pass
+        done = await Console(world).type(*LEAVE_3, "--yes")
+        assert (
+            not done.exit_code and "stays at group 1, which still has it. Its move is cancelled" in done.stdout
+        )
+        await world.settle()
+        assert await clerk.get_entry(KEY) == entry
+        await clerk.put(KEY, b"1")
+        assert (await events.next(60)).value == b"1"
+    assert await listed(clerk, KEY, since) == [(KEY, None, b"0"), (KEY, b"0", b"1")]
+    assert not world.of(0)[0].controller.machine.auto.pinned
+
+
+@pytest.mark.parametrize("obstacle", ["moved on", "split", "source has left"])
+def test_the_command_reassigns_at_once_what_no_move_can_return(obstacle: str) -> None:
+    @four_groups
+    async def scenario(world: World) -> None:
+        await stall(world, *([2, 1] if obstacle == "moved on" else []))
+        if obstacle == "split":
+            await world.split(1, b"1", force=True)
+        elif obstacle == "source has left":
+            await world.leave(1)
+        world.wipe_group(3)
+        done = await Console(world).type(*LEAVE_3, "--yes")
+        assert not done.exit_code and "cancelled" not in done.output, done.output
+        await world.settle()
+        await assert_available(world)
+
+    scenario()
+
+
+@four_groups
+async def test_the_command_reassigns_a_shard_that_is_not_back_by_its_timeout(world: World) -> None:
+    await stall(world)
+    world.wipe_group(3)
+    began = world_time()
+    with mock.patch.object(ShardDescriptor, "is_returning", False):
+        done = await Console(world).type(*LEAVE_3, "--yes", "--timeout", "5")
+    assert not done.exit_code and "not back at their sources after 5 s" in done.stderr, done.output
+    assert 4 < world_time() - began < 8
+    await world.settle()
+    await assert_available(world)
