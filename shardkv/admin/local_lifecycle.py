@@ -6,6 +6,7 @@ the plan (`local_plan.py`) from what the cluster reports.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -29,7 +30,13 @@ from shardkv.observe.diagnosing.diagnosis import problems
 from shardkv.process.local_cluster import PROXIES, Cluster, ClusterError, Interrupted, Process, sync_members
 from shardkv.process.lost_disks import lost_replicas, repair_advice
 from shardkv.process.secret_file import BadSecretFile
-from shardkv.process.supervision import ExitMonitor, describe_exits, stop_started, wait_listening
+from shardkv.process.supervision import (
+    ExitMonitor,
+    describe_exits,
+    is_stopped_by_command,
+    stop_started,
+    wait_listening,
+)
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change
 from shardkv.wire.rpc.status import INTERACTIVE_TIMEOUT_SECONDS
@@ -40,6 +47,7 @@ POLL_SECONDS = 0.5  # The interval at which `up` checks for processes that have 
 SPLIT_SECONDS = 20.0  # The timeout of each step that splits a shard for a new group.
 # After one of these errors, the plan is not updated. So even a cluster whose secret is lost can be stopped.
 QUERY_ERRORS = (ControllerUnavailable, AccessDenied, BadSecretFile, BadCertificate, Failed)
+STOPPED = "another command has stopped the cluster while it was starting"
 
 T = TypeVar("T")
 
@@ -107,20 +115,23 @@ class Lifecycle:
         try:
             started = cluster.start_all()
             display.show_started(len(started), len(cluster.members) - len(down))
-            departed = self._connector.with_session(
+            departed = self._run_unless_stopped(
                 lambda session: departed_replicas(session, cluster, started, interrupted)
             )
             lost = lost_replicas(cluster)
             try:
                 self._wait_and_verify(interrupted, display, started, admitted)
             except (Failed, ControllerUnavailable):
-                # Include departed groups, because a migration may still be waiting for their data.
-                self._advise_repair(lost)
+                if not is_stopped_by_command(cluster):
+                    # Include departed groups, because a migration may still be waiting for their data.
+                    self._advise_repair(lost)
                 raise
             # Only now is it known whether a group continues without a lost replica, as after `shardkv recover`.
             self._advise_repair([process for process in lost if process not in departed])
             self._restart_empty(departed)
         except (ClusterError, Failed, ControllerUnavailable) as error:
+            if not isinstance(error, ClusterError) and is_stopped_by_command(cluster):
+                raise Failed(STOPPED) from None
             cannot_start = isinstance(error, ClusterError) or interrupted()
             kept = stop_started(cluster, down if cannot_start else new, admitted)
             if interrupted():
@@ -131,6 +142,22 @@ class Lifecycle:
                 f"{error}\nThe processes go on, so that you can repair the cluster: see `shardkv admin status`"
             ) from None
         return started + departed
+
+    def _run_unless_stopped(self, work: Callable[[Session], Awaitable[T]]) -> T:
+        """Run `work` in a session. Raises Failed as soon as `down` stops the cluster."""
+
+        async def run(session: Session) -> T:
+            working = asyncio.ensure_future(work(session))
+            try:
+                while not is_stopped_by_command(self.cluster):
+                    await asyncio.wait([working], timeout=POLL_SECONDS)
+                    if working.done():
+                        return working.result()
+                raise Failed(STOPPED)
+            finally:
+                working.cancel()
+
+        return self._connector.with_session(run)
 
     def _wait_and_verify(
         self, interrupted: Callable[[], bool], display: StartDisplay, started: list[Process], admitted: set[int]
@@ -156,7 +183,7 @@ class Lifecycle:
             show_waiting(overview)
 
         with display.waiting() as show_waiting:
-            overview = self._connector.with_session(
+            overview = self._run_unless_stopped(
                 lambda session: wait_ready(session, cluster, started, interrupted, admitted, on_poll, on_join)
             )
         update_members(cluster, overview, self._notify)

@@ -103,6 +103,19 @@ def delete_if_ephemeral(cluster: Cluster) -> None:
         cluster.secret_file.unlink(missing_ok=True)
 
 
+def is_stopped_by_command(cluster: Cluster) -> bool:
+    """Whether another command has begun to stop all the processes that `cluster` has started or found."""
+    if not any(process.pid for process in cluster.members):
+        return False
+    try:
+        remaining = [process for process in Cluster.load(cluster.directory).members if process.pid]
+    except ClusterError:  # `down` deletes the manifest of an ephemeral cluster.
+        remaining = []
+    if remaining:
+        return all(process.stopping for process in remaining)
+    return not any(process.running for process in cluster.members)
+
+
 def describe_exits(cluster: Cluster, ended: list[Process]) -> list[str]:
     """Return one line for each process that has exited, with the reason from its log."""
     return [f"{process.role} at {process.address} ended: {cluster.exit_reason(process)}" for process in ended]
