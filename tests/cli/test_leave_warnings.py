@@ -14,6 +14,7 @@ from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly
 LOSS = "takes its retained changes with it"
+TARGET_IS_DOWN = "group 1 gets shards, but has no leader that replies"
 
 
 async def leave(world, now, *arguments):
@@ -69,3 +70,31 @@ async def test_the_advised_commands_undo_both_effects_after_the_wait(world):
     assert await listed(clerk, "a/", since) == [(b"a/1", None, b"1")]
     assert (await console.type(*grow.split())).exit_code == 0
     assert not world.table.settings.HasField("groups")
+
+
+@pytest.mark.parametrize("lost", [1, 2])
+def test_a_leave_warns_only_if_a_target_has_no_leader(lost):
+    @in_world(groups=(1, 2), controllers=1, shards=2, preflight=True)
+    async def scenario(world):
+        await world.settle()
+        for process in world.of(1)[:lost]:
+            world.kill(process)
+        await asyncio.sleep(5)
+        result = await Console(world).type("admin", "leave", "2")
+        assert result.exit_code == 0 and (TARGET_IS_DOWN in result.stderr) == (lost == 2), result.output
+
+    scenario()
+
+
+@with_nodes(slots=(2, 2, 2), preflight=True)
+async def test_a_leave_on_nodes_warns_of_a_target_that_is_down(world):
+    await world.settle()
+    if not any(shard.gid == 2 for shard in (await world.config()).in_order):
+        await world.move((await world.config()).in_order[0].id, 2)
+        await world.settle()
+    for replica in world.running(1)[:2]:
+        world.lose_directory(world.node_of(replica), replica.replica)
+    await asyncio.sleep(5)
+    result = await Console(world).type("admin", "leave", "2")
+    assert result.exit_code == 0 and TARGET_IS_DOWN in result.stderr, result.output
+    assert "planner stops adding groups" in result.stderr
