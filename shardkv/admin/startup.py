@@ -214,7 +214,7 @@ async def wait_ready(
 def check_needs_no_rebuild(previous: Overview, latest: Overview) -> None:
     """Raise Failed if two successive overviews show a shard that waits for an admin to run `rebuild-map`.
 
-    One overview is no proof: a migration that ends between the statuses of its two groups looks orphaned.
+    One overview is no proof, because its statuses are not a consistent snapshot.
     """
     if _needs_rebuild(previous) and _needs_rebuild(latest):
         reasons = [*map_problems(latest.controllers), *ownership_problems(latest)]

@@ -273,6 +273,12 @@ async def a_recovered_replica_is_alone(operator: Operator) -> None:
     new.joining = True
     await operator.world.start(new)
     await operator.follow(line, **{"HOST:PORT": new.address})
+    line = await operator.wait_for_problem(ProblemKind.ONE_REPLICA)
+    assert "only two replicas" in line
+    last = operator.of(2, 0)
+    last.joining = True
+    await operator.world.start(last)
+    await operator.follow(line, **{"HOST:PORT": last.address})
 
 
 async def recover_without_a_move(operator: Operator, gid: int, silent: Iterable[Process] = ()) -> None:

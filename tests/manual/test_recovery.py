@@ -33,8 +33,15 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         shell.run(recover)
         # A detached start does not wait for the rebuild.
         shell.type("! shardkv up --detach 2>refusal && grep -A1 'repair this' refusal | grep -q rebuild-map")
+        # `down` ends a start that still waits.
+        shell.type(f"{command(3)} &>{log} & waiting=$!")
+        until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
+        shell.type(f"shardkv down && ! wait $waiting && tail -1 {log} | grep 'has stopped the cluster'")
+        log.unlink()
         shell.type(f"{command(3)} &>{log} &")
         until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
+        until(lambda: "recovered" in shell.type("shardkv status || true"))
+        shell.type("shardkv status >status && ! grep 'group 2' status")
         shell.run(rebuild_map)
         shell.type("shardkv get greeting", ["hello"])
 

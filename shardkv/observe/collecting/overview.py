@@ -233,6 +233,11 @@ def _is_served(shard: Shard, leader: ReplicaStatus | None) -> bool:
     return status.state == "SERVING" and status.epoch == shard.epoch and not status.waiting
 
 
+def is_rejected_pull(row: ShardStatus) -> bool:
+    """Whether a shard is stuck at its target, because the source has replied that it has no such migration."""
+    return row.state == "PULLING" and bool(row.stuck_seconds) and row.reason in ("not_learned", "taken_back")
+
+
 def has_many_shards(config: Config) -> bool:
     return len(config.by_id) > MAX_LISTED_SHARDS
 
@@ -293,6 +298,7 @@ async def fetch_overview(
         redirects[""] = controller.last_address
     await _add_other_controllers(overview.controllers, redirects, dialer, status_timeout, overview.rejections)
     await collector.add_leaving_groups()
+    await collector.refresh_rejected_targets()
     if overview.has_nodes:
         try:
             overview.nodes = await list_nodes(controller, timeout)
@@ -331,6 +337,17 @@ class GroupCollector:
             running = possibly_running(overview.controllers) & addresses.keys()
             await self.add_departed({gid: addresses[gid] for gid in sorted(running)})
             await self._follow_trail(addresses)
+
+    async def refresh_rejected_targets(self) -> None:
+        """Ask the targets of migrations that their sources have rejected again, now that those have replied.
+
+        If such a migration ends between the target's status and the source's, neither shows a copy of the
+        shard, and it would be reported as lost. A source deletes its copy only after the target has one.
+        """
+        overview = self._overview
+        targets = {gid for gid, _, row in overview.all_shards() if is_rejected_pull(row)}
+        addresses = {gid: list(overview.groups[gid]) for gid in sorted(targets)}
+        overview.groups |= await self._fetch_groups(addresses, self._timeout)
 
     async def add_departed(self, addresses: Mapping[Gid, Sequence[str]]) -> None:
         """Ask those of these groups that were not asked yet. Their hosts may be gone, so the wait is short."""
@@ -503,13 +520,15 @@ class AwaitedShards:
     the map has changed during a wait, keys that were seen served therefore stay done.
 
     `is_own` selects the shards that the waiting command concerns, among those of the first overview. Any other
-    shard is awaited only while no fault holds it up. By default, the command concerns all shards.
+    shard is awaited only while no fault holds it up. By default, the command concerns all shards. With
+    `only_own`, no other shard is awaited.
     """
 
-    def __init__(self, is_own: Callable[[Shard], bool] | None = None) -> None:
+    def __init__(self, is_own: Callable[[Shard], bool] | None = None, only_own: bool = False) -> None:
         self.ids: set[ShardId] = set()
         self.skipped: set[ShardId] = set()  # These are not served, but held up and not the command's own.
         self._is_own = is_own
+        self._only_own = only_own
         self._own: set[ShardId] = set()
         self._first_num: int | None = None
         self._config = Config()  # The map to which the sets of ids refer.
@@ -526,6 +545,8 @@ class AwaitedShards:
         unserved = {shard.id for shard in overview.unserved(self._first_num)}
         if config.num > self._first_num:
             unserved &= self._successors(self.ids | self.skipped, config)
+        if self._only_own:
+            unserved &= self._own
         self.skipped = (unserved - self._own) & overview.held_up_shards() if self._is_own else set()
         self.ids = unserved - self.skipped
         self._config = config

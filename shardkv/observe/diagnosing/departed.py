@@ -17,7 +17,7 @@ from shardkv.observe.collecting.overview import GroupCollector, Overview
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.nodes.retention import NO_RECORD, UNARCHIVED, ArchiverRecord, retention_reason
 from shardkv.shardctrler.nodes_pb2 import GroupReport
-from shardkv.shardctrler.shard_map import Gid, ShardId
+from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.status import LEASE_SECONDS, Statuses, documents, leader_among, reachable
 from shardkv.wire.util.text import plural
@@ -98,7 +98,7 @@ async def find_departed(
     The groups in `wanted` count as recently departed. Raises ControllerUnavailable.
     """
     addresses: dict[Gid, Sequence[str]] = dict(departed_addresses(overview.config, overview.controllers))
-    unserved = overview.unserved()
+    unserved = _not_arrived(overview)
     # The unserved shards, by the group that they come from. The change of a shard's epoch names that group.
     sources: dict[Gid, set[ShardId]] = {}
     for epoch in sorted({shard.epoch for shard in unserved} - {0})[-MAX_CHANGES:]:
@@ -143,6 +143,19 @@ async def find_departed(
     return [
         group for group in found if not group.can_stop or (group.gid in recent and any(group.replicas.values()))
     ]
+
+
+def _not_arrived(overview: Overview) -> list[Shard]:
+    """The unserved shards, except those that their owner has, but cannot serve, as during a recovery."""
+
+    def has_arrived(shard: Shard) -> bool:
+        # Any replica will do, because it applies only committed entries. But a takeover that only a recovery
+        # has committed still needs the source, and the status then says that it may be outdated.
+        statuses = reachable(overview.groups.get(shard.gid, {})).values()
+        rows = [status.shards.get(shard.id) for status in statuses if not status.may_be_outdated]
+        return any(row and row.epoch == shard.epoch and not row.peer and not row.waiting for row in rows)
+
+    return [shard for shard in overview.unserved() if not has_arrived(shard)]
 
 
 def unarchived_groups(overview: Overview) -> Collection[Gid]:
@@ -196,7 +209,7 @@ def _needed_for(gid: Gid, overview: Overview, unfinished: set[ShardId]) -> list[
         if gid in (status.peer, *(status.queued_peers or ()))
     }
     leader = overview.leader(gid)
-    unserved = {shard.id for shard in overview.unserved()}
+    unserved = {shard.id for shard in _not_arrived(overview)}
     if unserved:
         needed |= overview.shards(gid).keys()
     if leader is None or leader.config_num < overview.config.num:

@@ -44,6 +44,7 @@ from shardkv.observe.symptoms.replica_problems import (
     catch_up_problems,
     clock_problems,
     commit_blocker,
+    few_voters_problems,
     follower_of_unseen_leader,
     lost_group_advice,
     map_problems,
@@ -51,7 +52,6 @@ from shardkv.observe.symptoms.replica_problems import (
     replica_notes,
     replica_problems,
     restart_advice,
-    single_voter_problems,
     stale_users_problems,
     unseen_leader_problem,
 )
@@ -225,11 +225,31 @@ def _controller_logins(overview: Overview) -> Problem:
     if silent:
         findings.append(f"no reply came from {', '.join(silent)}")
     sentences = ["; ".join(findings), *dict.fromkeys(map(overview.login_advice, logins))]
+    rejections = [overview.rejections.get(address) for address in logins]
+    if all(each and each.reason is Reason.USERS_NOT_LOADED for each in rejections) and not overview.leader(0):
+        if 2 * len(silent) >= len(overview.controllers) and not is_hidden(overview, 0):
+            return _restarted_minority_problem([*reachable(overview.controllers), *logins], silent)
+        sentences.insert(
+            1,
+            "A restarted controller needs a majority first: list all controllers in --controllers to see which "
+            "are down. If a majority runs, the controllers may be unable to log in to each other",
+        )
     has_expired = any(has_expired_certificate(overview.rejections.get(address)) for address in logins)
     if has_expired and not reachable(overview.controllers):
         # Without the map, the other servers are unknown, and cannot be checked.
         sentences.append("Certificates that were created together expire together, so renew ALL of them")
     return Problem(ProblemKind.LOGIN, ". ".join(sentences))
+
+
+def _restarted_minority_problem(survivors: list[str], silent: list[str]) -> Problem:
+    """Like `no_leader_problem`, but the survivors send no statuses, so their logs cannot be compared."""
+    text = (
+        f"the controller has no majority: no reply came from {', '.join(silent)}, and a restarted controller "
+        "cannot check logins without one. Start the missing controllers on their old data. Only if that is "
+        f"lost for good, stop {' and '.join(survivors)}. Run `shardkv recover DATA --writes-may-be-lost "
+        f"--address {survivors[0]}` with the directory of that replica as DATA, and start it again"
+    )
+    return Problem(ProblemKind.NO_MAJORITY, text)
 
 
 def _named_groups(overview: Overview) -> list[tuple[Gid, str, Statuses]]:
@@ -263,7 +283,7 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     elif any(status.read_only for status in statuses.values()):
         text = f"is READ-ONLY except for deletes: the disks of a majority are nearly full. {FREE_SPACE}"
         found.append(Problem(ProblemKind.READ_ONLY, text).with_prefix(f"{name} "))
-    found += missing_voters(overview, gid, name) if has_nodes else single_voter_problems(name, gid, leader)
+    found += missing_voters(overview, gid, name) if has_nodes else few_voters_problems(name, gid, leader)
     found += clock_problems(name, statuses)
     found += slow_problems(name, replicas, has_nodes)
     found += catch_up_problems(name, leader, replicas | overview.newcomers)

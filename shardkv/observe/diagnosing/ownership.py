@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.collecting.overview import Overview, is_rejected_pull
 from shardkv.observe.diagnosing.lookup_problems import is_hidden
 from shardkv.observe.symptoms.replica_problems import (
     Problem,
@@ -69,12 +69,12 @@ def orphaned_pulls(overview: Overview) -> Iterator[tuple[Gid, ShardId, ShardStat
             continue  # A change that it has yet to learn may cancel the migration.
         for shard, row in target.shards.items():
             source = leaders.get(row.peer)
-            if row.state == "PULLING" and row.stuck_seconds and source and _has_finished(source, shard, row):
+            if is_rejected_pull(row) and source and _has_finished(source, shard, row):
                 yield gid, shard, row
 
 
 def _has_finished(source: ReplicaStatus, shard: ShardId, at_target: ShardStatus) -> bool:
-    if source.config_num < at_target.epoch or at_target.reason not in ("not_learned", "taken_back"):
+    if source.config_num < at_target.epoch:
         return False
     row = source.shards.get(shard)
     if row is None or row.epoch > at_target.epoch:

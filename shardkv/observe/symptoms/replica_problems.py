@@ -455,16 +455,18 @@ def commit_blocker(name: str, replicas: Statuses) -> str:
     return ""
 
 
-def single_voter_problems(name: str, gid: int, leader: ReplicaStatus | None) -> list[Problem]:
-    """Report a group that `shardkv recover` has left with a single voter."""
-    if leader is None or not leader.lost_replicas or len(leader.members.voters) > 1:
+def few_voters_problems(name: str, gid: int, leader: ReplicaStatus | None) -> list[Problem]:
+    """Report a group that `shardkv recover` has left with too few voters to survive a failure."""
+    if leader is None or not leader.lost_replicas or len(leader.members.voters) > 2:
         return []
+    risk = "one replica left since `shardkv recover`, so the loss of one more disk loses its data"
+    if len(leader.members.voters) == 2:
+        risk = "two replicas since `shardkv recover`, so it stops if either of them fails"
     text = (
-        f"{name} has only one replica left since `shardkv recover`, so the loss of one more disk loses its "
-        "data. Start new replicas on empty directories with --join, and add each: `shardkv admin member add "
-        f"{gid} {leader.lost_replicas[0]}=HOST:PORT`"
+        f"{name} has only {risk}. Start new replicas on empty directories with --join, and add each: "
+        f"`shardkv admin member add {gid} {leader.lost_replicas[0]}=HOST:PORT`"
     )
-    return [Problem(ProblemKind.ONE_REPLICA, text, facts=["recovered"])]
+    return [Problem(ProblemKind.ONE_REPLICA, text, facts=["recovered", risk])]
 
 
 def catch_up_problems(name: str, leader: ReplicaStatus | None, replicas: Statuses) -> list[Problem]:

@@ -27,7 +27,7 @@ from tests.sim.world import START_MS, World
 
 REPAIR_SECONDS = 120.0
 # A cluster that was started by hand keeps these problems until it gets new replicas and better clocks.
-HARMLESS = ("has only one replica left", "the wall clock of")
+HARMLESS = ("has only one replica left", "has only two replicas", "the wall clock of")
 
 
 class Survivor:
