@@ -36,6 +36,7 @@ from shardkv.wire.calls import (
     Rejection,
     Unreachable,
     parse_reply,
+    without_retry_after,
 )
 from shardkv.wire.rpc import attempts
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, candidates_of, count_machines
@@ -57,6 +58,8 @@ if TYPE_CHECKING:
 
 ATTEMPT_SECONDS = 0.5  # After this wait for one controller, the request is also sent to another.
 LOADING_SECONDS = 0.5  # A controller that has just started may delay a request for the users this long.
+# One attempt at a split or merge waits this long for a migration, so that none outlasts the caller's timeout.
+MIGRATION_WAIT_SECONDS = 0.5
 # The minimum and maximum backoff between two attempts.
 BACKOFF_SECONDS = (0.01, 0.5)
 POLL_SECONDS = 20.0  # The length of a long poll for the controllers' addresses.
@@ -89,7 +92,8 @@ class ControllerUnavailable(Exception):
 
         `tried` lists each controller's failure. `has_replied` means that a controller replied, but could not
         serve the call, for example because it has no leader. `reason` is the first of `REPORTED_REASONS` that
-        is among those failures, or `LOOKUP_FAILED` if that applies to all of them.
+        is among those failures, or `LOOKUP_FAILED` if that applies to all of them. It is `CHANGE_MUST_WAIT` if
+        that was the leader's last reply, and then nothing was done.
         """
         super().__init__(text)
         self.retry_after = retry_after
@@ -339,10 +343,17 @@ class ControllerClient:
         """Like `admin`, but also returns the reply's message for the operator, which may be empty.
 
         One attempt gets the whole timeout, because the controllers may first have to query every process, or
-        renew the secret.
+        renew the secret. A split or merge is refused shortly before the timeout if its shard is still moving.
         """
-        request.wait_ms = _as_wait_ms(timeout)
-        reply = await self._admin(request, timeout, attempt=timeout)
+        may_wait_for_migration = request.WhichOneof("op") in ("split", "merge")
+        wait = min(timeout, MIGRATION_WAIT_SECONDS) if may_wait_for_migration else timeout
+        request.wait_ms = _as_wait_ms(wait)
+        try:
+            reply = await self._admin(request, timeout, attempt=timeout)
+        except ControllerUnavailable as error:
+            if error.reason is Reason.CHANGE_MUST_WAIT:
+                raise AdminRefused(RejectionCode.MOVING, str(error)) from None
+            raise
         return reply.num, reply.message
 
     async def _admin(
@@ -784,6 +795,13 @@ class ControllerClient:
                         raise DataIsLost(text) if rejection.reason is Reason.DATA_IS_LOST else BadQuery(text)
                     case Code.DENIED if not is_unconfirmed:
                         raise AccessDenied(text, rejection.reason)
+                    case Code.BUSY if rejection.reason is Reason.CHANGE_MUST_WAIT:
+                        failures.record_rejection(address, code, rejection)
+                        # An attempt that the deadline cut off could take effect after the call has failed.
+                        if deadline - loop.time() < 2 * (loop.time() - began) + BACKOFF_SECONDS[1]:
+                            cause = without_retry_after(text)
+                            raise ControllerUnavailable(cause, has_replied=True, reason=rejection.reason)
+                        self._leader.on_reply(address)
                     case Code.NOT_LEADER if text:
                         tried[address] = Rejection("not the leader")
                         # The leader may have an address that is not in the list.

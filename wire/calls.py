@@ -123,6 +123,8 @@ NOT_A_CONTROLLER = "this process is a replica of a group, not a controller"
 DATA_IS_LOST = "an admin has told the controllers that the data of this group is lost"
 # A controller's `Code.BUSY` for a request about a node, shortly after an election. Released commands parse it.
 NEW_LEADER = "the controllers have a new leader, which waits for the nodes' heartbeats"
+# The start of a controller's `Code.BUSY` for a split or merge of a migrating shard. Commands parse it.
+CHANGE_MUST_WAIT = "the change must wait, because "
 # In a group's status: the reason why a migration is stuck, if the other group runs but rejects the login.
 REJECTS_LOGIN = "rejects the login"
 
@@ -171,12 +173,18 @@ def retry_after(text: str) -> float:
     return int(found[1]) / 1000 if found is not None else 0.0
 
 
+def without_retry_after(text: str) -> str:
+    """Return the reason in a `busy_text`."""
+    return _RETRY_AFTER.sub("", text)
+
+
 class Reason(Enum):
     """The cause of a rejection, where the `Code` alone is not specific enough. It never leaves the process."""
 
     OTHER = auto()
     OVERLOADED = auto()  # The group has more work than it can do before the caller's deadline.
     NEW_LEADER = auto()  # The controllers' leader can answer once it has waited for the nodes' heartbeats.
+    CHANGE_MUST_WAIT = auto()  # A shard cannot be split or merged until its migration has ended.
     NOT_A_CONTROLLER = auto()  # A request for the controllers reached a group.
     DATA_IS_LOST = auto()  # An admin has declared the data of the caller's group lost.
     UNKNOWN_METHOD = auto()  # The group runs a version without this RPC.
@@ -200,6 +208,7 @@ _REASONS = (
     (Code.BUSY, OVERLOADED, Reason.OVERLOADED),
     (Code.BUSY, "its user has reached the limit of connections", Reason.TOO_MANY_CONNECTIONS),
     (Code.BUSY, NEW_LEADER, Reason.NEW_LEADER),
+    (Code.BUSY, CHANGE_MUST_WAIT, Reason.CHANGE_MUST_WAIT),
     (Code.BAD_REQUEST, NOT_A_CONTROLLER, Reason.NOT_A_CONTROLLER),
     (Code.BAD_REQUEST, DATA_IS_LOST, Reason.DATA_IS_LOST),
     (Code.BAD_REQUEST, "a group has no call ", Reason.UNKNOWN_METHOD),

@@ -74,6 +74,7 @@ MEANINGS = {
     "InDoubt": "The controllers were recovered, and reject this change until the recovery is complete.",
     "KeyOutsideShard": "The key at which the shard should split is not inside that shard.",
     "LastGroup": "The groups cannot leave, because no group would be left to serve the shards.",
+    "Moving": "The shard was not split or merged, because it was still moving when the timeout ended.",
     "NoAdmin": "The change would leave the cluster without an admin who can log in.",
     "NoNeighbour": "The shard has no right neighbour to merge with, or another one than the command names.",
     "OtherIncarnation": "Another group with different data has the same group number.",

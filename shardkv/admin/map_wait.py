@@ -16,6 +16,7 @@ from shardkv.observe.collecting.overview import (
 from shardkv.observe.diagnosing.departed import DepartedGroup
 from shardkv.observe.diagnosing.diagnosis import unserved_reasons
 from shardkv.observe.diagnosing.migrations import MoveProgress
+from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change, Shard
 
@@ -44,6 +45,16 @@ def awaited_shards(changes: Collection[Change], concerns: Callable[[Shard], bool
         if change.merge is not None:
             changed.add(change.merge.shard)
     return AwaitedShards(lambda shard: shard.id in changed or concerns(shard))
+
+
+async def shards_to_split_or_merge(session: Session, request: pb.AdminRequest, timeout: float) -> AwaitedShards:
+    """The shards that must arrive at their group before the controllers accept a split or merge."""
+    config = await session.controller.query(None, timeout)
+    ids = {request.merge.shard if request.HasField("merge") else request.split.shard}
+    left = config.by_id.get(request.merge.shard) if request.HasField("merge") else None
+    if left is not None and (right := config.right_neighbour(left)):
+        ids.add(right.id)
+    return AwaitedShards(lambda shard: shard.id in ids, only_own=True)
 
 
 class MapWait:

@@ -39,6 +39,7 @@ CONSTANTS = [
         "older version, or this one's certificate is not valid for every process: finish the upgrade, or send "
         "a token",
     ),
+    (calls.CHANGE_MUST_WAIT, "the change must wait, because "),
     (calls.REJECTS_LOGIN, "rejects the login"),
     (upgrades.UPGRADE_FIRST, "upgrade all servers first"),
     (
