@@ -275,7 +275,7 @@ async def a_recovered_replica_is_alone(operator: Operator) -> None:
     await operator.follow(line, **{"HOST:PORT": new.address})
     line = await operator.wait_for_problem(ProblemKind.ONE_REPLICA)
     assert "only two replicas" in line
-    last = operator.of(2, 0)
+    last = operator.of(2, 3)
     last.joining = True
     await operator.world.start(last)
     await operator.follow(line, **{"HOST:PORT": last.address})

@@ -33,11 +33,6 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         shell.run(recover)
         # A detached start does not wait for the rebuild.
         shell.type("! shardkv up --detach 2>refusal && grep -A1 'repair this' refusal | grep -q rebuild-map")
-        # `down` ends a start that still waits.
-        shell.type(f"{command(3)} &>{log} & waiting=$!")
-        until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
-        shell.type(f"shardkv down && ! wait $waiting && tail -1 {log} | grep 'has stopped the cluster'")
-        log.unlink()
         shell.type(f"{command(3)} &>{log} &")
         until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
         until(lambda: "recovered" in shell.type("shardkv status || true"))
@@ -64,3 +59,19 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         shell.run(empty_drained_group)
         shell.type(join)
         shell.type("shardkv get greeting", ["hello"])
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(240)
+def test_down_ends_a_start_that_waits_for_the_rebuild(tmp_path):
+    log = tmp_path / "up.log"
+    with open_shell(tmp_path) as shell:
+        shell.type("shardkv up --detach --groups 1 --controllers 2 --replicas 2 && shardkv down")
+        shell.type("rm -r data/controller-1 data/group-1-1")
+        shell.type("shardkv recover data/controller-0 data/group-1-0 --writes-may-be-lost")
+        shell.type(f"shardkv up &>{log} & waiting=$!")
+        until(lambda: log.exists() and "processes started" in log.read_text(), describe=log.read_text)
+        shell.type("shardkv down && ! wait $waiting")
+        last_line = log.read_text().splitlines()[-1]
+        assert last_line == "shardkv: another command has stopped the cluster while it was starting"
+        assert "go on" not in log.read_text()
