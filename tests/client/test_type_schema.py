@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Literal, NamedTuple
 from unittest.mock import Mock
+from uuid import uuid4
 
 import pydantic
 import pytest
@@ -180,6 +181,13 @@ class ConvertsInTwoSteps(Priced):
         return data if "cents" in data else {**data, "dimes": data["price"] * 10}
 
 
+class ConvertsWithADefault(Priced):
+    @model_validator(mode="before")
+    @classmethod
+    def convert(cls, data):
+        return {"cents": data.pop("price", 0) * 100, **data}
+
+
 class ConvertsAfterAFailure(Priced):
     cents: int = Field(serialization_alias="price")
 
@@ -206,6 +214,7 @@ class ConvertingDataclass:
         ConvertsBefore,
         ConvertsAround,
         ConvertsInTwoSteps,
+        ConvertsWithADefault,
         ConvertsAfterAFailure,
         ConvertingDataclass,
         Annotated[Priced, BeforeValidator(dollars_to_cents)],
@@ -235,6 +244,7 @@ def require_the_name(data):
         dict.copy,
         lambda data: {**data, "kind": "task"},
         lambda data: {"made_on": TODAY, **data},
+        lambda data: {"made_on": uuid4().int, **data},
         require_the_name,
     ],
 )
