@@ -233,3 +233,19 @@ async def test_a_log_that_has_become_shorter_does_not_continue_the_view(world):
         run = Run(world)
         await run
     assert run.repeated == ["group 1"]
+
+
+@one_group
+async def test_the_tail_outlasts_a_short_silence_of_the_only_replica_with_its_entries(world):
+    await fill(world)
+    failures = [source.MaybeCompacted(1 << 20, 1, ["silent:1"])] * 3
+
+    async def fail_at_first(*arguments, **options):
+        if failures:
+            raise failures.pop()
+        return await source.read_log(*arguments, **options)
+
+    with mock.patch.object(log_tail, "read_log", fail_at_first):
+        run = Run(world)
+        await run
+    assert not failures and run.repeated == []
