@@ -246,6 +246,18 @@ def test_before_loss_refuses_two_incidents_and_names_a_time_before_each(simulate
     simulate(scenario, groups=(1, 2, 3))
 
 
+def test_the_recovery_of_a_group_that_was_idle_since_a_loss_is_a_second_incident(simulate):
+    async def scenario(operator):
+        await operator.suffer("loss", 3)
+        await operator.archive()
+        await asyncio.sleep(60)
+        await Survivor(operator.world, 2).recover(operator.now_ms())
+        await operator.archive()
+        assert "2 separate incidents" in (await operator.run("backup put-back URL --before-loss", 1)).stderr
+
+    simulate(scenario, groups=(1, 2, 3))
+
+
 @pytest.mark.parametrize("second", ["loss", "recovery", "fork"])
 def test_a_failure_that_is_repaired_in_steps_is_one_incident(simulate, second):
     async def scenario(operator):

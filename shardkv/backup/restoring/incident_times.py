@@ -82,9 +82,16 @@ class DatedIncident:
 
 def separate_failures(incidents: Sequence[DatedIncident]) -> list[list[DatedIncident]]:
     """Group the incidents by failure, oldest first. A failure lasts until all of its groups are repaired."""
+    removals = [each.removed_ms for each in incidents if each.removed_ms]
+
+    def running_ms(incident: DatedIncident) -> int:
+        # All other groups must reply when a lost one is removed. So even an idle group has run at that time.
+        witnessed = [removed_ms for removed_ms in removals if removed_ms < (incident.after_ms or 0)]
+        return max([incident.running_ms, *witnessed])
+
     failures: list[list[DatedIncident]] = []
-    for incident in sorted(incidents, key=lambda each: each.running_ms):
-        if failures and any(incident.running_ms < each.repaired_ms for each in failures[-1]):
+    for incident in sorted(incidents, key=running_ms):
+        if failures and any(running_ms(incident) < each.repaired_ms for each in failures[-1]):
             failures[-1].append(incident)
         else:
             failures.append([incident])
