@@ -6,6 +6,7 @@ In each scenario, group `n` begins with shard `n`, and shard 1 is on its way fro
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import nullcontext, suppress
 from random import Random
 from unittest import mock
@@ -487,6 +488,19 @@ async def test_the_command_cancels_a_move_to_the_lost_group_and_keeps_watches_an
         assert (await events.next(60)).value == b"1"
     assert await listed(clerk, KEY, since) == [(KEY, None, b"0"), (KEY, b"0", b"1")]
     assert not world.of(0)[0].controller.machine.auto.pinned
+
+
+@in_world(groups=(1, 2, 3), controllers=1, replicas=1, shards=3)
+async def test_a_refusal_after_the_cancelled_move_reports_that_the_map_has_changed(world: World) -> None:
+    await stall(world)
+    world.wipe_group(3)
+    num = (await world.config()).num
+    command = asyncio.create_task(Console(world).type(*LEAVE_3, "--yes", "-o", "json"))
+    while (await world.config()).num == num:
+        await asyncio.sleep(0.001)
+    await world.crash(world.of(2)[0])
+    document = json.loads((await command).stdout)
+    assert (document["ok"], document["changed"]) == (False, True)
 
 
 @pytest.mark.parametrize("obstacle", ["moved on", "split", "source has left"])

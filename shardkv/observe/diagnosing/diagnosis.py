@@ -249,6 +249,8 @@ def _restarted_minority_problem(survivors: list[str], silent: list[str]) -> Prob
         f"lost for good, stop {' and '.join(survivors)}. Run `shardkv recover DATA --writes-may-be-lost "
         f"--address {survivors[0]}` with the directory of that replica as DATA, and start it again"
     )
+    if len(survivors) > 1:
+        text += ". The survivors' logs cannot be compared, so another of them may have newer changes"
     return Problem(ProblemKind.NO_MAJORITY, text)
 
 
