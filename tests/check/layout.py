@@ -233,6 +233,7 @@ ALLOWED_IMPORTERS = {
     ),
     "psutil": ("wire/util/platform.py", "bench/vs_sharded/"),
     "pydantic": ("client/typed_json.py",),
+    "pydantic_core": ("client/type_schema.py",),
     "pymongo": ("bench/vs_sharded/mongodb.py",),
     "pytest": ("shardkv/testing.py",),
     "redis": ("shardkv/interchange/from_redis.py", "bench/vs_sharded/valkey.py"),
