@@ -42,14 +42,9 @@ from shardkv.wire.util.text_files import MAX_BYTES
 
 # Titles with line breaks may extend a header by this many lines.
 MAX_HEADER_LINES = 200
-TITLE_NAMES_KEY = (
-    "this row and an earlier one both name the key's column: if that one is a title, delete it. "
-    "If this row is data, rename the key's column"
-)
 # A short line that reads as prose must begin with such a cell. Otherwise it may be a footnote, or a row with
 # other separators.
 LONE_KEY = re.compile(r"\w([\w.:/@+-]*\w)?")
-IDENTIFIER = re.compile(r"[^\s\d@]*[\d@]\S*")  # One word with a digit or an at sign rarely names a column.
 
 
 def read_csv_rows(
@@ -123,6 +118,7 @@ class _RowTable:
         except csv.Error as error:
             raise BadRecord(first_line, f"a quotation mark in the header is wrong ({error})") from None
         header = "".join(texts[: reader.line_num])
+        self._first_line = first_line
         self.line = first_line + reader.line_num - 1
         self.separator = separator
         self.is_padded = cells != next(csv.reader(texts, delimiter=separator))
@@ -198,8 +194,7 @@ class _RowTable:
             self._check_surplus_cells(cells)
         if self._is_repeated_header(cells):
             return None
-        if self._may_be_title and self._may_be_real_header(number, cells):
-            raise ValueError(TITLE_NAMES_KEY)
+        self._check_for_real_header(cells)
         if cells[0].startswith("# "):
             self._rows_like_comments.add(number)
         # A short row near the top confirms nothing, because it could be another line of a title.
@@ -207,16 +202,21 @@ class _RowTable:
             self._may_be_title = False
         return Record(number, cells[self._key].encode(), self._as_json(cells).encode(), None)
 
-    def _may_be_real_header(self, number: int, cells: list[str]) -> bool:
-        """Whether the row may be the header, below a title such as `Sorted by:,ID` that was taken for it."""
-        names = column_names(cells)
-        if self._key_name not in names:
-            return False
-        label = "".join(self.names[: self._key])
-        if IDENTIFIER.fullmatch(names[self._key]) and not label.endswith(":"):
-            return False
-        is_directly_below = number == self.line + 1
-        return bool(label) or not is_directly_below or names[self._key] == self._key_name
+    def _check_for_real_header(self, cells: list[str]) -> None:
+        """Raise ValueError if the row may be the header, and a title such as `Sorted by,ID` was taken for it.
+
+        A first row that names the key's column again is data only if that column is the first, and the row's
+        key has a digit, as with `7,Ada,ID` below `id,name,state`.
+        """
+        if not self._may_be_title or self._key_name not in column_names(cells):
+            return
+        first = column_name(cells[0])
+        is_data = self._key == 0 and first != self._key_name and any(map(str.isdigit, first))
+        if not is_data:
+            raise ValueError(
+                f"this row and an earlier one both name the key's column. See line {self._first_line}: "
+                "if that one is a title, delete it. If this row is data, rename the key's column there"
+            )
 
     def _as_json(self, cells: list[str]) -> str:
         """A row as a JSON object. Raises ValueError."""
@@ -266,6 +266,7 @@ class _RowTable:
         """Raise ValueError if there is data after the last named column, as an unquoted separator causes."""
         for at in range(self._width, len(cells)):
             if cells[at].strip():
+                self._check_for_real_header(cells)  # A title is often narrower than its table.
                 raise ValueError(
                     f"cell {at + 1} is under a column without a name: "
                     f"name or delete the column, or quote cells that have a {self.separator!r}. "

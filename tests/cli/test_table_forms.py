@@ -73,9 +73,8 @@ def test_only_near_the_top_can_a_row_below_short_ones_be_the_real_header():
     [
         "id,name,state\n7,Ada,ID\n",
         "id,name,state\n\n7,Ada,id\n",
-        "id,name,state\nada,Ada,ID\n",
-        "first name,id,state\nAda,c-7,ID\n",
-        "state,id\nID,ada@example.org\n",
+        "id,name,state\nc-7,Ada,ID\n",
+        "name,id,state\nBob,bob,NY\nAda,ada,ID\n",
     ],
 )
 def test_the_first_row_may_have_the_name_of_the_keys_column(text):
@@ -90,11 +89,35 @@ def test_the_first_row_may_have_the_name_of_the_keys_column(text):
         "Sorted by:,ID\nID,2026",
         "ID,a number\nID,Price",
         "ID,a number\n\nPrice,ID",
+        "ID,a number\nPrice,ID",
+        "Sorted by,ID\nID,EAN13",
+        "Sorted by,ID\n\nID,EAN13",
+        "Sorted by,ID\nID,EAN13,Price",
+        "Sorted by,ID,\nID,EAN13,Price",
+        ",ID\nID,EAN13",
     ],
 )
 def test_a_title_that_names_the_keys_column_is_not_taken_for_the_header(top):
+    header = top.count("\n") + 2
+    with pytest.raises(BadRecord, match=f"line {header}: .* line 2: if that one is a title, delete it"):
+        rows_of(f"\n{top}\n7,3\n")
+    _, without_title = top.split("\n", 1)
+    assert len(rows_of(f"{without_title}\n7,3\n")) == 1
+
+
+def test_a_digit_in_the_name_of_the_keys_column_does_not_make_the_header_a_row():
     with pytest.raises(BadRecord, match="if that one is a title, delete it"):
-        rows_of(f"{top}\n7,3\n")
+        rows_of("EAN13,ascending\nEAN13,Price\n7,3\n", "ean13")
+
+
+@pytest.mark.parametrize(
+    "text", ["id,state\nada,ID\n", "name,id,state\nAda,c-7,ID\n", "state,id\nID,a@b.org\n"]
+)
+def test_a_first_row_that_could_be_the_header_loads_once_the_keys_column_is_renamed(text):
+    with pytest.raises(BadRecord, match="rename the key's column"):
+        rows_of(text)
+    renamed = text.replace("id", "nr")
+    assert list(rows_of(renamed, "nr").values()) == list(csv.DictReader(io.StringIO(renamed)))
 
 
 @pytest.mark.parametrize("row", ["8,Bob", '8,"B,\nb"', "# 8,Bob"])
