@@ -40,6 +40,7 @@ from shardkv.interchange.records import (
     ROW_KEY_HINT,
     BadRecord,
     Columns,
+    Occurrences,
     Record,
     Report,
     expiry_advice,
@@ -73,6 +74,11 @@ ROW_ABOVE_HEADER = "this row is above the header: move it down, or add a blank l
 SECOND_HEADER = (
     "this row looks like a second header: delete it or split the file. If it is data, use JSON Lines"
 )
+SPACE_BEFORE_QUOTE = (
+    "a space precedes a cell's quotation marks, so it and the marks were kept as part of the cell. "
+    "If they are not, delete the space and load the file again"
+)
+SPACED_QUOTE = re.compile(r'[ \t]+"')
 QUOTED_TEXT = re.compile(r'"[^"]*"?')  # The last quotation mark may lie beyond the lines that are examined.
 # This matches a comment, Excel's `sep=;`, or a line of a .env file. Each may have a separator by chance.
 NO_ROW = re.compile(r"#+\s|sep=.$|(export )?[A-Z_][A-Z0-9_]*=[^=]")
@@ -139,16 +145,20 @@ def read_below_header(lines: Lines, table: Table, report: Report, dialect: str |
     """Split the lines into rows, and yield their records. Raises BadRecord."""
     is_ambiguous = dialect is None and table.may_be_unquoted
     texts = _warn_of_ambiguity(lines, table.separator, report) if is_ambiguous else (line for _, line in lines)
+    is_quoted = dialect in (None, "quoted")
+    row_lines: list[str] = []  # The lines of the current row, as they are written.
+    spaced_quotes = Occurrences()
     rows = csv.reader(
-        texts,
+        _copy_into(row_lines, texts),
         delimiter=table.separator,
         skipinitialspace=table.is_padded,
         strict=True,
-        quoting=csv.QUOTE_MINIMAL if dialect in (None, "quoted") else csv.QUOTE_NONE,
+        quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
     )
     while True:
         # A quoted cell may span lines. The reader counts only the lines below the header.
         first_line = table.line + 1 + rows.line_num
+        row_lines.clear()
         try:
             cells = next(rows, None)
         except csv.Error as error:
@@ -156,6 +166,7 @@ def read_below_header(lines: Lines, table: Table, report: Report, dialect: str |
             reason = f"a quotation mark is wrong, or has no counterpart ({error})"
             raise BadRecord(first_line, f"{reason}: {advice}") from None
         if cells is None:
+            spaced_quotes.warn(report, SPACE_BEFORE_QUOTE)
             return
         last_line = table.line + rows.line_num
         try:
@@ -168,7 +179,23 @@ def read_below_header(lines: Lines, table: Table, report: Report, dialect: str |
         except ValueError as error:
             raise BadRecord(first_line, str(error)) from None
         if record is not None:
+            if is_quoted and _has_spaced_quote("".join(row_lines), cells, table.separator):
+                spaced_quotes.add(first_line)
             yield record
+
+
+def _copy_into(copies: list[str], texts: Iterator[str]) -> Iterator[str]:
+    for text in texts:
+        copies.append(text)
+        yield text
+
+
+def _has_spaced_quote(row: str, cells: list[str], separator: str) -> bool:
+    """Whether a space has kept a cell's quotation marks from quoting it, as in `"a", "b"`."""
+    if ' "' not in row and '\t"' not in row:  # Most rows end here.
+        return False
+    # A properly quoted cell may begin in the same way, but the row then has its marks doubled.
+    return any(SPACED_QUOTE.match(cell) and separator + cell in separator + row for cell in cells)
 
 
 def _warn_of_ambiguity(lines: Lines, separator: str, report: Report) -> Iterator[str]:

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from shardkv.cli.main import main
 from shardkv.interchange.files import read_records
-from shardkv.interchange.records import BadRecord, Report
+from shardkv.interchange.records import BadRecord, Columns, Report
 from shardkv.testing import SHARDKV
 
 MAP, NO_HEADER = {"file_format": "map"}, {"has_header": False}
@@ -117,6 +117,35 @@ def test_spaces_are_kept_with_a_warning(text, options):
     report = Report()
     assert " " in "".join(*read(text, report=report, **options))
     assert "kept" in report.notes[0]
+
+
+@pytest.mark.parametrize("row", ['"Order", "Bestellen"', 'Order,  "Bestellen"', '"Order",\t"Bestellen"'])
+@pytest.mark.parametrize(
+    ("first", "options"),
+    [("a,1", NO_HEADER), ("key,value", {}), ("id,text", {"columns": Columns.whole_row("id")})],
+)
+def test_quotation_marks_after_a_space_are_kept_with_one_warning(first, options, row):
+    report = Report()
+    pairs = read(f'{first}\n"Cart","Korb\n"\n{row}\n{row.replace("Order", "Buy")}\n', report=report, **options)
+    assert '"Bestellen' in dict(pairs)["Order"]
+    (note,) = report.notes
+    assert note.startswith("warning: line 4 and 1 more: a space precedes a cell's quotation marks")
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "value"),
+    [
+        ('key,value\na," ""b"""\n', {}, ' "b"'),
+        ('key,value\na,"b,\nc, ""d"""\n', {}, 'b,\nc, "d"'),
+        ('key,value\na,say "b"\n', {}, 'say "b"'),
+        ('key, value\na, "b"\n', {}, "b"),
+        ('key,value\na, "b"\n', {"dialect": "plain"}, ' "b"'),
+    ],
+)
+def test_other_quotation_marks_after_a_space_get_no_warning(text, options, value):
+    report = Report()
+    assert read(text, report=report, **options) == [("a", value)]
+    assert not report.notes
 
 
 @pytest.mark.parametrize(("text", "count"), [("Settings,\na,1\n", 1), ("a,1,\nb,\n", 0)])
