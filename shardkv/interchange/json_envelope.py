@@ -16,6 +16,9 @@ from shardkv.interchange.exact_json import Object
 from shardkv.wire.util.bounded_json import MAX_DEPTH
 from shardkv.wire.util.text import plural
 
+# Every message that advises jq has this sentence, because rounded ids would be loaded as other keys.
+JQ_WARNING = "That needs jq 1.7 or later if numbers have more than 15 digits, because older versions round them"
+
 
 class RowArray(NamedTuple):
     """An array of rows, and its place in the document."""

@@ -25,6 +25,7 @@ from typing import Any
 from shardkv.interchange import exports
 from shardkv.interchange.exact_json import Number, Object, fields_of, parse, quote, serialize
 from shardkv.interchange.json_envelope import (
+    JQ_WARNING,
     RowArray,
     empty_arrays,
     extraction_advice,
@@ -49,7 +50,7 @@ from shardkv.wire.util.text import format_mib
 
 MIXED_HINT = "give all records the same fields, or put each format in a file of its own"
 MAP_HINT = "If the names in this object are the keys, give --format map"
-MAP_OF_ROWS_HINT = "If this is a map of rows, convert it with `jq -c '.[]'`"
+MAP_OF_ROWS_HINT = f"If this is a map of rows, convert it with `jq -c '.[]'`. {JQ_WARNING}"
 # MongoDB's Extended JSON wraps these types of id around a string, which is the key.
 MONGODB_IDS = ("$oid", "$numberInt", "$numberLong")
 # These are programs for `jq_command`.
@@ -75,7 +76,7 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
         items = _document(first, lines)
         if items and _is_header(items[0], columns.key):
             reason = f"the rows are arrays below a header: convert them with {jq_command(NAME_CELLS)}"
-            raise BadRecord(1, reason, "record")
+            raise BadRecord(1, f"{reason}. {JQ_WARNING}", "record")
         yield from _array_records(RowArray((), items), columns, report)
         return
     head, spans_lines = _first_object(first, lines)
@@ -108,7 +109,8 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
     if arrays and count == 1 and columns.is_whole_row:
         report.note(
             f"warning: the whole file was loaded as one row, because it has the field {columns.key!r}. "
-            f"To load the rows in {arrays[0].name} instead, extract them with {extraction_advice(arrays)}"
+            f"To load the rows in {arrays[0].name} instead, extract them with {extraction_advice(arrays)}. "
+            f"{JQ_WARNING}"
         )
 
 
@@ -155,10 +157,10 @@ def _only_array(number: int, arrays: list[RowArray], lines: Lines, key: str) -> 
     array, *others = arrays
     if _has_more(lines):
         advice = f"if each line is a page of rows, extract them with {extraction_advice(arrays, True)}"
-        raise BadRecord(number, f"it has no field {key!r}: {advice}")
+        raise BadRecord(number, f"it has no field {key!r}: {advice}. {JQ_WARNING}")
     if others:
         advice = f"extract them with {extraction_advice(arrays)}"
-        raise BadRecord(number, f"both {array.name} and {others[0].name} have rows: {advice}")
+        raise BadRecord(number, f"both {array.name} and {others[0].name} have rows: {advice}. {JQ_WARNING}")
     return array
 
 
@@ -167,7 +169,7 @@ def _explain_empty_array(array: RowArray, key: str, has_more_lines: bool) -> str
     return (
         f"it has no field {key!r}, and its array {array.name} is empty. If the rows belong there, it has none "
         f"to load: to accept that, extract them with {extraction_advice([array], has_more_lines)}. "
-        "Otherwise check --row-key and the file"
+        f"{JQ_WARNING}. If they do not belong there, check --row-key and the file"
     )
 
 
@@ -176,12 +178,13 @@ def _explain_long_object(document: Any, arrays: list[RowArray], key: str) -> str
     if arrays:
         return (
             f"both the object and the rows in {arrays[0].name} have the field {key!r}: "
-            f"extract the rows with {extraction_advice(arrays)}, or make the object one row with `jq -c .`"
+            f"extract the rows with {extraction_advice(arrays)}, or make the object one row with `jq -c .`. "
+            f"{JQ_WARNING}"
         )
     reason = "this is not one JSON object on one line"
     join = "join the lines of a record with `jq -c .`"
     if is_row(document, key):
-        return f"{reason}: {join}. {MAP_HINT}"
+        return f"{reason}: {join}. {JQ_WARNING}. {MAP_HINT}"
     no_rows = f"No array in it has objects with the field {key!r}"
     return f"{reason}. {MAP_HINT}. Otherwise {join}. {MAP_OF_ROWS_HINT}. {no_rows}"
 
@@ -222,7 +225,7 @@ def _document(first: tuple[int, str], lines: Lines, is_map: bool = False) -> Any
             )
             if is_map:
                 reason = f"a map may have {limit}: load the output of `jq -c 'to_entries[]'` without --format"
-            raise BadRecord(first_number, reason)
+            raise BadRecord(first_number, f"{reason}. {JQ_WARNING}")
         text.write(line)
     try:
         return parse(text.getvalue())
@@ -235,7 +238,7 @@ def _document(first: tuple[int, str], lines: Lines, is_map: bool = False) -> Any
         elif number == first_number:
             reason += ". If it is CSV, give --format csv"
         elif is_series:
-            reason += f". Convert a series of objects or arrays with {jq_command(SPLIT_ARRAYS)}"
+            reason += f". Convert a series of objects or arrays with {jq_command(SPLIT_ARRAYS)}. {JQ_WARNING}"
         elif first_line.strip() not in ("{", "["):
             reason += f", in the value that begins in line {first_number}"
         raise BadRecord(number, reason) from None
@@ -302,8 +305,7 @@ def _explain_compound_key(row: Object, key: str, rows: str) -> str:
     return (
         "the key is an object or an array: if the table is stored by column, "
         'write one object a line (in pandas, to_json(orient="records", lines=True)). '
-        f"If the key is wrapped or has several parts, join them with {jq_command(program)}. "
-        "That needs jq 1.7 or later if numbers have more than 15 digits, because older versions round them"
+        f"If the key is wrapped or has several parts, join them with {jq_command(program)}. {JQ_WARNING}"
     )
 
 

@@ -51,6 +51,7 @@ def rows_of(text):
 
 def follow(message, text, choice=0):
     """Run one of the commands in the message, which must fail on no row."""
+    assert message.count("jq 1.7 or later if numbers have more than 15 digits") == 1
     command = re.findall(r"`(jq [^`]*)`", message)[choice].replace("NAME", "items")
     done = subprocess.run(shlex.split(command), input=text, capture_output=True, text=True, timeout=30)
     assert (done.returncode, done.stderr) == (0, "")
