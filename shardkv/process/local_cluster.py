@@ -4,8 +4,9 @@ The manifest, DIR/cluster.json, holds the plan and the current state of every pr
 replaced whenever a process starts. Each process has its own directory with its log file, so that any process
 can be killed and restarted separately.
 
-DIR may be moved or copied at any time. Replicas run in it with relative paths, so they move with it. The paths
-and pids in the manifest may then be outdated, so a process's open files decide to which copy it belongs.
+DIR may be renamed at any time. Replicas run in it with relative paths, so they move with it. After a rename or
+a copy, the paths and pids in the manifest may be outdated, so a process's open files decide to which copy it
+belongs.
 """
 
 from __future__ import annotations
