@@ -251,9 +251,32 @@ class Cluster:
         """Say which cluster runs in place of this one, and how to stop it."""
         home = Path(server.data).parent
         text = f"the cluster at {server.address} runs on the data in {home}, not in {self.directory.resolve()}"
-        # If a move to another file system has deleted its directory, our manifest has its pids.
-        holder = home if os.path.exists(home) else self.directory
+        holder = home
+        if not os.path.exists(home):
+            # Our manifest has its pids after a move to another file system, but not if it is an older copy.
+            holder = self.directory
+            pids = self._find_pids_beside(server)
+            if not pids <= {process.pid for process in self.processes}:
+                kill = f"kill {' '.join(map(str, sorted(pids)))}"
+                return f"{text}. `shardkv down` does not know all of its processes: `{kill}` stops them"
         return f"{text}: `shardkv down --data {shlex.quote(str(holder))}` stops it"
+
+    def _find_pids_beside(self, server: ServeProcess) -> set[int]:
+        """The pids of the replicas in the same cluster and directory as `server`, and of their proxies."""
+        home, cluster_id = Path(server.data).parent, server.option("cluster")
+        running = list(find_serve_processes())
+        replicas = {
+            each.address: each.pid
+            for each in running
+            if each.option("cluster") == cluster_id and Path(each.data).parent == home
+        }
+        proxy_ports = {str(split_address(each.address)[1]) for each in self.processes if each.role in PROXIES}
+        proxies = {
+            each.pid
+            for each in running
+            if each.option("port") in proxy_ports and replicas.keys() & each.option("controllers").split(",")
+        }
+        return {server.pid, *replicas.values(), *proxies}
 
     def save(self) -> None:
         """Write the plan. Raises ClusterError if that fails, as on a full disk."""

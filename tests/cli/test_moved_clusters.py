@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -238,6 +239,32 @@ def test_a_running_cluster_moves_with_its_project_and_a_copy_takes_the_old_place
     shutil.rmtree(new)
     assert "(deleted)" in run(far, "up", "--detach", status=1).stderr
     assert "stopped 2 processes" in run(far, "down").stdout
+
+
+@pytest.mark.processes
+def test_the_processes_are_named_if_an_older_copy_has_replaced_their_directory(tmp_path, run):
+    data, saved, bystander = tmp_path / "data", tmp_path / "saved", tmp_path / "bystander"
+    run(tmp_path, "up", "--detach", *SMALL, "--port", "0", "--http-port", str(free_port_base(1)))
+    run(tmp_path, "down")
+    shutil.copytree(data, saved)
+    run(tmp_path, "up", "--detach", "--groups", "2")
+    run(tmp_path, "up", "--detach", *SMALL, "--port", "0", "--data", str(bystander))
+    old = Cluster.load(data)
+    try:
+        shutil.rmtree(data)
+        shutil.copytree(saved, data)
+        for refused in (run(tmp_path, "up", "--detach", status=1), run(tmp_path, "down")):
+            named = re.search(r"`kill ([\d ]+)` stops them", refused.stderr)[1].split()
+            assert list(map(int, named)) == sorted(process.pid for process in old.processes)
+    finally:
+        old.directory = saved  # This keeps the manifest that was put back as it is.
+        assert old.stop_all() == len(old.processes)
+    run(tmp_path, "up", "--detach")
+
+
+def test_the_help_allows_only_a_rename_while_the_cluster_runs():
+    text = " ".join(CliRunner().invoke(main, ["up", "--help"]).stdout.split())
+    assert "only a rename" in text and "at any time" not in text
 
 
 @pytest.mark.processes
