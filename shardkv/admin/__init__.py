@@ -8,7 +8,8 @@ an error, which `errors.py` maps to a message and an exit status.
     The shard map   `map_changes.py` sends a change, `map_wait.py` waits for its effect, and `map_history.py`
                     reads the past changes. `balancing.py` controls automatic balancing. `spread.py` splits
                     shards until every group can have one, and `bench_boundaries.py` removes the boundaries that
-                    a benchmark has caused. `repetition.py` recognizes a change that is made already.
+                    a benchmark has caused. `repetition.py` recognizes a change that is made already, and
+                    `move_cost.py` measures the time and the data of its moves.
     Groups          `membership.py` changes the members, `leader_transfer.py` moves the leadership, and
                     `levels.py` raises the feature level.
     New clusters    `founding.py` founds a cluster of nodes.

@@ -162,7 +162,7 @@ def test_json_outputs_match_the_help(
         if name == "backup create":
             backup, moment = document["id"], document["moment"]
         is_list, names = fields(document)
-        seen[name] = is_list, names - {"served", "error"}  # `--wait` and a failure add these fields.
+        seen[name] = is_list, names - {"served", "moved", "error"}  # `--wait` and a failure add these fields.
     assert not wrong, "\n".join(wrong)
     assert {tuple(name.split()) for name in seen} == set(COMMANDS) - PRINTS_NONE - NEEDS_NODES, (
         "every command is in the scenario"

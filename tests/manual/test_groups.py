@@ -1,6 +1,7 @@
 """The commands of docs/groups.md print what the page shows, including the numbers of shards and groups.
 
-Only the ports and the lines of progress vary. A line `…` stands for any number of lines.
+Only the ports and the lines of progress vary. A line `…` stands for any number of lines, and within a
+line, `…` stands for any text.
 """
 
 import re
@@ -24,7 +25,8 @@ def commands(on_nodes):
 
 def matches(shown, output):
     lines = [" ".join(line.split()) for line in output.splitlines() if not line.startswith("waiting")]
-    pattern = "".join(r"(.*\n)*" if line == "…" else re.escape(" ".join(line.split())) + "\n" for line in shown)
+    wanted = (re.escape(" ".join(line.split())) for line in shown)
+    pattern = "".join(r"(.*\n)*" if line == "…" else line.replace("…", ".*") + "\n" for line in wanted)
     return bool(re.fullmatch(pattern, "".join(f"{line}\n" for line in lines)))
 
 

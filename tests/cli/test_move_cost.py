@@ -1,0 +1,96 @@
+"""A command with `--wait` reports how long its moves took, and how much data they carried."""
+
+import asyncio
+import json
+import re
+from unittest import mock
+
+import pytest
+
+from shardkv.admin import move_cost
+from shardkv.observe.diagnosing.migrations import MoveProgress
+from shardkv.shardctrler.shard_map import Change, Group, Move
+from tests.sim.loop import world_time
+from tests.sim.workloads.console import Console
+from tests.sim.world import in_world
+
+pytestmark = pytest.mark.costly
+
+SIZE_BYTES = 2_000_000
+two_groups = in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+
+
+async def admin(world, line):
+    result = await Console(world).type("admin", *line.split())
+    assert result.exit_code == 0, result.output
+    return result.stdout
+
+
+async def fill(world):
+    """Write to the shard of the key `a`, and make its move take about 20 s. Returns the shard."""
+    await world.settle()
+    await world.wait_for_levels()
+    async with world.clerk().batch() as batch:
+        for number in range(40):
+            batch.put(b"a%02d" % number, bytes(SIZE_BYTES // 40 - 3))
+    await admin(world, "move-rate 0.1")
+    return (await world.config()).lookup(b"a")
+
+
+@two_groups
+async def test_a_move_and_a_leave_report_their_time_and_size(world):
+    shard = await fill(world)
+    began = world_time()
+    moved = json.loads(await admin(world, f"move {shard.id} {3 - shard.gid} --wait -o json"))["moved"]
+    assert moved["seconds"] == pytest.approx(world_time() - began, abs=0.5) and moved["seconds"] > 10
+    assert moved["bytes"] == pytest.approx(SIZE_BYTES, rel=0.01) and not moved["partial"]
+    left = await admin(world, f"leave {3 - shard.gid} --wait")
+    assert re.search(
+        r"every shard serves\n2 moves took \d\d\.\d s, and carried (about|at least) 2.0 MB\n", left
+    )
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_join_counts_only_the_half_that_moves(world):
+    await fill(world)
+    (address,) = await world.start_group(2)
+    assert "and carried about 1.0 MB" in await admin(world, f"join 2 {address} --wait")
+
+
+@two_groups
+async def test_a_command_reports_no_moves_but_those_that_it_has_made_and_awaited(world):
+    shard = await fill(world)
+    move = f"move {shard.id} {3 - shard.gid}"
+    assert "took" not in await admin(world, move)
+    assert json.loads(await admin(world, f"{move} --wait -o json"))["moved"] is None
+    assert "took" not in await admin(world, f"split {shard.id} a2 --wait")
+    back = f"admin move {shard.id} {shard.gid} --wait --wait-timeout 2"
+    unfinished = await Console(world).type(*back.split())
+    assert unfinished.exit_code == 3 and "took" not in unfinished.stdout
+
+
+async def hang(*_):
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("failure", [hang, OSError("no route")])
+def test_the_command_does_not_depend_on_the_request_for_sizes(failure):
+    @two_groups
+    async def scenario(world):
+        await world.settle()
+        shard = (await world.config()).lookup(b"a")
+        began = world_time()
+        with mock.patch.object(move_cost, "fetch_status", mock.AsyncMock(side_effect=failure)):
+            output = await admin(world, f"move {shard.id} {3 - shard.gid} --wait")
+        assert world_time() - began < 1 and "and carried at least" in output
+
+    scenario()
+
+
+@two_groups
+async def test_a_move_that_was_never_seen_running_has_no_size(world):
+    shard = await fill(world)
+    move = Move(shard.id, shard.start, shard.end, Group(3 - shard.gid, ()), Group(shard.gid, ()))
+    cost = move_cost.MoveCost([Change(3, moves=(move,))], asyncio.get_running_loop().time())
+    cost.update(await world.overview(), MoveProgress(world_time))
+    assert cost.describe().endswith("ended before the data was measured") and cost.as_json()["partial"]
