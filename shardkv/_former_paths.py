@@ -165,6 +165,7 @@ MOVED_NAMES = {
     "cli.commands.admin.unpin": "cli.commands.balancing",
     "cli.commands.admin.wait_option": "cli.commands.change_map",
     "cli.commands.admin.wait_timeout_option": "cli.commands.change_map",
+    "cli.commands.bench.live_table": "cli.bench_view",
     "cli.commands.up.SPLIT_SECONDS": "admin.local_lifecycle",
     "cli.restore_options.describe_newer_archive": "admin.backups",
     "observe.exporting.metrics.certificate_metrics": "observe.exporting.certificates",

@@ -3,6 +3,7 @@
 In a closed loop, each caller begins its next operation when the previous one has ended. In an open loop,
 operations are due at fixed times, however late others are. Latency is measured from the time when an operation
 was *due*. So a stall counts for every operation that had to wait, which avoids coordinated omission (Tene).
+An open loop adds callers when it needs them, because starting thousands at once would delay its operations.
 
 The callers of a blocking clerk are threads, and are measured the same way. They share the interpreter's time
 with the clerk's event loop.
@@ -11,12 +12,15 @@ with the clerk's event loop.
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 import time
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, islice
+from operator import length_hint
 from random import Random
 from typing import Any, TypeVar
 
@@ -55,12 +59,15 @@ from shardkv.load.workload import (
 T = TypeVar("T")
 Emit = Callable[[int, Interval], None]
 
+FIRST_CALLERS = 64  # An open loop begins with this many callers.
+ADDED_CALLERS = 2  # Each caller that finds no other one free adds this many, so their number can double.
+
 
 @dataclass(frozen=True)
 class LoadPlan:
     """How much load one worker generates. Either `operations` or `seconds` limits it."""
 
-    callers: int
+    callers: int  # In an open loop, this is the limit.
     operations: int | None
     seconds: float | None
     rate: float | None  # Operations per second, due at even intervals. None means a closed loop.
@@ -79,6 +86,8 @@ class Recorder:
         self.latencies: list[list[float]] = [[] for _ in KINDS]
         self.work: list[Work] = []  # Callers append the work of each operation.
         self.measured_from = 0.0
+        self.backlog: Callable[[], int] = lambda: 0  # See `Schedule.backlog`.
+        self._backlog_before, self._cpu_before = 0, time.process_time()
 
     def record_error(self, error: ShardKVError) -> None:
         interval = self._current  # Another thread may begin the next interval meanwhile.
@@ -90,10 +99,16 @@ class Recorder:
     def end_warm_up(self) -> None:
         """End the warm-up, and exclude the replies so far from the counts."""
         self._replies_before = Counter(self._replies_by_group())
+        self._cpu_before = time.process_time()
 
-    def flush(self, index: int) -> None:
-        """Report the current interval, and begin a new one."""
+    def flush(self, index: int, end_seconds: float | None = None) -> None:
+        """Report the current interval, and begin a new one. `end_seconds` is for the last, partial interval."""
         interval, self._current = self._current, Interval()
+        interval.end_seconds = end_seconds or (index + 1) * INTERVAL_SECONDS
+        interval.ended_at = time.time()
+        backlog, cpu = self.backlog(), time.process_time()
+        interval.backlog_growth, self._backlog_before = backlog - self._backlog_before, backlog
+        interval.cpu_seconds, self._cpu_before = cpu - self._cpu_before, cpu
         replies = Counter(self._replies_by_group())
         interval.by_group, self._replies_before = replies - self._replies_before, replies
         for histogram, values in zip(interval.by_kind, self.latencies, strict=True):
@@ -116,8 +131,12 @@ class Schedule:
         self._rate, self._clock = plan.rate, clock
         self.measured_from = began + plan.warm_up_seconds
         self._until = self.measured_from + plan.seconds if plan.seconds is not None else float("inf")
-        self._remaining = iter(range(plan.operations)) if plan.operations is not None else count()
+        self._operations = plan.operations if plan.operations is not None else sys.maxsize
+        self._remaining = iter(range(self._operations))
         self._began, self._sequence = began, count()
+        self.first_callers = plan.callers if plan.rate is None else min(plan.callers, FIRST_CALLERS)
+        self._spare_callers = iter(range(self.first_callers, plan.callers))
+        self.last_due = began  # The latest result of `next`. If its caller is not waiting, no caller is.
 
     def next(self) -> float | None:  # Hot path: runs per operation.
         """Return when the next operation is due: now, or according to the rate. Returns None at the end.
@@ -130,7 +149,26 @@ class Schedule:
             return None
         if due >= self.measured_from and next(self._remaining, None) is None:
             return None
+        self.last_due = due
         return due
+
+    def more_callers(self) -> Iterator[int]:
+        """Yield once for each caller to add now, which is never once the plan's limit is reached."""
+        return islice(self._spare_callers, ADDED_CALLERS)
+
+    def backlog(self) -> int:
+        """The number of measured operations that have been due so far, but that no caller has begun."""
+        rate = self._rate
+        if rate is None:
+            return 0
+
+        def due_before(moment: float) -> int:
+            """A search rounds exactly as `next` does, which a multiplication would not."""
+            return bisect_left(range(sys.maxsize), moment, key=lambda number: self._began + number / rate)
+
+        due = due_before(min(self._clock(), self._until)) - due_before(self.measured_from)
+        not_yet_due = max(0, self._operations - due)
+        return max(0, length_hint(self._remaining) - not_yet_due)
 
 
 async def drive(
@@ -139,7 +177,7 @@ async def drive(
     """Run the plan with tasks. Returns the length of the measured part in seconds."""
     clock = time.perf_counter
     schedule = Schedule(plan, clock(), clock)
-    recorder.measured_from = schedule.measured_from
+    recorder.measured_from, recorder.backlog = schedule.measured_from, schedule.backlog
     operations = _async_operations(clerk, source, plan.consistency)
     work, work_of = recorder.work, work_functions(source.value_bytes)
 
@@ -147,11 +185,15 @@ async def drive(
         latencies, draw_key, draw_kind = recorder.latencies, source.draw_key, source.draw_kind
         measured_from, open_loop, next_due = schedule.measured_from, plan.rate is not None, schedule.next
         while (due := next_due()) is not None:
+            if open_loop:
+                # Sleep repeatedly, because a busy event loop ends a sleep some milliseconds early.
+                while (early := due - clock()) > 0:
+                    await asyncio.sleep(early)
+                if due == schedule.last_due:
+                    for _ in schedule.more_callers():
+                        group.create_task(call())
             kind = draw_kind()
             key = source.new_key() if kind == INSERT else draw_key()
-            # Sleep repeatedly, because a busy event loop ends a sleep some milliseconds early.
-            while open_loop and (early := due - clock()) > 0:
-                await asyncio.sleep(early)
             try:
                 result = await operations[kind](key)
             except ShardKVError as error:
@@ -166,7 +208,7 @@ async def drive(
     flushing = asyncio.create_task(_flush_forever(recorder))
     try:
         async with asyncio.TaskGroup() as group:
-            for _ in range(plan.callers):
+            for _ in range(schedule.first_callers):
                 group.create_task(call())
     finally:
         flushing.cancel()
@@ -175,7 +217,7 @@ async def drive(
 
 def _finish(recorder: Recorder, now: float) -> float:
     seconds = max(now - recorder.measured_from, 1e-9)
-    recorder.flush(int(seconds / INTERVAL_SECONDS))
+    recorder.flush(int(seconds / INTERVAL_SECONDS), seconds)
     return seconds
 
 
@@ -185,7 +227,9 @@ async def _flush_forever(recorder: Recorder) -> None:
     recorder.end_warm_up()
     while True:
         end = recorder.measured_from + (index + 1) * INTERVAL_SECONDS
-        await asyncio.sleep(max(0.0, end - time.perf_counter()))
+        # A sleep may end early, and after an early flush `_finish` could report this interval again.
+        while (early := end - time.perf_counter()) > 0:
+            await asyncio.sleep(early)
         recorder.flush(index)
         index += 1
 
@@ -196,7 +240,7 @@ def _async_operations(
     """Return one function for each kind of operation, in the order of `KINDS`. `work.py` reads the results."""
 
     async def scan(key: bytes) -> object:
-        pairs = clerk.scan(key, None, source.scan_length(), consistency=consistency)
+        pairs = clerk.scan(key, source.scan_end, source.scan_length(), consistency=consistency)
         return [(found, len(value)) async for found, value in pairs]
 
     async def modify(key: bytes) -> object:
@@ -205,7 +249,8 @@ def _async_operations(
         return value
 
     async def back(key: bytes) -> object:
-        pairs = clerk.scan(None, key + b"\0", source.scan_length(), reverse=True, consistency=consistency)
+        limit = source.scan_length()
+        pairs = clerk.scan(source.scan_start, key + b"\0", limit, reverse=True, consistency=consistency)
         return [(found, len(value)) async for found, value in pairs]
 
     async def transfer(tx: AsyncTransaction, payer: bytes, payee: bytes) -> object:
@@ -286,7 +331,7 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
     """Like `drive`, with the blocking clerk and one thread for each caller."""
     clock = time.perf_counter
     schedule = Schedule(plan, clock(), clock)
-    recorder.measured_from = schedule.measured_from
+    recorder.measured_from, recorder.backlog = schedule.measured_from, schedule.backlog
     failures: list[BaseException] = []
     operations = _blocking_operations(clerk, source, plan.consistency)
     work, work_of = recorder.work, work_functions(source.value_bytes)
@@ -294,10 +339,14 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
     def call() -> None:  # Hot path: runs per operation.
         latencies, measured_from = recorder.latencies, schedule.measured_from
         while (due := schedule.next()) is not None:
+            if plan.rate is not None:
+                if (early := due - clock()) > 0:
+                    time.sleep(early)
+                if due == schedule.last_due:
+                    for _ in schedule.more_callers():
+                        add_caller()
             kind = source.draw_kind()
             key = source.new_key() if kind == INSERT else source.draw_key()
-            if plan.rate is not None and (early := due - clock()) > 0:
-                time.sleep(early)
             try:
                 result = operations[kind](key)
             except ShardKVError as error:
@@ -315,10 +364,15 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
         except BaseException as error:
             failures.append(error)
 
-    threads = [threading.Thread(target=guarded) for _ in range(plan.callers)]
-    recorder.end_warm_up()  # Without a warm-up, the first threads get replies before the last has started.
-    for thread in threads:
+    def add_caller() -> None:
+        thread = threading.Thread(target=guarded)
         thread.start()
+        threads.append(thread)
+
+    threads: list[threading.Thread] = []  # A caller extends this before it ends, so the loop below joins all.
+    recorder.end_warm_up()  # Without a warm-up, the first threads get replies before the last has started.
+    for _ in range(schedule.first_callers):
+        add_caller()
     if plan.warm_up_seconds:
         time.sleep(max(0.0, schedule.measured_from - clock()))
         recorder.end_warm_up()
@@ -341,7 +395,7 @@ def _blocking_operations(
     """Like `_async_operations`, for the blocking clerk."""
 
     def scan(key: bytes) -> object:
-        pairs = clerk.scan(key, None, source.scan_length(), consistency=consistency)
+        pairs = clerk.scan(key, source.scan_end, source.scan_length(), consistency=consistency)
         return [(found, len(value)) for found, value in pairs]
 
     def modify(key: bytes) -> object:
@@ -350,7 +404,8 @@ def _blocking_operations(
         return value
 
     def back(key: bytes) -> object:
-        pairs = clerk.scan(None, key + b"\0", source.scan_length(), reverse=True, consistency=consistency)
+        limit = source.scan_length()
+        pairs = clerk.scan(source.scan_start, key + b"\0", limit, reverse=True, consistency=consistency)
         return [(found, len(value)) for found, value in pairs]
 
     def transfer(tx: Transaction, payer: bytes, payee: bytes) -> object:
@@ -387,7 +442,7 @@ async def find_lookalike(clerk: AsyncShardClerk, workload: Workload) -> bytes | 
         for prefix in prefixes:
             # The character ":" follows the digits.
             async for key in clerk.scan(prefix + b"0", prefix + b":", CHECKED_KEYS, keys_only=True):
-                if is_lookalike(key, workload.name):
+                if is_lookalike(key.removeprefix(workload.prefix), workload.name):
                     return key
         return None
 
@@ -402,11 +457,11 @@ async def clear(clerk: AsyncShardClerk, workload: Workload) -> int:
     if workload.shape == SPREAD:
         prefixes = workload.prefixes()
         Random(0).shuffle(prefixes)
-        return await _delete_all(clerk.delete_prefix, prefixes)
-    deleted = await _delete_all(clerk.delete, workload.keys_of(_scattered(workload.keys)))
+        return await delete_all(clerk.delete_prefix, prefixes)
+    deleted = await delete_all(clerk.delete, workload.keys_of(_scattered(workload.keys)))
     first = workload.keys
     while workload.mix[INSERT]:
-        existed = await _delete_all(clerk.delete, workload.keys_of(range(first, first + ABSENT_RUN_LENGTH)))
+        existed = await delete_all(clerk.delete, workload.keys_of(range(first, first + ABSENT_RUN_LENGTH)))
         if not existed:
             break
         deleted, first = deleted + existed, first + ABSENT_RUN_LENGTH
@@ -418,7 +473,7 @@ def _scattered(count: int) -> Iterator[int]:
     return (number * STRIDE % count for number in range(count))
 
 
-async def _delete_all(delete: Callable[[T], Awaitable[int]], targets: Iterable[T]) -> int:
+async def delete_all(delete: Callable[[T], Awaitable[int]], targets: Iterable[T]) -> int:
     """Call `delete` for each of `targets`, with bounded concurrency. Returns the sum of the results."""
     remaining, deleted = iter(targets), 0
 

@@ -24,6 +24,11 @@ def explain_idle_groups(results: RunResults, workload: Workload, config: Config)
             reason = "operations have failed. `shardkv status` shows whether a group is down"
         elif gid in key_owners:
             reason = "the run was too short to reach the keys there"
+        elif workload.prefix:
+            reason = (
+                "shards are ranges of keys, and the keys below --prefix all fall into other groups' shards. "
+                "`shardkv admin split` and `shardkv admin move` spread them"
+            )
         elif workload.shape == SPREAD:
             reason = "no key of the run is in the shards there. `shardkv admin query` shows their ranges"
         else:

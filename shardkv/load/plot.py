@@ -10,10 +10,13 @@ from shardkv.load.results import INTERVAL_SECONDS, RunResults
 from shardkv.wire.util.text import plural
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 # The label, the quantile and the colour of each latency line.
 PERCENTILES = (("max", 1.0, "#9aa3b2"), ("p99", 0.99, "#8e4ec6"), ("p50", 0.5, "#2f6fde"))
+CHANGE_COLOUR = "#c2570c"
+LABELS_PER_AXIS = 40  # About this many upright labels fit side by side.
 
 
 def load_matplotlib() -> None:
@@ -81,7 +84,35 @@ def draw(results: RunResults, title: str) -> Figure:
         axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))
         axes.spines[["top", "right"]].set_visible(False)
         axes.grid(alpha=0.3)
+    _mark_changes(results, above, below)
     return figure
+
+
+def _mark_changes(results: RunResults, above: Axes, below: Axes) -> None:
+    """Draw a line at each change of the shard map. Changes that are close together share a label."""
+    started_at = results.started_at
+    labels: list[tuple[float, list[int]]] = []
+    for seen_at, num in results.configs:
+        seconds = seen_at - started_at
+        if not 0 < seconds <= results.seconds:
+            continue
+        for axes in (above, below):
+            axes.axvline(seconds, color=CHANGE_COLOUR, linestyle="--", linewidth=1)
+        if not labels or seconds - labels[-1][0] > results.seconds / LABELS_PER_AXIS:
+            labels.append((seconds, []))
+        labels[-1][1].append(num)
+    for seconds, nums in labels:
+        text = f"configuration {nums[0]}" if len(nums) == 1 else f"configurations {nums[0]} to {nums[-1]}"
+        above.annotate(
+            text,
+            (seconds, 0),
+            xytext=(-2, 4),
+            textcoords="offset points",
+            rotation=90,
+            horizontalalignment="right",
+            fontsize="small",
+            color=CHANGE_COLOUR,
+        )
 
 
 def _summary(results: RunResults) -> str:

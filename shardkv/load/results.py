@@ -10,13 +10,26 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from struct import Struct
-from typing import Any
+from typing import Any, NamedTuple
 
 from shardkv.load.work import Work, total_work
 from shardkv.load.workload import KINDS
 from shardkv.wire.calls import Reason
+from shardkv.wire.util.text import format_time
 
 INTERVAL_SECONDS = 0.5
+
+
+class SeenConfig(NamedTuple):
+    """A configuration of the shard map, and the Unix time at which the command learned of it."""
+
+    seen_at: float
+    num: int
+
+
+def config_at(configs: Sequence[SeenConfig], moment: float) -> int | None:
+    """The number of the latest configuration that was known at this Unix time."""
+    return next((config.num for config in reversed(configs) if config.seen_at <= moment), None)
 
 
 @dataclass
@@ -30,6 +43,11 @@ class Interval:
     first_error: str = ""
     first_error_reason: Reason = Reason.OTHER  # The advice for a failed run depends on this.
     work: Work = field(default_factory=Work)
+    end_seconds: float = 0.0  # The end of the interval, since the start of the measurement.
+    ended_at: float = 0.0  # The same as a Unix time.
+    # The change in the number of operations that are due but have not begun. It may be negative.
+    backlog_growth: int = 0
+    cpu_seconds: float = 0.0  # The CPU time of the load generator.
 
     @property
     def operations(self) -> int:
@@ -41,6 +59,10 @@ class Interval:
         self.by_group.update(other.by_group)
         self.work = total_work((self.work, other.work))
         self.errors += other.errors
+        self.end_seconds = max(self.end_seconds, other.end_seconds)
+        self.ended_at = max(self.ended_at, other.ended_at)
+        self.backlog_growth += other.backlog_growth
+        self.cpu_seconds += other.cpu_seconds
         if not self.first_error:
             self.first_error = other.first_error
             self.first_error_reason = other.first_error_reason
@@ -60,6 +82,10 @@ class Interval:
             "first_error": self.first_error,
             "first_error_reason": self.first_error_reason.name,
             "work": tuple(self.work),
+            "end_seconds": self.end_seconds,
+            "ended_at": self.ended_at,
+            "backlog_growth": self.backlog_growth,
+            "cpu_seconds": self.cpu_seconds,
         }
 
     @classmethod
@@ -71,6 +97,10 @@ class Interval:
             data["first_error"],
             Reason[data["first_error_reason"]],
             Work(*data["work"]),
+            end_seconds=data["end_seconds"],
+            ended_at=data["ended_at"],
+            backlog_growth=data["backlog_growth"],
+            cpu_seconds=data["cpu_seconds"],
         )
 
 
@@ -83,6 +113,18 @@ class RunResults:
     seconds: float = 0.0
     interrupted: bool = False  # True if Ctrl-C ended the run. The results then cover the time until then.
     groups: set[int] = field(default_factory=set)  # These groups are reported even if they got no operation.
+    configs: list[SeenConfig] = field(default_factory=list)  # In the order in which they were seen.
+    cpu_seconds: dict[int, float] = field(default_factory=dict)  # The CPU time of each worker.
+
+    @property
+    def started_at(self) -> float:
+        """The Unix time at which the measurement began. A worker may report late, but never early."""
+        return min((each.ended_at - each.end_seconds for each in self.intervals.values()), default=0.0)
+
+    @property
+    def generator_cpu(self) -> float:
+        """The share of a core that the busiest worker has used."""
+        return max(self.cpu_seconds.values(), default=0.0) / self.seconds if self.seconds else 0.0
 
     def interrupt(self) -> None:
         """Record the interruption. The workers will not report a duration, so derive it from the intervals."""
@@ -118,11 +160,14 @@ class RunResults:
     def as_json(self) -> dict[str, object]:
         total = self.total()
         rate = 1 / self.seconds if self.seconds else 0.0
+        started_at = self.started_at
         return {
             "ops_per_s": round(total.operations * rate, 1),
             "ops": total.operations,
             "errors": total.errors,
             **({"first_error": total.first_error} if total.errors else {}),
+            "never_began": total.backlog_growth,
+            "generator_cpu": round(self.generator_cpu, 3),
             "misses": total.work.misses,
             "bytes_read": total.work.bytes_read,
             "bytes_written": total.work.bytes_written,
@@ -141,6 +186,8 @@ class RunResults:
             "timeline": [
                 {
                     "seconds": round(start, 1),
+                    "time": format_time(round((started_at + start) * 1000)),
+                    "config": config_at(self.configs, interval.ended_at),
                     "ops_per_s": round(interval.operations / length, 1),
                     "errors": interval.errors,
                     **_latencies(interval.all()),

@@ -91,6 +91,7 @@ class Job:
 def run(job: Job, on_loaded: Callable[[int], None], on_interval: Callable[[int, Interval], None]) -> RunResults:
     """Run all workers to the end, or until Ctrl-C. In the latter case the results cover the time until then.
 
+    `on_interval` gets each interval once, in order, as soon as all workers have reported it.
     Raises WorkerFailed, and Unavailable if the cluster cannot be reached.
     """
     context = multiprocessing.get_context("spawn")  # A fork would not copy the parent's threads.
@@ -170,9 +171,10 @@ def _collect(
     on_interval: Callable[[int, Interval], None],
 ) -> None:
     """Receive the workers' messages until all have ended, and add up their measurements."""
-    ready, running = 0, list(pipes)
+    ready, passed_on = 0, 0
+    running = dict.fromkeys(pipes, 0)  # The number of intervals that each running worker has reported.
     while running:
-        for pipe in wait(running):
+        for pipe in wait(list(running)):
             assert isinstance(pipe, Connection)
             try:
                 message = pipe.recv()
@@ -189,14 +191,21 @@ def _collect(
                 case ("interval", index, data):
                     interval = Interval.decode(data)
                     results.add(index, interval)
-                    on_interval(index, interval)
+                    worker = pipes.index(pipe)
+                    results.cpu_seconds[worker] = results.cpu_seconds.get(worker, 0.0) + interval.cpu_seconds
+                    running[pipe] = index + 1
                 case ("done", seconds):
                     results.seconds = max(results.seconds, seconds)
-                    running.remove(pipe)
+                    del running[pipe]
                 case ("failed", text):
                     raise WorkerFailed(text)
                 case ("unreachable", text, reason):
                     raise with_reason(Unavailable(text), reason)
+        complete = min(running.values()) if running else max(results.intervals, default=-1) + 1
+        for index in range(passed_on, complete):
+            if index in results.intervals:  # A late worker skips intervals at its end.
+                on_interval(index, results.intervals[index])
+        passed_on = complete
 
 
 # ---- The worker process
@@ -247,7 +256,9 @@ def _source(job: Job, number: int) -> OperationGenerator:
 async def _prepare(
     clerk: AsyncShardClerk, source: OperationGenerator, job: Job, number: int, pipe: Connection[Any, Any]
 ) -> None:
-    await clerk.get(b"\x00")  # Load the map and connect now, so that this is not measured.
+    await clerk.get(
+        job.workload.prefix + b"\x00"
+    )  # Load the map and connect now, so that this is not measured.
     pipe.send(("loaded", 0))  # This report notifies the parent that keys may exist from now on.
     if job.load:
         await driver.preload(clerk, source, _keys_to_preload(job, number, pipe), PRELOAD_CONCURRENCY)
@@ -281,7 +292,7 @@ def _with_threads(job: Job, number: int, pipe: Connection[Any, Any]) -> float:
 
     asyncio.run(prepare())
     with ShardClerk(job.controllers, timeout=job.timeout, tls=job.tls, login=job.login) as clerk:
-        clerk.get(b"\x00")
+        clerk.get(job.workload.prefix + b"\x00")
         _wait_at_barrier(pipe)
         return driver.drive_threads(
             clerk, source, job.plan_for(number), _recorder(clerk.answered_by_group, pipe)
@@ -304,6 +315,7 @@ PROBE_SECONDS = 3.0
 CALLER_GROWTH = 4  # Each closed loop has this many times the callers of the previous one.
 MIN_GAIN = 1.05  # The search stops when the throughput grows by less than this factor.
 MAX_CALLERS = 50_000  # The limit for concurrent callers, which bounds the memory of the load generator.
+MAX_THREADS = 5_000  # The same limit for callers that are threads.
 
 
 def measure_capacity(job: Job, on_loaded: Callable[[int], None]) -> float:
@@ -325,10 +337,15 @@ def measure_capacity(job: Job, on_loaded: Callable[[int], None]) -> float:
     return peak
 
 
+def callers_for(rate: float, job: Job) -> int:
+    """The number of callers with which every operation can begin on time, even if all others time out."""
+    limit = MAX_THREADS if job.blocking else MAX_CALLERS
+    return min(limit, max(job.plan.callers, ceil(rate * job.timeout)))
+
+
 def run_at_rate(rate: float, job: Job, on_interval: Callable[[int, Interval], None]) -> RunResults:
     """Run an open loop at `rate` operations per second. Raises WorkerFailed or Unavailable."""
-    callers = min(MAX_CALLERS, max(job.plan.callers, ceil(rate * job.timeout)))
-    plan = replace(job.plan, callers=callers, rate=rate)
+    plan = replace(job.plan, callers=callers_for(rate, job), rate=rate)
     return run(replace(job, plan=plan, load=False), lambda count: None, on_interval)
 
 

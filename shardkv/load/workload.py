@@ -12,9 +12,10 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from itertools import accumulate
 from random import Random
+
+from shardkv.wire.kv.frames import after_prefix
 
 # ---- Keys
 #
@@ -23,6 +24,8 @@ from random import Random
 #
 #     spread        XY/NAME/000000000017     XY is a hash of the number.
 #     other shapes  17/NAME/shardkv-bench    The beginning decides the order and the shard.
+#
+# The run's prefix, if it has one, precedes either form.
 
 
 # The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
@@ -101,6 +104,15 @@ SHAPES: dict[str, Callable[[int], bytes]] = {
     "big-endian": _big_endian,
     "url": _url,
     "time": _time,
+}
+# What each of the other shapes looks like, as a regular expression.
+SHAPE_PATTERNS = {
+    "user": rb"user/[0-9a-f]{16}",
+    "uuid": rb"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-a[0-9a-f]{3}-[0-9a-f]{12}",
+    "decimal": rb"0|[1-9]\d*",
+    "big-endian": rb"\x00[\x00-\xff]{7}",
+    "url": rb"https://www\.example\.com/[a-z]+/[0-9a-f]+",
+    "time": rb"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z",
 }
 
 
@@ -217,6 +229,7 @@ class Workload:
     ttl: float | None = None  # The TTL in seconds of the keys that puts and counters write.
     is_kept: bool = False  # The user has chosen the name, so an application may use the same prefixes.
     has_suffix: bool = True  # Keys without it may be an application's, so a run may only read them.
+    prefix: bytes = b""  # All keys and all reads are below this prefix.
 
     @property
     def suffix(self) -> bytes:
@@ -227,10 +240,10 @@ class Workload:
 
     def key_function(self) -> Callable[[int], bytes]:
         """The function from a number to a key."""
+        prefix, name, suffix, shaped = self.prefix, self.name, self.suffix, SHAPES[self.shape]
         if self.shape == SPREAD:
-            return partial(bench_key, name=self.name)
-        shaped, suffix = SHAPES[self.shape], self.suffix
-        return lambda number: shaped(number) + suffix
+            return lambda number: prefix + bench_key(number, name)
+        return lambda number: prefix + shaped(number) + suffix
 
     def keys_of(self, numbers: Iterable[int]) -> Iterator[bytes]:
         """The keys with these numbers, and those that the workload writes next to them."""
@@ -249,8 +262,8 @@ class Workload:
     def prefixes(self) -> list[bytes]:
         """The prefixes of this workload's spread keys."""
         if self.keys < PREFIX_COUNT and not self.mix[INSERT]:  # The number of inserted keys is unknown.
-            return sorted({bench_key(number, self.name)[:-12] for number in range(self.keys)})
-        return [spread_prefix(pair, self.name) for pair in range(PREFIX_COUNT)]
+            return sorted({self.prefix + bench_key(number, self.name)[:-12] for number in range(self.keys)})
+        return [self.prefix + spread_prefix(pair, self.name) for pair in range(PREFIX_COUNT)]
 
     @property
     def reads(self) -> bool:
@@ -285,6 +298,9 @@ class OperationGenerator:
         self.value_bytes, self.ttl = workload.value_bytes, workload.ttl
         self._owns_prefixes = workload.shape == SPREAD and not workload.is_kept
         self._stem_end = -len(workload.suffix) - RANGE_CHARACTERS
+        self._prefix, self._middle = workload.prefix, workload.prefix + MIDDLE
+        # The bounds of all scans. An empty one is open.
+        self.scan_start, self.scan_end = workload.prefix, after_prefix(workload.prefix)
         self.compares = workload.compares
         few = workload.keys <= MAX_PRECOMPUTED_KEYS
         self._key_of = workload.key_function()
@@ -340,13 +356,13 @@ class OperationGenerator:
         """
         for _ in range(FAR_DRAWS):
             other = self.draw_key()
-            if (other < MIDDLE) != (key < MIDDLE):
+            if (other < self._middle) != (key < self._middle):
                 break
         return other
 
     def small_range_around(self, key: bytes) -> tuple[bytes, bytes]:
         """A small range around a key: the keys with the same first characters."""
-        stem = key[: self._stem_end]
+        stem = max(key[: self._stem_end], self._prefix)  # A short key must not lose a part of the prefix.
         return stem, stem + b"\xff"
 
     def range_to_delete(self, key: bytes) -> tuple[bytes, bytes]:

@@ -1,5 +1,6 @@
 """Which load `bench` runs, and how it cleans up. Doubles replace each step that needs a cluster."""
 
+import signal
 from types import SimpleNamespace
 from unittest import mock
 
@@ -9,6 +10,9 @@ from click.testing import CliRunner
 from shardkv.cli.commands import bench
 from shardkv.cli.main import main
 from shardkv.client import PermissionDenied, Unavailable
+from shardkv.load.leftovers import Cleanup
+from shardkv.load.results import Interval, RunResults
+from shardkv.load.workers import MAX_CALLERS, MAX_THREADS
 from shardkv.shardctrler.shard_map import Config
 
 
@@ -21,18 +25,25 @@ def steps():
         steps._query_map.return_value = Config()
         steps.find_lookalike.return_value = None
         steps.run.side_effect = begun_load()
-        steps.run_at_multiple.return_value = bench.RunResults(), 100.0
+        steps.run_at_multiple.return_value = results_of(), 100.0
         yield steps
 
 
-def begun_load(error=None):
+def results_of(operations=1, cpu_seconds=(0.1,), **fields):
+    """The results of a run of one second."""
+    interval = Interval(**fields)
+    interval.by_kind[0].add_all([0.001] * operations)
+    return RunResults({0: interval}, seconds=1.0, cpu_seconds=dict(enumerate(cpu_seconds)))
+
+
+def begun_load(error=None, **figures):
     """A load that writes a key, and then ends or raises `error`."""
 
     def run(job, on_loaded, on_interval):
         on_loaded(1)
         if error is not None:
             raise error
-        return bench.RunResults()
+        return results_of(**figures)
 
     return run
 
@@ -58,6 +69,88 @@ def test_a_rate_with_an_x_is_a_multiple_of_the_capacity(steps):
 def test_each_kind_of_rate_has_its_own_limit(steps, limit, suffix):
     assert run_bench("--rate", f"{limit}{suffix}").exit_code == 0
     assert f"the limit is {limit}{suffix or ' a second'}" in run_bench("--rate", f"{limit + 1}{suffix}").stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "callers"),
+    [
+        ("", 64),
+        ("--rate 1", 64),
+        ("--rate 100", 3000),
+        ("--rate 100 --timeout 2", 200),
+        ("--rate 100 --clients 64", 64),
+        ("--rate 100000", MAX_CALLERS),
+        ("--rate 100000 --blocking", MAX_THREADS),
+    ],
+)
+def test_a_rate_sizes_the_callers_unless_they_are_given(steps, options, callers):
+    assert run_bench(*options.split()).exit_code == 0
+    assert steps.run.call_args.args[0].plan.callers == callers
+
+
+@pytest.mark.parametrize(("count", "text"), [(0, "0 operations were"), (1, "1 operation was")])
+def test_operations_that_never_began_are_always_counted_and_cause_a_warning(steps, count, text):
+    steps.run.side_effect = begun_load(backlog_growth=count)
+    result = run_bench("--rate", "10")
+    assert result.exit_code == 0 and f"{text} due but never began" in result.stdout
+    assert ("the rate was not reached" in result.stderr) == bool(count)
+
+
+@pytest.mark.parametrize(("busiest", "warns"), [(0.9, False), (0.91, True)])
+def test_a_busy_process_of_the_generator_causes_a_warning(steps, busiest, warns):
+    steps.run.side_effect = begun_load(cpu_seconds=(0.5, busiest))
+    result = run_bench("--processes", "2")
+    assert f"busiest process used {busiest:.0%} of a core" in result.stdout
+    assert ("raise --processes" in result.stderr) is warns
+
+
+@pytest.mark.parametrize("rate", ["10", "5x"])
+def test_a_run_that_has_measured_nothing_fails(steps, rate):
+    steps.run.side_effect = begun_load(operations=0)
+    steps.run_at_multiple.return_value = results_of(operations=0, errors=3, first_error="late"), 100.0
+    result = run_bench("--rate", rate)
+    assert result.exit_code == 1 and "nothing was measured" in result.stderr
+
+
+def test_an_interval_is_a_multiple_of_half_a_second(steps):
+    result = run_bench("--interval", "0.7")
+    assert result.exit_code == 2 and "multiple of 0.5" in result.stderr and not steps.run.called
+
+
+def test_a_run_names_the_command_that_deletes_its_keys(steps):
+    assert "`shardkv bench --clean a --prefix 'b c/'`" in run_bench("--keep", "a", "--prefix", "b c/").stderr
+
+
+@pytest.mark.parametrize(
+    ("cleanup", "status", "text"),
+    [
+        (Cleanup(deleted=2), 0, "deleted 2 keys of run a"),
+        (Cleanup(), 0, "give the same --prefix"),
+        (Cleanup(ambiguous=1, first_ambiguous=b"eu/a/1"), 1, "left 1 that may be an application's"),
+    ],
+)
+def test_clean_generates_no_load_and_reports_what_it_has_left(steps, cleanup, status, text):
+    with mock.patch.multiple(
+        bench, AsyncShardClerk=mock.MagicMock(), remove_leftovers=mock.AsyncMock(return_value=cleanup)
+    ):
+        result = run_bench("--clean", "a", "--prefix", "b", "--keys", "5")
+    assert result.exit_code == status and text in result.output and not steps.run.called
+    assert result.stderr.count("is ignored") == 1 and "--keys is ignored with --clean" in result.stderr
+
+
+def test_a_second_sigterm_does_not_interrupt_the_cleanup(steps):
+    def terminate():
+        signal.raise_signal(signal.SIGTERM)
+
+    def load(job, on_loaded, on_interval):
+        on_loaded(1)
+        terminate()
+
+    finished = []
+    steps.run.side_effect = load
+    steps._restore_map.side_effect = lambda *_: finished.append(terminate())
+    assert run_bench().exit_code == 130
+    assert steps.delete_keys.called and finished
 
 
 @pytest.mark.parametrize("error", [None, PermissionDenied("no access")])

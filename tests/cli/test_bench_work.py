@@ -2,12 +2,14 @@
 
 import asyncio
 import tracemalloc
+from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 
 import pytest
 
 from shardkv.load.driver import LoadPlan, Recorder, clear, drive, find_lookalike, preload
+from shardkv.load.leftovers import remove_leftovers
 from shardkv.load.results import Interval
 from shardkv.load.work import Work, explain_work
 from shardkv.load.workload import KINDS, SHAPES, OperationGenerator, Workload, bench_key, parse_mix
@@ -58,6 +60,44 @@ async def test_every_shape_leaves_the_keys_of_that_shape_as_they_were(world):
         await run(clerk, workload, 80, load=True)
         assert await clear(clerk, workload) > 0
         assert await dump(clerk) == before, shape
+
+
+@pytest.mark.costly
+@small_world
+async def test_clean_deletes_the_keys_of_one_run_and_no_others(world):
+    clerk = world.clerk()
+    for prefix in (b"", b"app/"):
+        for shape in SHAPES:
+            workload = workload_of(ALL_KINDS, shape=shape, prefix=prefix, name="m.ne", is_kept=True)
+            key = workload.key_function()(1)
+            others = [replace(workload, name="mine"), replace(workload, prefix=b"other/")]
+            await put_all(clerk, [other.key_function()(1) for other in others])
+            await put_all(clerk, [key + b"/mine", key + b"\n", key[:-1], prefix + b"notes/m.ne/shardkv-bench"])
+            before = await dump(clerk)
+            await run(clerk, workload, 60, load=True)
+            written = len(await dump(clerk)) - len(before)
+            cleanup = await remove_leftovers(clerk, "m.ne", prefix, print)
+            assert cleanup.deleted == written > 0 and not cleanup.ambiguous
+            assert await dump(clerk) == before, (prefix, shape)
+
+
+@pytest.mark.parametrize("batch_keys", [1, 1000])
+def test_clean_leaves_a_row_that_has_the_form_of_a_key_if_its_table_is_foreign(monkeypatch, batch_keys):
+    monkeypatch.setattr("shardkv.load.leftovers.BATCH_KEYS", batch_keys)
+    table = {bench_key(3, "orders")[:-12] + b"%012d" % number for number in (3, 4)}
+    stored = table | {bench_key(number, "orders") for number in range(KEYS)}
+
+    async def scan(prefix, keys_only):
+        for key in sorted(stored):
+            yield key
+
+    async def delete(key):
+        stored.remove(key)
+        return True
+
+    cleanup = asyncio.run(remove_leftovers(SimpleNamespace(scan=scan, delete=delete), "orders", b"", print))
+    assert stored == table
+    assert (cleanup.deleted, cleanup.ambiguous, cleanup.first_ambiguous) == (KEYS - 1, 1, min(table))
 
 
 @small_world

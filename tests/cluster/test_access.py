@@ -20,6 +20,7 @@ from shardkv import shardkv_pb2 as pb
 from shardkv import shardkv_pb2_grpc as kv_grpc
 from shardkv.access.accounts import ACCOUNTS
 from shardkv.client import Login, PermissionDenied, ShardClerk, ShardKVError, Tls
+from shardkv.load.workload import KINDS
 from shardkv.process.secret_file import read_secrets
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler import shardctrler_pb2_grpc as ctl_grpc
@@ -144,6 +145,15 @@ def test_a_cluster_is_locked_used_by_role_and_unlocked(live: LiveCluster, tmp_pa
         mine = shardkv(live, "bench", "--ops", "1", login=app)
         assert_refused(mine, 1, "may not use that key")
         assert mine.stderr.count("\n") == 1, mine.stderr
+        # Decimal keys with a short name are the shortest, and their ranges must not leave the prefix either.
+        every_kind = ("--mix", ",".join(f"{kind}=1" for kind in KINDS), "--keys", "20", "--ops", "200")
+        load = ("bench", "--prefix", "app/", *every_kind, "--clients", "2")
+        keys_before = clerk.count(prefix="app/")
+        for options in (("--blocking",), ("--key-shape", "decimal", "--keep", "a")):
+            mine = shardkv(live, *load, *options, "--interval", "0.5", login=app)
+            assert mine.returncode == 0 and "remain" not in mine.stderr, mine.stderr
+        assert shardkv(live, "bench", "--clean", "a", "--prefix", "app/", login=app).returncode == 0
+        assert clerk.count(prefix="app/") == keys_before
         assert shardkv(live, *backup, login=root).returncode == 0
 
         # A revoked role takes effect at once, also on open connections.

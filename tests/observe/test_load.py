@@ -229,7 +229,8 @@ def test_a_series_finds_its_keys_and_a_mistyped_name_gets_a_warning(live: LiveCl
         with live.clerk() as clerk:
             clerk.delete_range(None, None)
     assert (loaded["misses"], loaded["bytes_read"], loaded["bytes_written"]) == (0, 2000, 0)
-    assert "40 operations, 0 misses, 2.0 kB read, 0 bytes written" in found.stdout and not found.stderr
+    assert "40 operations, 0 misses, 2.0 kB read, 0 bytes written" in found.stdout
+    assert found.stderr.startswith("run first: ") and "expected data" not in found.stderr
     assert (missed.returncode, json.loads(missed.stdout)["misses"]) == (0, 40)
     assert "40 operations did not find the expected data: check the name in --keep frist" in missed.stderr
 
@@ -248,17 +249,15 @@ def test_after_ctrl_c_bench_reports_its_results_and_its_keys_can_be_removed(live
     plan = LoadPlan(4, None, 60.0, None, 0, "leader")
     # The keys are preloaded, so a put that outlives its killed worker cannot add one after they are counted.
     job = Job(tuple(live.controllers), workload, plan, load=True, blocking=False, timeout=30.0, processes=2)
-    reported: list[int] = []
 
     def interrupt(index: int, interval: Interval) -> None:
-        reported.append(index)
         if index >= 1 and interval.operations:
             raise KeyboardInterrupt
 
     figures = run(job, lambda count: None, interrupt)
     shown = figures.as_json()
     assert shown["interrupted"] and figures.total().operations > 0
-    assert shown["seconds"] == (max(reported) + 1) * INTERVAL_SECONDS
+    assert shown["seconds"] == (max(figures.intervals) + 1) * INTERVAL_SECONDS
 
     async def scenario() -> None:
         async with live.async_clerk() as clerk:
