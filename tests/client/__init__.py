@@ -9,5 +9,5 @@ start real processes. Begin with `test_clerk.py`, which tests batching, routing 
     timed_calls.py             one use of each public call, for the tests of timeouts
     interrupted_calls.py       one use of each public call that waits, for the tests of interruptions
 
-When you add a public call that waits, add it to the last two files.
+The last two files take the simple calls from `tests/helpers/clerk_methods.py`.
 """

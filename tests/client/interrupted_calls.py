@@ -4,18 +4,21 @@ The module is written for the async clerk, and `blocking()` derives the version 
 write that could be applied twice adds 1 to LOW, or to both LOW and HIGH.
 """
 
-import re
+from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
-from scripts.unasync import WORDS
+from scripts.unasync import as_blocking
 from shardkv import ANY_VERSION
 from shardkv.client import JSON, Claim
+from tests.helpers.clerk_methods import END, KEY, KEYS, METHODS, PREFIX, START, VALUE, WRITE
 
 LOW, HIGH = b"\x01", b"\xfe"  # With two groups, each has one of these keys.
-KEYS = [LOW, HIGH]
+BOTH = [LOW, HIGH]
 NOTE, LOCK, QUEUE = b"\x01note", b"\x01lock", b"\x01queue"
+FOR_READS = {KEY: LOW, KEYS: BOTH, VALUE: "0", START: LOCK, END: LOCK + b"\xff", PREFIX: LOW}
+FOR_WRITES = FOR_READS | {KEY: NOTE, KEYS: [NOTE], START: NOTE, END: NOTE + b"\1", PREFIX: NOTE}
 
 
 class Calls:
@@ -30,39 +33,15 @@ class Calls:
     async def put(self):
         await self._clerk.put(NOTE, "1", ttl=60)
 
-    async def append(self):
-        await self._clerk.append(LOW, "1")  # Twice would make 11 of 0.
-
-    async def delete(self):
-        await self._clerk.delete(NOTE)
-
     async def pop(self):
         await self._clerk.put(NOTE, "1", keep_ttl=True)
         await self._clerk.pop(NOTE)
-
-    async def cas(self):
-        await self._clerk.cas(LOW, "0", "1")
-
-    async def put_if_absent(self):
-        await self._clerk.put_if_absent(NOTE, "1")
 
     async def put_if(self):
         await self._clerk.put_if(LOW, "1", ANY_VERSION)
 
     async def delete_if(self):
         await self._clerk.delete_if(NOTE, ANY_VERSION)
-
-    async def incr(self):
-        await self._clerk.incr(LOW)
-
-    async def expire(self):
-        await self._clerk.expire(NOTE, 60)
-
-    async def delete_range(self):
-        await self._clerk.delete_range(NOTE, NOTE + b"\1")
-
-    async def delete_prefix(self):
-        await self._clerk.delete_prefix(NOTE)
 
     async def batch(self):
         async with self._clerk.batch() as batch:
@@ -112,54 +91,16 @@ class Calls:
         await self._clerk.settle(Claim(bytes(range(16)), 1, LOW, self._clerk._core.clocks.highest_ms))
 
     async def _add(self, tx):
-        for key, value in (await tx.get_many(KEYS)).items():
+        for key, value in (await tx.get_many(BOTH)).items():
             tx[key] = str(int(value) + 1)
 
-    # ---- Reads
-
-    async def get(self):
-        await self._clerk.get(LOW)
-
-    async def exists(self):
-        await self._clerk.exists(LOW)
-
-    async def ttl(self):
-        await self._clerk.ttl(LOW)
-
-    async def get_entry(self):
-        await self._clerk.get_entry(LOW)
-
-    async def multi_get(self):
-        await self._clerk.multi_get(KEYS)
-
-    async def read_atomic(self):
-        await self._clerk.read_atomic(KEYS)
-
-    async def count(self):
-        await self._clerk.count(prefix=LOW)
-
-    async def scan(self):
-        return [pair async for pair in self._clerk.scan(prefix=LOW, limit=1)]
-
-    async def scan_entries(self):
-        return [pair async for pair in self._clerk.scan_entries(prefix=LOW, limit=1)]
-
-    async def list_keys(self):
-        return [key async for key in self._clerk.list_keys(LOW, limit=1)]
-
-    async def ttls(self):
-        return [pair async for pair in self._clerk.ttls(prefix=LOCK)]
-
-    async def limits(self):
-        await self._clerk.limits()
+    # ---- Snapshots, locks and watches
 
     async def snapshot(self):
         async with self._clerk.snapshot(prefix=LOW) as self._snapshot:
             await self._snapshot.get(LOW)
             await self._snapshot.count()
             return [pair async for pair in self._snapshot.scan(limit=1)]
-
-    # ---- Locks and watches
 
     async def lock(self):
         self._lock = self._clerk.lock(LOCK)
@@ -189,26 +130,35 @@ class Calls:
         with self._clerk.watch(LOW) as events:
             await events.next(timeout=60)
 
-    async def history(self):
-        return [change async for change in self._clerk.history(LOW, since=0, allow_gaps=True)]
-
-    async def undo(self):
-        return await self._clerk.undo(LOW, since=0, partial=True)
-
     async def mirror(self):
         with await self._clerk.mirror(LOW) as mirror:
             return mirror[LOW]
 
 
+def use_of(method):
+    samples = FOR_WRITES if method.permission is WRITE and not method.adds_one else FOR_READS
+    options = {"limit": 1} if method.name in ("scan", "scan_entries", "list_keys") else {}
+
+    async def use(self):
+        call = method.call(self._clerk, samples, **options)
+        return [each async for each in call] if isinstance(call, AsyncIterator) else await call
+
+    return use
+
+
+for method in METHODS:
+    if method.name not in (*vars(Calls), "get_entries"):  # `get_entry` calls `get_entries`.
+        setattr(Calls, method.name, use_of(method))
+
 NAMES = [name for name in vars(Calls) if not name.startswith("_")]
 AT_MOST_ONCE = ({0}, {1})  # The results of `take_counters` that are right.
-ADD_TO_LOW = {"append", "batch", "cas", "incr", "put_if", "queue"}
+ADD_TO_LOW = {"batch", "put_if", "queue", *(method.name for method in METHODS if method.adds_one)}
 ADD_TO_BOTH = {"atomic", "atomic_execute", "transaction", "transact", "transactional", "namespace"}
 
 
 async def take_counters(tx, name):
     """Return what the call has added, and reset that. The clerk orders this behind its earlier writes."""
-    values = await tx.get_many(KEYS if name in ADD_TO_BOTH else [LOW])
+    values = await tx.get_many(BOTH if name in ADD_TO_BOTH else [LOW])
     if name in ADD_TO_BOTH | ADD_TO_LOW:
         for key in values:
             tx[key] = "0"
@@ -217,7 +167,5 @@ async def take_counters(tx, name):
 
 def blocking():
     source = Path(__file__).read_text().partition("\ndef blocking")[0]
-    for word, other in WORDS:
-        source = re.sub(word, other, source)
-    exec(compile(source, __file__, "exec"), names := {})
+    exec(compile(as_blocking(source), __file__, "exec"), names := {})
     return SimpleNamespace(**names)

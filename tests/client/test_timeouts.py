@@ -1,4 +1,4 @@
-"""Every public call of a clerk ends by its timeout. A new call must be added to `timed_calls.py`."""
+"""Every public call of a clerk ends by its timeout. The calls are in `timed_calls.py`."""
 
 from __future__ import annotations
 

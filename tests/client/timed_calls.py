@@ -1,4 +1,4 @@
-"""One use of each public call of a clerk, by the kind of its timeout. A new call must be added here."""
+"""One use of each public call of a clerk, by the kind of its timeout."""
 
 from __future__ import annotations
 
@@ -8,14 +8,19 @@ from contextlib import AbstractAsyncContextManager, suppress
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import Claim
 from shardkv.client.transactions import AsyncTransaction
+from tests.helpers.clerk_methods import END, KEY, KEYS, METHODS, PREFIX, START, VALUE, WRITE, Method, result_of
 
 LOW, HIGH = b"\x01k", b"\xfek"  # They lie in different groups.
-KEYS = [prefix + b"%d" % n for prefix in (LOW, HIGH) for n in range(5)]
+MANY = [prefix + b"%d" % n for prefix in (LOW, HIGH) for n in range(5)]
 Call = Callable[[AsyncShardClerk, float | None], Awaitable[object]]
+FOR_READS = {KEY: LOW, KEYS: MANY, VALUE: "1", START: b"", END: b"", PREFIX: b""}
+FOR_WRITES = FOR_READS | {START: b"\x02", END: b"\xfd", PREFIX: b"\x02"}
+PAGED = {"scan", "scan_entries", "list_keys", "ttls", "history", "undo"}
 
 
-async def first(items) -> object:
-    return await anext(aiter(items), None)
+def timed(method: Method) -> Call:
+    samples = FOR_WRITES if method.permission is WRITE else FOR_READS
+    return lambda c, t: result_of(method.call(c, samples, timeout=t))
 
 
 async def enter(block: AbstractAsyncContextManager) -> None:
@@ -58,28 +63,8 @@ async def settle_transaction(clerk: AsyncShardClerk, timeout: float | None) -> N
 
 
 WITH_OWN_TIMEOUT: dict[str, Call] = {
-    "clerk.put": lambda c, t: c.put(LOW, "1", timeout=t),
-    "clerk.append": lambda c, t: c.append(LOW, "", timeout=t),
-    "clerk.delete": lambda c, t: c.delete(LOW, timeout=t),
-    "clerk.pop": lambda c, t: c.pop(LOW, timeout=t),
-    "clerk.cas": lambda c, t: c.cas(LOW, "1", "2", timeout=t),
-    "clerk.put_if_absent": lambda c, t: c.put_if_absent(LOW, "1", timeout=t),
-    "clerk.put_if": lambda c, t: c.put_if(LOW, "1", 0, timeout=t),
-    "clerk.delete_if": lambda c, t: c.delete_if(LOW, 1, timeout=t),
-    "clerk.incr": lambda c, t: c.incr(LOW, timeout=t),
-    "clerk.expire": lambda c, t: c.expire(LOW, 60, timeout=t),
-    "clerk.delete_range": lambda c, t: c.delete_range(b"\x02", b"\xfd", timeout=t),
-    "clerk.delete_prefix": lambda c, t: c.delete_prefix(b"\x02", timeout=t),
+    **{f"clerk.{method.name}": timed(method) for method in METHODS if method.name not in PAGED},
     "clerk.holder": lambda c, t: c.holder("nobody", timeout=t),
-    "clerk.limits": lambda c, t: c.limits(timeout=t),
-    "clerk.get": lambda c, t: c.get(LOW, timeout=t),
-    "clerk.exists": lambda c, t: c.exists(LOW, timeout=t),
-    "clerk.ttl": lambda c, t: c.ttl(LOW, timeout=t),
-    "clerk.multi_get": lambda c, t: c.multi_get(KEYS, timeout=t),
-    "clerk.get_entry": lambda c, t: c.get_entry(LOW, timeout=t),
-    "clerk.get_entries": lambda c, t: c.get_entries(KEYS, timeout=t),
-    "clerk.count": lambda c, t: c.count(timeout=t),
-    "clerk.read_atomic": lambda c, t: c.read_atomic(KEYS, timeout=t),
     "clerk.snapshot": lambda c, t: enter(c.snapshot(timeout=t)),
     "clerk.settle": lambda c, t: c.settle(claim_of(c), timeout=t),
     "clerk.transaction": commit_block,
@@ -87,12 +72,12 @@ WITH_OWN_TIMEOUT: dict[str, Call] = {
     "atomic.commit": lambda c, t: c.atomic().add(LOW).add(HIGH).commit(timeout=t),
     "atomic.execute": lambda c, t: c.atomic().add(LOW).add(HIGH).execute(timeout=t),
     "tx.get": in_transaction(lambda tx: tx.get(LOW)),
-    "tx.get_many": in_transaction(lambda tx: tx.get_many(KEYS)),
-    "tx.multi_get": in_transaction(lambda tx: tx.multi_get(KEYS)),
+    "tx.get_many": in_transaction(lambda tx: tx.get_many(MANY)),
+    "tx.multi_get": in_transaction(lambda tx: tx.multi_get(MANY)),
     "tx.count": in_transaction(lambda tx: tx.count()),
     "tx.incr": in_transaction(lambda tx: tx.incr(LOW)),
     "tx.get_entry": in_transaction(lambda tx: tx.get_entry(LOW)),
-    "tx.get_entries": in_transaction(lambda tx: tx.get_entries(KEYS)),
+    "tx.get_entries": in_transaction(lambda tx: tx.get_entries(MANY)),
     "tx.scan": in_transaction(lambda tx: tx.scan()),
     "tx.settle": settle_transaction,
 }
@@ -101,13 +86,8 @@ WITH_OWN_TIMEOUT: dict[str, Call] = {
 # The timeout of these calls is for each page or request, so they last longer while a slow cluster makes
 # progress.
 WITH_TIMEOUT_PER_PAGE: dict[str, Call] = {
-    "clerk.scan": lambda c, t: first(c.scan(timeout=t)),
-    "clerk.list_keys": lambda c, t: first(c.list_keys(timeout=t)),
-    "clerk.scan_entries": lambda c, t: first(c.scan_entries(timeout=t)),
+    **{f"clerk.{method.name}": timed(method) for method in METHODS if method.name in PAGED},
     "tx.list_keys": in_transaction(lambda tx: tx.list_keys()),
-    "clerk.ttls": lambda c, t: first(c.ttls(timeout=t)),
-    "clerk.history": lambda c, t: first(c.history(LOW, since=0, allow_gaps=True, timeout=t)),
-    "clerk.undo": lambda c, t: c.undo(LOW, since=0, partial=True, timeout=t),
     "clerk.mirror": lambda c, t: c.mirror(LOW, timeout=t),
     "clerk.queue": lambda c, t: c.queue("jobs").take(timeout=t),
 }
@@ -117,7 +97,7 @@ WITH_CLERKS_TIMEOUT: dict[str, Call] = {
     "clerk.lock": lambda c, t: enter(c.lock("lock")),
     "clerk.semaphore": lambda c, t: enter(c.semaphore("semaphore", 3)),
     "clerk.register": lambda c, t: enter(c.register("registration", "here")),
-    "clerk.watch": lambda c, t: first(c.watch(LOW)),
+    "clerk.watch": lambda c, t: anext(aiter(c.watch(LOW)), None),
     "clerk.transact": lambda c, t: c.transact(write_both),
     "batch.execute": batch,
 }

@@ -9,16 +9,14 @@ calls on real processes.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
 import os
 import re
 import shlex
 import signal
 from base64 import b64encode
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from enum import Enum
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
@@ -54,7 +52,7 @@ from shardkv.resp.commands import scripts
 from shardkv.resp.replies import CommandError
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.state import commands
-from shardkv.wire.calls import GRPC_PERMISSIONS, Permission, ok_reply
+from shardkv.wire.calls import GRPC_PERMISSIONS, ok_reply
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.snapshots import Action, SnapshotReply, SnapshotRequest
@@ -64,65 +62,40 @@ from tests.cli.commands import COMMANDS, forget
 from tests.client.one_group import NOW_MS, OneGroup
 from tests.cluster.grpc_world import FrontEnd, RpcFailure
 from tests.doubles import replica_double
+from tests.helpers import clerk_methods as table
 from tests.helpers.cases import cases
+from tests.helpers.clerk_methods import END, FAR, KEY, NEAR, PREFIX, READ, START, WRITE, Placeholder, result_of
 from tests.http.clients import ConnectClient
 
-
-class Placeholder(Enum):
-    """A placeholder in the table of calls, which the test replaces by keys of all kinds."""
-
-    KEY, START, END, PREFIX = "key", "start", "end", "prefix"
-    NEAR, FAR = "a key of the user's in the first group", "one in the second"
-
-
-KEY, START, END, PREFIX, NEAR, FAR = Placeholder
-READ, WRITE = Permission.READ, Permission.WRITE
+# The test replaces the placeholders by keys of all kinds. NEAR and FAR are the user's, in groups 1 and 2.
+SAMPLES = {each: each for each in Placeholder} | {table.KEYS: [KEY, NEAR], table.VALUE: "1"}
 CLERK = (
-    (READ, "get", KEY),
+    *(
+        (method.permission, method.name, *table.filled((*method.arguments, method.options), SAMPLES))
+        for method in table.METHODS
+        if method.permission is not None and method.name != "undo"  # These groups have no changes to undo.
+    ),
+    (READ, "undo", {"prefix": PREFIX, "since": 0, "dry_run": True}),
     (READ, "get", KEY, {"consistency": "any"}),
     (READ, "get", KEY, {"consistency": "stale"}),
-    (READ, "multi_get", [KEY, NEAR]),
-    (READ, "read_atomic", [KEY, NEAR]),
     (READ, "read_atomic", [KEY, FAR]),
-    (READ, "exists", KEY),
-    (READ, "ttl", KEY),
-    (READ, "get_entry", KEY),
-    (READ, "get_entries", [KEY, NEAR]),
     (READ, "scan_entries", START, END),
     (READ, "scan", START, END),
     (READ, "scan", START, END, {"reverse": True}),
     (READ, "scan", START, END, {"keys_only": True}),
     (READ, "scan", START, END, {"limit": 1}),
     (READ, "scan", START, END, {"consistency": "stale"}),
-    (READ, "scan", {"prefix": PREFIX}),
     (READ, "scan", {"prefix": PREFIX, "reverse": True}),
-    (READ, "ttls", START, END),
-    (READ, "list_keys", PREFIX),
     (READ, "ttls", {"prefix": PREFIX}),
     (READ, "count", START, END),
-    (READ, "count", {"prefix": PREFIX}),
     (READ, "watch", {"start": START, "end": END}),
     (READ, "watch", PREFIX),
-    (READ, "history", {"prefix": PREFIX, "since": 0, "allow_gaps": True}),
-    (READ, "undo", {"prefix": PREFIX, "since": 0, "dry_run": True}),
     (READ, "mirror", PREFIX),
-    (WRITE, "put", KEY, "1"),
-    (WRITE, "append", KEY, "1"),
-    (WRITE, "delete", KEY),
-    (WRITE, "cas", KEY, "a guess", "1"),
-    (WRITE, "put_if_absent", KEY, "1"),
-    (WRITE, "put_if", KEY, "1", 0),
-    (WRITE, "delete_if", KEY, 1),
-    (WRITE, "incr", KEY),
-    (WRITE, "put", KEY, "1", {"ttl": 60}),
-    (WRITE, "put", KEY, "1", {"keep_ttl": True}),
-    (WRITE, "pop", KEY),
-    (WRITE, "expire", KEY, 60),
     (READ, "holder", KEY),
     (WRITE, "lock", KEY, {"wait": 0}),
     (WRITE, "register", KEY, "1"),
-    (WRITE, "delete_range", START, END),
-    (WRITE, "delete_prefix", PREFIX),
+    (WRITE, "put", KEY, "1", {"ttl": 60}),
+    (WRITE, "put", KEY, "1", {"keep_ttl": True}),
     (WRITE, "batch", ("put", KEY, "1"), ("put", NEAR, "1")),
     (WRITE, "batch", ("append", KEY, "1"), ("expire", KEY, 60), ("delete", KEY)),
     (WRITE, "batch", ("put_if", KEY, "1", 0)),
@@ -268,10 +241,10 @@ WITHOUT = {
     "close",
     "from_url",
     "from_env",
-    "limits",
     "answered_by_group",
     "transact",
     "transactional",
+    *(method.name for method in table.METHODS if method.permission is None),
 }
 
 
@@ -284,6 +257,9 @@ def test_a_call_that_is_not_in_the_table_fails():
 
     for clerk in (ShardClerk, AsyncShardClerk):
         assert public(clerk) == WITHOUT | {name for _, name, *_ in CLERK}
+    for method in table.METHODS:
+        keys = named_in(table.filled((method.arguments, method.options), SAMPLES))
+        assert keys in ([set()] if method.permission is None else [{KEY}, {START, END}, {PREFIX}]), method.name
     assert public(AsyncBatch) == steps("batch") | {"execute"}
     # A caller that has a lock to `require` has already passed the permission check for its key.
     assert public(AsyncAtomic) == steps("atomic") | {"commit", "execute", "close", "is_empty", "require"}
@@ -338,19 +314,6 @@ def named_in(call):
         case list() | tuple():
             return {each for part in call for each in named_in(part)}
     return set()
-
-
-def filled(call, keys):
-    match call:
-        case Placeholder():
-            return keys[call]
-        case Claim():
-            return Claim(call.session, call.seq, keys[KEY], call.issued_ms, filled(call.spans, keys))
-        case dict():
-            return {name: filled(value, keys) for name, value in call.items()}
-        case list() | tuple():
-            return type(call)(filled(each, keys) for each in call)
-    return call
 
 
 def is_allowed(user, right, inside):
@@ -436,14 +399,6 @@ class ProcessDialer(AuthorizingDialer):
         return await super().call(address, method, payload, timeout)
 
 
-async def result_of(call):
-    if inspect.isawaitable(call):
-        return await call
-    if isinstance(call, AsyncIterator):
-        return [each async for each in call]
-    return list(call) if isinstance(call, Iterator) else call
-
-
 @asynccontextmanager
 async def opened(manager):
     if hasattr(manager, "__aenter__"):
@@ -456,8 +411,7 @@ async def opened(manager):
 
 async def by_clerk(clerk, name, *arguments):
     """Return the result, or PermissionDenied."""
-    options = arguments[-1] if isinstance(arguments[-1], dict) else {}
-    arguments = arguments[: len(arguments) - bool(options)]
+    *arguments, options = arguments if isinstance(arguments[-1], dict) else (*arguments, {})
     try:
         if name == "atomic":
             steps = clerk.atomic()
@@ -563,7 +517,7 @@ async def by_clerk_with_data(site, clerk, name, *arguments):
     """Like `by_clerk`, but create the key of a `pop`, which writes only if its key exists."""
     if name != "pop" or arguments[0] in (THERE, ABSENT):
         return await by_clerk(clerk, name, *arguments)
-    (key,) = arguments
+    key = arguments[0]
     async with AsyncShardClerk(["c:1"], dialer=AuthorizingDialer(site, "root")) as boss:
         await boss.put(key, "1")
         result = await by_clerk(clerk, name, key)
@@ -646,7 +600,7 @@ def test_users_may_use_their_keys_and_no_others(api, prefix, above, monkeypatch)
                     named = named_in(call)
                     for keys, inside in kinds(prefix, above):
                         if named == keys.keys() and not (KEY in keys and prefix.endswith(b"\xff")):
-                            answer = await ask(*filled(call, site.keys | keys))
+                            answer = await ask(*table.filled(call, site.keys | keys))
                             allowed = not isinstance(answer, PermissionDenied)
                             # A watch with a certificate ends where another group's keys begin.
                             is_cut = (user, call[0]) == ("certified", "Watch") and site.crosses(keys)

@@ -2,6 +2,7 @@
 
 waiting.py       `until` and `eventually`, which wait for a condition
 cases.py         `cases`, which leaves a test's further cases to `make test-slow`
+clerk_methods.py a sample call of each simple method of the clerk
 refusals.py      `assert_refused`, which checks why a command has failed
 timing.py        the duration of a call, and a time that separates two writes
 live_files.py    reads the directories of running replicas

@@ -6,6 +6,7 @@ import os
 import time
 
 from shardkv.client import Claim, ShardClerk, Unavailable
+from tests.helpers import clerk_methods as table
 from tests.majority.cells import WORKS, Cells, Kind, Refusal, Row
 from tests.majority.cluster import HIGH, KEYS, LOW, Cluster
 
@@ -25,8 +26,16 @@ def call(name: str, cells: Cells, does_its_job) -> Row:
     return Row(f"clerk.{name}", run, cells, (Kind.FOR_CLERKS,))
 
 
-def values_of(entries: dict) -> dict:
-    return {key: entry.value for key, entry in entries.items()}
+def sample_call(method: table.Method) -> Row:
+    def does_its_job(clerk, cluster) -> bool:
+        samples = {table.KEY: "key", table.KEYS: KEYS, table.VALUE: cluster.value}
+        samples |= {table.START: "", table.END: "", table.PREFIX: "data/"}
+        result = table.blocking_result_of(method.call(clerk, samples))
+        if callable(method.returns):
+            return method.returns(result, cluster)
+        return result == table.filled(method.returns, samples)
+
+    return call(method.name, ALWAYS, does_its_job)
 
 
 def write_batch(clerk, cluster) -> bool:
@@ -127,35 +136,15 @@ def close(_, cluster) -> bool:
     return not lock.held
 
 
+# These methods need more than their sample calls, so they have their own rows below.
+EXCEPTIONS = {"delete_if", "delete_range", "delete_prefix", "history", "undo"}
 ROWS = [
-    call("put", ALWAYS, lambda clerk, c: clerk.put("key", c.value) is None),
-    call("get", ALWAYS, lambda clerk, c: clerk.get("key") == c.value),
+    *(sample_call(method) for method in table.METHODS if method.name not in EXCEPTIONS),
+    call("put", ALWAYS, lambda clerk, c: clerk.put("key", c.value, keep_ttl=True) is None),
     call("get", ALWAYS, lambda clerk, c: clerk.get("key", consistency="any") == c.value),
     call("get", ALWAYS, lambda clerk, c: clerk.get("key", consistency="stale") == c.value),
-    call("get_entry", ALWAYS, lambda clerk, c: clerk.get_entry("key").value == c.value),
-    call("cas", ALWAYS, lambda clerk, c: clerk.cas("key", c.value, "1")),
-    call("append", ALWAYS, lambda clerk, _: clerk.append("key", "0") is None),
-    call("incr", ALWAYS, lambda clerk, _: clerk.incr("key") == 11),
-    call("expire", ALWAYS, lambda clerk, _: clerk.expire("key", 1000)),
-    call("ttl", ALWAYS, lambda clerk, _: 900 < clerk.ttl("key") <= 1000),
-    call("ttls", ALWAYS, lambda clerk, _: list(dict(clerk.ttls())) == [b"key"]),
-    call("delete", ALWAYS, lambda clerk, _: clerk.delete("key")),
-    call("put_if", ALWAYS, lambda clerk, c: clerk.put_if("key", c.value, 0)),
     call("delete_if", ALWAYS, lambda clerk, _: clerk.delete_if("key", clerk.get_entry("key").version)),
-    call("put_if_absent", ALWAYS, lambda clerk, c: clerk.put_if_absent("key", c.value)),
-    call("put", ALWAYS, lambda clerk, c: clerk.put("key", c.value, keep_ttl=True) is None),
-    call("exists", ALWAYS, lambda clerk, _: clerk.exists("key")),
-    call("pop", ALWAYS, lambda clerk, c: clerk.pop("key") == c.value),
     call("put", ALWAYS, lambda clerk, c: clerk.put("key", c.value) is None),
-    call("multi_get", ALWAYS, lambda clerk, c: clerk.multi_get(KEYS) == c.data),
-    call("get_entries", ALWAYS, lambda clerk, c: values_of(clerk.get_entries(KEYS)) == c.data),
-    call("read_atomic", ALWAYS, lambda clerk, c: clerk.read_atomic(KEYS) == c.data),
-    call("scan", ALWAYS, lambda clerk, c: dict(clerk.scan(prefix="data/")) == c.data),
-    call(
-        "scan_entries", ALWAYS, lambda clerk, c: values_of(dict(clerk.scan_entries(prefix="data/"))) == c.data
-    ),
-    call("list_keys", ALWAYS, lambda clerk, _: list(clerk.list_keys("data/")) == KEYS),
-    call("count", ALWAYS, lambda clerk, _: clerk.count(prefix="data/") == len(KEYS)),
     call("namespace", ALWAYS, lambda clerk, c: clerk.namespace(b"data/").get(b"00") == c.data[LOW]),
     call("snapshot", ALWAYS, read_snapshot),
     call("watch", ALWAYS, watch),
@@ -175,7 +164,6 @@ ROWS = [
     call("register", ALWAYS, lambda clerk, _: holds(clerk.register("service", "here"))),
     call("queue", ALWAYS, work_off_a_job),
     call("holder", ALWAYS, find_holder),
-    call("limits", ALWAYS, lambda clerk, c: clerk.limits().value_bytes >= len(c.value)),
     call("answered_by_group", ALWAYS, lambda clerk, _: clerk.get(LOW) and clerk.answered_by_group()),
     call("from_env", WITH_CONTROLLERS, lambda *_: read_with(ShardClerk.from_env())),
     call(

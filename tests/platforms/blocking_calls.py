@@ -19,9 +19,12 @@ import threading  # noqa: E402
 import time  # noqa: E402
 from pathlib import Path  # noqa: E402
 
+sys.path.append(str(Path(__file__).parents[2]))
+
 from shardkv import ANY_VERSION, Claim, ShardClerk  # noqa: E402
 from shardkv.cli.main import main  # noqa: E402
 from shardkv.client import waiting  # noqa: E402
+from tests.helpers import clerk_methods as table  # noqa: E402
 
 SIGSTOP, INTERRUPTED = 19, 130  # The imitation of Windows hides the signal's name.
 clerk = ShardClerk(os.environ["SHARDKV_CONTROLLERS"].split(","), timeout=600)
@@ -39,6 +42,13 @@ class Open:
         self.queue = clerk.queue("jobs", ttl=600)
         self.queue.put("job")
         (self.job,) = self.queue.take()
+
+
+def sample_call(method):
+    samples = {table.KEY: "k", table.KEYS: ["k", "l"], table.VALUE: "1"}
+    start, end = ("x", "y") if method.permission is table.WRITE else ("", "")
+    samples |= {table.START: start, table.END: end, table.PREFIX: start}
+    return lambda: table.blocking_result_of(method.call(clerk, samples))
 
 
 def use(manager, call=lambda _: None):
@@ -95,32 +105,8 @@ COMMANDS = [
     "queue jobs",
 ]
 CALLS = {
-    "put": lambda: clerk.put("k", "1"),
-    "append": lambda: clerk.append("k", "1"),
-    "cas": lambda: clerk.cas("k", "11", "2"),
-    "put_if_absent": lambda: clerk.put_if_absent("k", "3"),
-    "put_if": lambda: clerk.put_if("conditional", "1", 0),
-    "delete_if": lambda: clerk.delete_if("conditional", 1),
+    **{method.name: sample_call(method) for method in table.METHODS},
     "pop": lambda: (clerk.put("popped", "1", keep_ttl=True), clerk.pop("popped")),
-    "exists": lambda: clerk.exists("k"),
-    "history": lambda: list(clerk.history("k", since=0, allow_gaps=True)),
-    "undo": lambda: clerk.undo("k", since=0, partial=True),
-    "incr": lambda: clerk.incr("k"),
-    "expire": lambda: clerk.expire("k", 600),
-    "get": lambda: clerk.get("k"),
-    "ttl": lambda: clerk.ttl("k"),
-    "get_entry": lambda: clerk.get_entry("k"),
-    "get_entries": lambda: clerk.get_entries(["k", "l"]),
-    "multi_get": lambda: clerk.multi_get(["k", "l"]),
-    "read_atomic": lambda: clerk.read_atomic(["k", "l"]),
-    "scan": lambda: list(clerk.scan()),
-    "list_keys": lambda: list(clerk.list_keys()),
-    "scan_entries": lambda: list(clerk.scan_entries()),
-    "ttls": lambda: list(clerk.ttls()),
-    "count": clerk.count,
-    "delete": lambda: clerk.delete("k"),
-    "delete_range": lambda: clerk.delete_range("x", "y"),
-    "delete_prefix": lambda: clerk.delete_prefix("x"),
     "batch": lambda: use(clerk.batch(), lambda batch: batch.put("k", "1")),
     "atomic": lambda: clerk.atomic().put("k", "1").commit(),
     "transaction": lambda: use(clerk.transaction(), lambda tx: tx.put("k", "1")),
@@ -187,7 +173,7 @@ def interrupt(name, call):
 
 
 missing = {name for name in dir(ShardClerk) if not name.startswith("_")} - CALLS.keys() - NEVER_WAIT_FOR_SERVERS
-assert not missing, f"add these methods to CALLS: {missing}"
+assert not missing, f"add these methods to tests/helpers/clerk_methods.py: {missing}"
 signal.signal(signal.SIGINT, signal.default_int_handler)
 Path("keys.jsonl").write_text('{"key": "e", "value": "1"}\n')
 Path("script").write_text("put e 2\n")
