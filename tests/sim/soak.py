@@ -193,16 +193,24 @@ def _keeps_full_load(settings: Settings, rng: Random, seed: int) -> bool:
     is_drawn = rng.random() >= 0.7
     if _trickles(settings):
         return False
-    # Renewals and releases of locks are never slowed, and each adds an item to a journal. A copy that needs a
-    # commit for each item cannot outrun them. Users cannot configure such chunks.
-    if settings.migration.chunk_items < 10:
-        return False
     if seed % 3 != 1:
         return is_drawn
     # Between distant sites, the full load fills a journal faster than small chunks can copy it. Few distant
     # seeds have the production's chunks, so a larger share of them keeps the load.
     has_large_chunks = settings.migration.chunk_items == MigrationOptions().chunk_items
     return has_large_chunks and (is_drawn or seed % 2 == 1)
+
+
+def _enlarge_tiny_chunks(migration: MigrationOptions) -> None:
+    """Give the running replicas the production's chunks, if theirs are tiny.
+
+    Tiny chunks let the faults strike at many points of a copy. But they copy only about 100 items a second, so
+    the journal that the full load leaves would outlast `SETTLE_SECONDS`. Users cannot configure such chunks.
+    """
+    if migration.chunk_items < 10:
+        for name in "chunk_bytes", "chunk_items", "freeze_items":
+            # All replicas share this frozen object.
+            object.__setattr__(migration, name, getattr(MigrationOptions(), name))
 
 
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome:
@@ -244,6 +252,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     is_distant = has_distant_sites(seed)
     if _keeps_full_load(world.settings, rng, seed):
         faults.counts["distant seeds under full load" if is_distant else "local seeds under full load"] += 1
+        _enlarge_tiny_chunks(world.settings.migration)
     else:
         # Between distant sites, a trickle is 45 entries a second, and one eighth of the load is still more than
         # that.
