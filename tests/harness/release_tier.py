@@ -25,7 +25,6 @@ PATTERNS = (
     r"shardctrler/test_lost_map.py::test_the_map_is_rebuilt_from_the_groups\[[3-5]\]",
     r"sim/suite/test_backups.py::test_restores_match_the_model\[[2-5]\]",
     r"sim/suite/test_old_machines.py::test_random_histories_with_old_machines_lose_no_write\[[12]\]",
-    r"sim/suite/test_simulation.py::test_a_seed_repeats_itself_byte_for_byte_in_another_process\[3\]",
     # Checks of the simulations, the benchmarks and the mutation tool.
     r"mutants/test_liveness.py::test_the_\w+_is_found",
     r"mutants/test_mutants.py::test_the_mutant_is_found",

@@ -31,8 +31,10 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     balance_soak.py        concurrent splits, merges and moves
     lane_soak.py           bursts and loads in all lanes of a clerk
     queue_soak.py          a work queue
+    disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
     raft_soak.py           one Raft group, with its log on a disk
+    trace_hashes.py        the hashes by which two runs of these soaks are compared
 
     raft_walk.py           random walks over bare Raft cores
     tx_walk.py             random walks through two-phase commit
@@ -45,7 +47,6 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     grpc_callers.py        gRPC callers that retry
     lateness.py            how late keys expire
     lock_order.py          the order of the waiters for a lock
-    disaster_soak.py       recoveries and losses in the middle of changes of the map
     lost_groups.py         groups and controllers that lose all their disks
     slow_sweep.py          what clients see when parts are slow
     snapshotting.py        read snapshots

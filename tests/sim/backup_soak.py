@@ -490,7 +490,7 @@ def run_seed(seed: int) -> Counter[str]:
         return await Scenario(seed).run()
 
     with loop.logging_disabled(), simulated_backups():
-        return loop.run(run())
+        return loop.run(run(), seed=seed)
 
 
 if __name__ == "__main__":

@@ -119,7 +119,7 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
     with loop.logging_disabled(), small_shards_and_slow_moves(Random(seed)):
-        return loop.run(scenario(seed, steps), limit=LIMIT_SECONDS)
+        return loop.run(scenario(seed, steps), limit=LIMIT_SECONDS, seed=seed)
 
 
 if __name__ == "__main__":

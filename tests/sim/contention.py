@@ -293,7 +293,7 @@ async def scenario(seed):
 
 def run_seed(seed):
     with loop.logging_disabled():
-        return loop.run(scenario(seed))
+        return loop.run(scenario(seed), seed=seed)
 
 
 if __name__ == "__main__":

@@ -93,7 +93,7 @@ def _partition(world: World, gid: int) -> None:
 
 def run_seed(seed: int) -> int:
     with loop.logging_disabled():
-        return loop.run(scenario(seed), limit=LIMIT_SECONDS)
+        return loop.run(scenario(seed), limit=LIMIT_SECONDS, seed=seed)
 
 
 if __name__ == "__main__":

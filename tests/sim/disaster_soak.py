@@ -383,7 +383,7 @@ def run_seed(seed: int) -> Counter[str]:
         mock.patch.object(asyncio, "to_thread", inline),
         mock.patch("shardkv.cli.commands.backup.open_given_store", return_value=scenario.store),
     ):
-        return loop.run(scenario.run(), limit=LIMIT_SECONDS)
+        return loop.run(scenario.run(), limit=LIMIT_SECONDS, seed=seed)
 
 
 if __name__ == "__main__":

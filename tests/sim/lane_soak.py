@@ -124,7 +124,7 @@ def run_seed(seed: int) -> Counter[str]:
         counting_paths(paths),
         mock.patch.object(ticks, "SWEEP_TIMERS", SWEEP_TIMERS),
     ):
-        return loop.run(scenario(seed, lanes), limit=LIMIT_SECONDS) + paths
+        return loop.run(scenario(seed, lanes), limit=LIMIT_SECONDS, seed=seed) + paths
 
 
 if __name__ == "__main__":

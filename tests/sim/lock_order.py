@@ -192,7 +192,7 @@ async def scenario(seed: int) -> Counter[str]:
 
 def run_seed(seed: int) -> Counter[str]:
     with loop.logging_disabled():
-        return loop.run(scenario(seed))
+        return loop.run(scenario(seed), seed=seed)
 
 
 if __name__ == "__main__":

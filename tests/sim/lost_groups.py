@@ -138,7 +138,7 @@ async def _lose(world: World, rng: Random, work: Workload) -> None:
 
 def run_seed(seed: int) -> int:
     with loop.logging_disabled():
-        return loop.run(scenario(seed), limit=LIMIT_SECONDS)
+        return loop.run(scenario(seed), limit=LIMIT_SECONDS, seed=seed)
 
 
 if __name__ == "__main__":

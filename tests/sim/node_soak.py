@@ -79,7 +79,7 @@ async def scenario(seed: int, printing, operations, has_probes=False) -> Counter
 
 def run_seed(seed: int, printing=None, operations=OPERATIONS, has_probes=False) -> Counter:
     with loop.logging_disabled():
-        return loop.run(scenario(seed, printing, operations, has_probes), LIMIT_SECONDS)
+        return loop.run(scenario(seed, printing, operations, has_probes), LIMIT_SECONDS, seed=seed)
 
 
 def main() -> None:

@@ -138,7 +138,7 @@ def run_seed(seed: int) -> Counter[str]:
             return await Scenario(seed).run()
 
     with loop.logging_disabled():
-        return loop.run(run(), limit=LIMIT_SECONDS)
+        return loop.run(run(), limit=LIMIT_SECONDS, seed=seed)
 
 
 if __name__ == "__main__":

@@ -139,7 +139,7 @@ def _step(world: RaftWorld, rng: Random, proposals: Proposals) -> None:
 
 
 def run_seed(seed: int) -> None:
-    loop.run(scenario(seed), limit=3000)
+    loop.run(scenario(seed), limit=3000, seed=seed)
 
 
 if __name__ == "__main__":

@@ -182,7 +182,7 @@ async def _change_map(world: World, rng: Random, change: str, keys: list[bytes])
 
 def run_seed(seed: int, printing: Callable[[str], None] | None = None) -> Counter[str]:
     with loop.logging_disabled():
-        return loop.run(scenario(seed, printing), limit=LIMIT_SECONDS)
+        return loop.run(scenario(seed, printing), limit=LIMIT_SECONDS, seed=seed)
 
 
 def main() -> None:

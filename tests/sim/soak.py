@@ -452,7 +452,7 @@ def run_seed(seed: int, auto: bool = False) -> Counter[str]:
     signal.setitimer(signal.ITIMER_VIRTUAL, WATCHDOG_CPU_SECONDS, WATCHDOG_CPU_SECONDS)
     try:
         with loop.logging_disabled():
-            outcome = loop.run(scenario(seed, auto=auto), limit=LIMIT_SECONDS)
+            outcome = loop.run(scenario(seed, auto=auto), limit=LIMIT_SECONDS, seed=seed)
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
     return outcome.counts + Counter({"virtual seconds": round(outcome.virtual_seconds)})
@@ -493,8 +493,9 @@ def main() -> None:
     options = parser.parse_args()
     if options.seed is not None:
         printing = print if options.trace else None
+        replayed = scenario(options.seed, printing=printing, auto=options.auto)
         with loop.logging_disabled():
-            print(loop.run(scenario(options.seed, printing=printing, auto=options.auto), limit=LIMIT_SECONDS))
+            print(loop.run(replayed, limit=LIMIT_SECONDS, seed=options.seed))
         return
     replay = "--seed {seed} --auto --trace" if options.auto else "--seed {seed} --trace"
     run = partial(run_seed, auto=options.auto)

@@ -191,7 +191,7 @@ async def _move_with_crash(
 
 def run_seed(seed: int, crash: str, replicas: int = 3) -> Counter[str]:
     with loop.logging_disabled():
-        return loop.run(scenario(seed, crash, replicas), limit=3000.0)
+        return loop.run(scenario(seed, crash, replicas), limit=3000.0, seed=seed)
 
 
 def run_each_crash(seed: int) -> Counter[str]:

@@ -322,11 +322,8 @@ def run_seed(
         await run.world.close()
         return run.counts
 
-    # Each command chooses its session and its first controller at random, which must not differ in a replay.
-    seeds = Random(seed)
-    command_rng = mock.patch("shardkv.admin.session.Random", side_effect=lambda: Random(seeds.random()))
-    with loop.logging_disabled(), command_rng:
-        return loop.run(main())
+    with loop.logging_disabled():
+        return loop.run(main(), seed=seed)
 
 
 def main() -> None:

@@ -116,6 +116,10 @@ class SimNetwork:
         self._serving: dict[int, tuple[asyncio.Task[None], str, str, Callable[[], None]]] = {}
         self._served = 0
 
+    def note_arrival(self, what: str, source: str, target: str, payload: bytes) -> None:
+        """`trace_hashes.py` wraps this method, because scenarios may replace the hook `on_arrival`."""
+        self.on_arrival(what, source, target, payload)
+
     def listen(
         self,
         host: Host,
@@ -303,7 +307,7 @@ class SimNetwork:
         def arrive() -> None:
             process = receiver()
             if process is not None and process.on_one_way is not None:
-                self.on_arrival(method, source, target, payload)
+                self.note_arrival(method, source, target, payload)
                 loop = asyncio.get_running_loop()
                 loop.call_soon(process.on_one_way, method, payload, context=process.host.context)
 
@@ -363,7 +367,7 @@ class SimNetwork:
 
         def reply(payload: bytes) -> None:
             if not answer.done():
-                self.on_arrival(f"answer to {method}", target, source, payload)
+                self.note_arrival(f"answer to {method}", target, source, payload)
                 self._streams.add((source, target))
                 answer.set_result(payload)
 
@@ -388,7 +392,7 @@ class SimNetwork:
             elif (source, target) in self.revoked_links:
                 self.transmit(target, source, rejected, lost=broke)
             else:
-                self.on_arrival(method, source, target, payload)
+                self.note_arrival(method, source, target, payload)
                 self._served = number = self._served + 1
                 task = loop.create_task(serve(process, number), context=process.host.context)
                 self._serving[number] = task, target, source, broke
