@@ -5,10 +5,12 @@ command that no message names is not typed.
 """
 
 import re
+from typing import NamedTuple
 
 from shardkv.observe.collecting.overview import fetch_overview
 from shardkv.observe.diagnosing.departed import find_departed
 from shardkv.observe.diagnosing.diagnosis import problems
+from shardkv.observe.symptoms.replica_problems import ProblemKind
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from tests.ownership.cluster import cluster_of, leader_tasks, run_task
 from tests.ownership.controllers import Controllers
@@ -20,6 +22,16 @@ LEAVE = re.compile(r"`shardkv admin leave ([\d ]+) --data-is-lost")
 REBUILD = re.compile(r"`shardkv admin rebuild-map( --data-is-lost)?")
 STOP = re.compile(r"group (\d+) at \S+ follows another map.* stop it")
 JOIN = re.compile("`shardkv admin join`|add another group")
+UNDO = re.compile(r"undo the move: `shardkv admin move (\d+) (\d+)")
+LOSSES = (ProblemKind.LOST_GROUP, ProblemKind.LOST_MAP, ProblemKind.LOST_SHARD)
+
+
+class Report(NamedTuple):
+    """What `status` prints."""
+
+    lines: tuple
+    losses: tuple  # Those of the lines which say that data is lost.
+    drained: tuple  # The groups that have left, and can be stopped. `leave` reports the same.
 
 
 def repair_task(cluster, lost=(), data_is_lost=True):
@@ -40,26 +52,35 @@ def admin_task(name, **operation):
     return Task(f"admin {name}", CONTROLLERS, Controllers.propose, (command,), is_stateless=True)
 
 
+def move_task(shard, gid):
+    return admin_task(f"move {shard} {gid}", move={"shard": shard, "gid": gid})
+
+
 def join_task(*gids):
     groups = [pb.Group(gid=gid, addresses=[address_of(gid)]) for gid in gids]
     return admin_task(f"join {' '.join(map(str, gids))}", join=pb.Join(groups=groups))
 
 
+def status_of(cluster, down=()):
+    """The report once the cluster has been in this state for a minute, during which some groups were `down`."""
+    return _report_for(tuple(None if gid in down else state for gid, state in enumerate(cluster.states)))
+
+
 @memoized
-def status_of(cluster):
-    """The problems that `status` reports once the cluster has been stuck in this state for a minute."""
-    states = list(cluster.states)
+def _report_for(states):
+    cluster, stalled = cluster_of(states, None), list(states)
     for group in cluster.groups:
-        stalls = tuple(stall for task in leader_tasks(group) for stall in run_task(cluster, task).result)
-        states[group.gid] = group.with_stalls(stalls)
+        runs = [run_task(cluster, task) for task in leader_tasks(group)]
+        stalls = tuple(stall for run in runs if not run.changes for stall in run.result)
+        stalled[group.gid] = group.with_stalls(stalls)
     task = Task("status", CONTROLLERS, _status, (_polls(cluster),))
-    return run_task(cluster_of(tuple(states), None), task).result
+    return run_task(cluster_of(tuple(stalled), None), task).result
 
 
 def advised_runs(cluster):
     """The run of each command that `status` advises, or that the refusal of such a command advises."""
     runs = {}
-    tasks = [task for problem in status_of(cluster) for task in _commands_in(problem, cluster)]
+    tasks = [task for problem in status_of(cluster).lines for task in _commands_in(problem, cluster)]
     while tasks:
         task = tasks.pop(0)
         if task in runs:
@@ -75,7 +96,23 @@ def advised_runs(cluster):
 
 def advised_stops(cluster):
     """The groups that follow another map, and that `status` therefore advises to stop and to empty."""
-    return [int(gid) for problem in status_of(cluster) for gid in STOP.findall(problem)]
+    return [int(gid) for problem in status_of(cluster).lines for gid in STOP.findall(problem)]
+
+
+def advised_joins(cluster):
+    """The runs that end a forced leave of the last group. That is no repair, so it needs no disaster."""
+    if cluster.controllers.machine.config.groups or not any(map(JOIN.search, status_of(cluster).lines)):
+        return []
+    return [run_task(cluster, join_task(group.gid)) for group in cluster.groups]
+
+
+def advised_undos(cluster, down):
+    """The next command for each move that `status` advises to undo. A source that has left must join first."""
+    tasks = []
+    for line in status_of(cluster, down).lines:
+        for shard, source in UNDO.findall(line):
+            tasks.append(join_task(int(source)) if JOIN.search(line) else move_task(int(shard), int(source)))
+    return tasks
 
 
 def _commands_in(text, cluster):
@@ -98,4 +135,9 @@ async def _status(controllers, polls):
     client = OneAttemptClient(controllers)
     overview = await fetch_overview(client, controllers, [address_of(CONTROLLERS)], 1.0, with_sizes=False)
     departed = await find_departed(overview, client, controllers, 1.0)
-    return tuple(map(str, [*departed, *problems(overview)]))
+    found = problems(overview)
+    return Report(
+        lines=tuple(map(str, [*departed, *found])),
+        losses=tuple(str(problem) for problem in found if problem.kind in LOSSES or "LOST" in problem),
+        drained=tuple(group.gid for group in departed if group.can_stop),
+    )

@@ -2,13 +2,29 @@
 
 Those moves are called *progress*. The check follows them backwards from the healthy clusters. It also finds
 livelocks, and it covers advice that makes matters worse, because the state after any advice must pass it too.
+
+Without a disaster, the operator repairs nothing, so every change must end by itself.
 """
 
 from collections import defaultdict
+from typing import NamedTuple
 
+from tests.ownership.cluster import Cluster
 from tests.ownership.writes import KEYS, copies_at
 
 STUCK = "the advice does not lead to a healthy cluster"
+FALSE_ALARM = "`status` reports a loss without a disaster"
+
+
+class Vertex(NamedTuple):
+    """All that progress depends on. The writes and the faults to come make no difference."""
+
+    cluster: Cluster
+    is_damaged: bool
+
+
+def vertex_of(state):
+    return Vertex(state.cluster, bool(state.damaged))
 
 
 def ailment(cluster):
@@ -33,35 +49,33 @@ def ailment(cluster):
 
 
 class ProgressGraph:
-    """Progress depends on neither the writes nor the faults to come, so the vertices are only clusters."""
-
     def __init__(self):
         self._successors = {}
 
-    def add(self, cluster, successors):
-        self._successors[cluster] = successors
+    def add(self, vertex, clusters):
+        self._successors[vertex] = [Vertex(cluster, vertex.is_damaged) for cluster in clusters]
 
-    def stuck_clusters(self):
+    def stuck_vertices(self):
         """The dead ends and livelocks in which the clusters end up that can never become healthy.
 
         A cluster that was not explored counts as healthy. The search has then failed for another reason.
         """
         predecessors = defaultdict(list)
-        for cluster, successors in self._successors.items():
+        for vertex, successors in self._successors.items():
             for successor in successors:
-                predecessors[successor].append(cluster)
-        healthy = {cluster for cluster in self._successors if not ailment(cluster)}
+                predecessors[successor].append(vertex)
+        healthy = {vertex for vertex in self._successors if not ailment(vertex.cluster)}
         unexplored = predecessors.keys() - self._successors.keys()
         stuck = self._successors.keys() - _reachable(healthy | unexplored, predecessors)
-        reach = {cluster: _reachable({cluster}, self._successors) for cluster in stuck}
-        return {cluster for cluster in stuck if all(cluster in reach[later] for later in reach[cluster])}
+        reach = {vertex: _reachable({vertex}, self._successors) for vertex in stuck}
+        return {vertex for vertex in stuck if all(vertex in reach[later] for later in reach[vertex])}
 
 
-def _reachable(clusters, edges):
-    found, pending = set(clusters), list(clusters)
+def _reachable(vertices, edges):
+    found, pending = set(vertices), list(vertices)
     while pending:
-        for cluster in edges.get(pending.pop(), ()):
-            if cluster not in found:
-                found.add(cluster)
-                pending.append(cluster)
+        for vertex in edges.get(pending.pop(), ()):
+            if vertex not in found:
+                found.add(vertex)
+                pending.append(vertex)
     return found

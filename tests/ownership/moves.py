@@ -4,7 +4,17 @@ from itertools import combinations
 from typing import NamedTuple
 
 from tests.ownership import writes
-from tests.ownership.advice import admin_task, advised_runs, advised_stops, join_task, repair_task
+from tests.ownership.advice import (
+    admin_task,
+    advised_joins,
+    advised_runs,
+    advised_stops,
+    advised_undos,
+    join_task,
+    move_task,
+    repair_task,
+    status_of,
+)
 from tests.ownership.cluster import (
     Cluster,
     DelayedReply,
@@ -32,6 +42,8 @@ class Budget(NamedTuple):
     delays: int
     abandons: int
     elections: int
+    undos: int
+    stops: int
     advice: int = MAX_ADVISED_COMMANDS
 
 
@@ -105,6 +117,8 @@ class Moves:
             sources.append((self._map_changes, ("changes",)))
         if budget.repairs and state.damaged:
             sources.append((self._unadvised_repairs, ("repairs",)))
+        if budget.undos:
+            sources.append((self._undos, ("undos",)))
         if budget.abandons:
             sources.append((self._stalled_runs, ("abandons",)))
         may_delay = budget.delays and not cluster.delayed
@@ -116,16 +130,48 @@ class Moves:
                 tails = self._moves(cluster, source, costs, _tails)
                 yield from (move for move in tails if self._may_cut_off(state, move.survivor[0]))
         if not any(move.is_progress for move in self._moves(cluster, *sources[0], _completions)):
-            yield from self._moves(cluster, advised_runs, ("advice",), _completions)
-            yield from (_stop(cluster, gid) for gid in advised_stops(cluster))
+            yield from self._advice(state)
+        if budget.stops:
+            yield from self._stops(cluster)
         yield from self._disasters(state)
         yield from self._restarts(state)
 
     def _moves(self, cluster, source, costs, variants):
-        key = (cluster, costs, variants)
+        key = (cluster, source, costs, variants)
         if key not in self._known:
             self._known[key] = [move for run in source(cluster) for move in variants(cluster, run, costs)]
         return self._known[key]
+
+    # ---- The operator
+
+    def false_alarms(self, state):
+        """The losses that `status` may report in this state, although there has been no disaster."""
+        if state.damaged or not self._scope.watched:
+            return []
+        return [line for down in self._outages(state.cluster) for line in status_of(state.cluster, down).losses]
+
+    def _advice(self, state):
+        """What the operator does if nothing else can happen. Without a disaster, no repair may be needed."""
+        cluster = state.cluster
+        if not state.damaged:
+            yield from self._moves(cluster, advised_joins, ("advice",), _completions)
+            return
+        yield from self._moves(cluster, advised_runs, ("advice",), _completions)
+        yield from (_stop(cluster, gid, "advice") for gid in advised_stops(cluster))
+
+    def _undos(self, cluster):
+        tasks = [task for down in self._outages(cluster) for task in advised_undos(cluster, down)]
+        return [run_task(cluster, task) for task in dict.fromkeys(tasks)]
+
+    def _stops(self, cluster):
+        if all(group.gid in cluster.controllers.machine.config.groups for group in cluster.groups):
+            return []
+        drained = {gid for down in self._outages(cluster) for gid in status_of(cluster, down).drained}
+        return [_stop(cluster, gid, "stops") for gid in sorted(drained)]
+
+    def _outages(self, cluster):
+        """Each set of groups that may be down while the operator runs `status`. They come back later."""
+        return [(), *_subsets([group.gid for group in cluster.groups], self._scope.silent)]
 
     # ---- Runs of tasks
 
@@ -143,9 +189,8 @@ class Moves:
         if not cluster.controllers.is_intact:
             return
         config = cluster.controllers.machine.config
-        for task in _admin_tasks(tuple(shard.id for shard in config.in_order), tuple(self._gids(cluster))):
-            if task.name.split()[1] in self._operations:
-                yield run_task(cluster, task)
+        tasks = _admin_tasks(tuple(shard.id for shard in config.in_order), tuple(self._gids(cluster)))
+        yield from (run_task(cluster, task) for operation in self._operations for task in tasks[operation])
 
     def _gids(self, cluster):
         """Each group, and whether it may join. One whose disks are lost would be a new group."""
@@ -222,13 +267,16 @@ def _with_silence(run_with, max_silent):
 
 @memoized
 def _admin_tasks(shards, groups):
-    tasks = []
-    for shard in shards:
-        tasks += [admin_task(f"move {shard} {gid}", move={"shard": shard, "gid": gid}) for gid, _ in groups]
-        tasks.append(admin_task(f"split {shard}", split={"shard": shard, "key": writes.SPLIT_KEY}))
-        tasks.append(admin_task(f"merge {shard}", merge={"shard": shard}))
-    tasks += [admin_task(f"leave {gid}", leave={"gids": [gid]}) for gid, _ in groups]
-    return tasks + [join_task(gid) for gid, may_join in groups if may_join]
+    """The commands of each operation. Only the last group needs `--force` to leave."""
+    gids = [gid for gid, _ in groups]
+    return {
+        "move": [move_task(shard, gid) for shard in shards for gid in gids],
+        "split": [admin_task(f"split {id}", split={"shard": id, "key": writes.SPLIT_KEY}) for id in shards],
+        "merge": [admin_task(f"merge {shard}", merge={"shard": shard}) for shard in shards],
+        "join": [join_task(gid) for gid, may_join in groups if may_join],
+        "leave": [admin_task(f"leave {gid}", leave={"gids": [gid]}) for gid in gids],
+        "force": [admin_task(f"leave {gid} --force", leave={"gids": [gid], "force": True}) for gid in gids],
+    }
 
 
 # ---- From runs to moves
@@ -314,10 +362,11 @@ def _tail_moves(cluster, run, position, costs):
         yield Move(Step(run, position + 1, "last"), after, effect, costs, survivor=(gid, survivor))
 
 
-def _stop(cluster, gid):
+def _stop(cluster, gid, cost):
     after = cluster.with_new_process(gid, None)
     effect = effect_of((writes.Deleted(gid), writes.check(after.states)))
-    return Move(f"the operator stops group {gid}, and empties it", after, effect, ("advice",), is_progress=True)
+    label = f"the operator stops group {gid}, and empties it"
+    return Move(label, after, effect, (cost,), is_progress=cost == "advice")
 
 
 # ---- Faults

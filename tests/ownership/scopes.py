@@ -5,6 +5,7 @@ from dataclasses import astuple, dataclass, field, fields
 from tests.ownership.writes import MAX_GROUPS
 
 ALL_OPERATIONS = "move,split,merge,join,leave"
+KNOWN_OPERATIONS = f"{ALL_OPERATIONS},force"
 MAP_DISASTERS = "recover-map,lose-map"
 ALL_DISASTERS = f"recover,lose,{MAP_DISASTERS}"
 
@@ -18,7 +19,9 @@ class Scope:
     groups: int = _bound(3, "the number of groups")
     spare: int = _bound(0, "how many of them have not joined at first")
     shards: int = _bound(1, "the number of shards at first: 1 or 2")
-    operations: str = _bound("move", f"the kinds of changes of the map, from {ALL_OPERATIONS}")
+    operations: str = _bound(
+        "move", f"the kinds of changes of the map, from {ALL_OPERATIONS}, and force for `leave --force`"
+    )
     changes: int = _bound(2, "the number of changes of the map")
     disasters: int = _bound(1, "the number of disasters")
     kinds: str = _bound(
@@ -27,15 +30,18 @@ class Scope:
         "or the controllers do (recover-map, lose-map)",
     )
     tails: bool = _bound(False, "a survivor's log may end with an entry that was never committed")
-    silent: int = _bound(0, "how many running groups each round of a reconciler and each repair may miss")
+    silent: int = _bound(0, "how many running groups a round of a reconciler, a repair or `status` may miss")
     repairs: int = _bound(0, "how often the operator repairs or repeats `recover` without waiting for advice")
     delays: int = _bound(0, "how many replies arrive after any number of other steps")
     abandons: int = _bound(0, "how often a target abandons a stalled copy")
     elections: int = _bound(0, "how often a new leader takes over during a recovery or a delay")
+    undos: int = _bound(0, "how many commands the operator types to undo a move, if `status` advises that")
+    stops: int = _bound(0, "how many groups the operator stops for good, as soon as `leave` allows that")
+    watched: bool = _bound(False, "`status` runs in every state before a disaster, which triples their cost")
 
     def __post_init__(self):
         """Raises ValueError, because a misspelled scope would pass without checking what was meant."""
-        for given, known in ((self.operations, ALL_OPERATIONS), (self.kinds, ALL_DISASTERS)):
+        for given, known in ((self.operations, KNOWN_OPERATIONS), (self.kinds, ALL_DISASTERS)):
             if unknown := set(given.split(",")) - set(known.split(",")):
                 raise ValueError(f"{min(unknown)!r} is not one of {known}")
         if min(value for value in astuple(self) if isinstance(value, int)) < 0:
@@ -58,6 +64,8 @@ class Scope:
 QUICK = {"smallest": Scope(groups=2, changes=1)}
 
 CI = {
+    # No disaster.
+    "three-changes": Scope(groups=2, changes=3, disasters=0, operations=ALL_OPERATIONS),
     # A group is recovered.
     "silent-groups": Scope(silent=1),
     "tails": Scope(operations="move,leave", tails=True),

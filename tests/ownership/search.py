@@ -11,7 +11,7 @@ from unittest import mock
 
 from shardkv.shardctrler.recovery import rebuild
 from tests.ownership import traces
-from tests.ownership.liveness import STUCK, ProgressGraph, ailment
+from tests.ownership.liveness import FALSE_ALARM, STUCK, ProgressGraph, ailment, vertex_of
 from tests.ownership.memo import forget_all
 from tests.ownership.moves import Moves, first_state, state_after
 from tests.ownership.scopes import Scope
@@ -87,9 +87,9 @@ class Search:
             self._expand(self._queue.popleft())
             result.states += 1
         result.is_exhausted = not self._queue
-        stuck = self._progress.stuck_clusters()
+        stuck = self._progress.stuck_vertices()
         for state in self._origins:
-            if state.cluster in stuck and self._wants_more:
+            if vertex_of(state) in stuck and self._wants_more:
                 self._report(STUCK, ailment(state.cluster), state)
         result.cpu_seconds = time.process_time() - began
         return result
@@ -101,10 +101,13 @@ class Search:
     def _expand(self, state):
         try:
             moves = list(self._moves.of(state))
+            false_alarms = self._moves.false_alarms(state)
         except Exception:
             self._report(CRASH, traceback.format_exc(), state)
             return
-        self._progress.add(state.cluster, [move.cluster for move in moves if move.is_progress])
+        if false_alarms:
+            self._report(FALSE_ALARM, false_alarms[0], state)
+        self._progress.add(vertex_of(state), [move.cluster for move in moves if move.is_progress])
         for move in moves:
             try:
                 following = state_after(state, move)

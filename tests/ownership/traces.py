@@ -108,6 +108,6 @@ def _describe_descriptor(descriptor):
 
 
 def describe_advice(cluster):
-    lines = [f"  status: {problem}" for problem in status_of(cluster)]
+    lines = [f"  status: {problem}" for problem in status_of(cluster).lines]
     refused = [run for run in advised_runs(cluster) if isinstance(run.result, tuple) and not run.changes]
     return lines + [f"  {run.task.name}: {' '.join(run.result)}" for run in refused]
