@@ -1,7 +1,7 @@
 """A group, which runs the real state machine, leader tasks, reconciler, gate and services.
 
 Its shards have no data, so a migration has two chunks: a partial copy, and the final one after the freeze.
-`writes.py` follows the data that these chunks would carry.
+`writes.py` follows the writes that each of these chunks would carry.
 """
 
 import pickle

@@ -15,7 +15,11 @@ A write is protected from its acknowledgement on. That ends in only two ways:
   reassignment has already halted when the disaster strikes counts as released.
 
 Two writes that the same copies have will always share their fate. So a write is represented by the set of its
-*holders*, as a bit mask. A holder is a group, a group's survivor, or the chunk in a delayed reply.
+*holders*, as a bit mask. A holder is a group, a group's survivor, or the source's state in a delayed reply.
+
+Each holder has a second bit for its journal, which lists the writes since its copy began to migrate out. A
+migration's first chunk carries the other writes, and its final chunk those of the journal. So a target that
+misses either chunk lacks a write.
 """
 
 from typing import NamedTuple
@@ -23,7 +27,7 @@ from typing import NamedTuple
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import commands
-from shardkv.state.ownership import START, State
+from shardkv.state.ownership import JOURNAL, START, State
 from tests.ownership.memo import memoized
 
 SPLIT_KEY = b"5"
@@ -44,12 +48,23 @@ def survivor_of(gid):
     return MAX_GROUPS + gid
 
 
+def journal_of(holder):
+    return 2 * MAX_GROUPS + 1 + holder
+
+
+def _copy_bit(holders, source, target):
+    """The set of holders once `target` is like `source`. Without a source, `target` is not among them."""
+    has_source = source is not None and holders & (1 << source)
+    return holders | (1 << target) if has_source else holders & ~(1 << target)
+
+
 class Copy(NamedTuple):
     """A group's complete copy of one key."""
 
     gid: int
     is_owned: bool
     is_halted: bool
+    is_outgoing: bool
 
 
 @memoized
@@ -60,7 +75,8 @@ def copies_at(state):
     for key in KEYS:
         held = [each for each in view.ownership.descriptors.values() if each.is_complete and each.contains(key)]
         is_owned = bool(held) and held[0].serves and not view.is_closed
-        copies.append(Copy(state.gid, is_owned, held[0].halted_for > 0) if held else None)
+        is_outgoing = bool(held) and held[0].state is not State.SERVING
+        copies.append(Copy(state.gid, is_owned, held[0].halted_for > 0, is_outgoing) if held else None)
     return tuple(copies)
 
 
@@ -76,11 +92,12 @@ class KeyWrites(NamedTuple):
     def owned_by(self, gid):
         return self._replace(last_owner=gid, current=1 << gid)
 
-    def written_by(self, gid):
+    def written_by(self, gid, is_journaled):
         """A survivor of the owner lacks this write too. But once it is recovered, its copy is the owner's."""
         is_same_owner = gid == self.last_owner and self.current & (1 << gid)
         survivor = self.current & (1 << survivor_of(gid)) if is_same_owner else 0
-        return self._replace(writes=self.writes | {1 << gid}, last_owner=gid, current=(1 << gid) | survivor)
+        write = (1 << gid) | (is_journaled << journal_of(gid))
+        return self._replace(writes=self.writes | {write}, last_owner=gid, current=(1 << gid) | survivor)
 
 
 NO_WRITES = (KeyWrites(),) * len(KEYS)
@@ -99,13 +116,32 @@ class Copied(NamedTuple):
     def apply(self, position, before):
         if KEYS[position] not in self.keys:
             return before
-        source, target = 0 if self.source is None else 1 << self.source, 1 << self.target
+        source, target = self.source, self.target
+        journal = None if source is None else journal_of(source)
+        writes = (_copy_bit(write, source, target) for write in before.writes)
+        writes = frozenset(_copy_bit(write, journal, journal_of(target)) for write in writes)
+        return before._replace(writes=writes, current=_copy_bit(before.current, source, target))
 
-        def holders_after(holders):
-            return holders | target if holders & source else holders & ~target
 
-        writes = frozenset(map(holders_after, before.writes))
-        return before._replace(writes=writes, current=holders_after(before.current))
+class Chunk(NamedTuple):
+    """The holder `target` adds a chunk of these keys to its copy."""
+
+    source: int
+    target: int
+    keys: tuple
+    has_data: bool  # It has the source's writes from before the migration.
+    has_journal: bool  # It has those since.
+
+    def apply(self, position, before):
+        if KEYS[position] not in self.keys:
+            return before
+        writes = frozenset(write | (self._carries(write) << self.target) for write in before.writes)
+        return before._replace(writes=writes, current=_copy_bit(before.current, self.source, self.target))
+
+    def _carries(self, write):
+        if not write & (1 << self.source):
+            return False
+        return self.has_journal if write & (1 << journal_of(self.source)) else self.has_data
 
 
 class Deleted(NamedTuple):
@@ -169,13 +205,14 @@ class Checked(NamedTuple):
         writes = frozenset(write for write in before.writes if write & complete)
         if writes != before.writes and not (self.is_disaster or before.may_lose):
             raise Unsafe(LOST_WRITE, f"the last copy of a write to {key} is deleted")
-        after = before._replace(writes=writes, may_lose=False)
+        ended_journals = sum(1 << journal_of(copy.gid) for copy in copies if not copy.is_outgoing)
+        after = before._replace(writes=frozenset(write & ~ended_journals for write in writes), may_lose=False)
         if not owners:
             return after
         (owner,) = owners
         if not all(write & (1 << owner.gid) for write in writes):
             raise Unsafe(LOST_WRITE, f"group {owner.gid} serves {key} without a write that another group has")
-        return after.written_by(owner.gid)
+        return after.written_by(owner.gid, owner.is_outgoing)
 
 
 class Effect:
@@ -228,7 +265,9 @@ def data_events(before, change, holder, has_delayed_chunk):
         chunk = pb.Install.FromString(change.entry[1:])
         descriptor = before.view.ownership.descriptors[chunk.shard]
         keys = tuple(filter(descriptor.contains, KEYS))
-        events.append(Copied(DELAYED_CHUNK if has_delayed_chunk else descriptor.peer.gid, holder, keys))
+        source = DELAYED_CHUNK if has_delayed_chunk else descriptor.peer.gid
+        has_data = getattr(chunk, "from").phase != JOURNAL
+        events.append(Chunk(source, holder, keys, has_data, has_journal=chunk.final))
         if chunk.final and holder == before.gid:
             events.append(Installed(holder, keys))
     if keys := _dropped_keys(change):
