@@ -34,14 +34,18 @@ class Report(NamedTuple):
     drained: tuple  # The groups that have left, and can be stopped. `leave` reports the same.
 
 
-def repair_task(cluster, lost=(), data_is_lost=True):
-    """`leave --data-is-lost --yes` for the `lost` groups, or else `rebuild-map --yes`."""
+def repair_task(cluster, lost=(), data_is_lost=True, has_timed_out=False):
+    """`leave --data-is-lost --yes` for the `lost` groups, or else `rebuild-map --yes`.
+
+    The former cancels the moves to these groups, until its wait for their shards has timed out.
+    """
+    cancels_moves = bool(lost) and not has_timed_out
     command = f"leave {' '.join(map(str, lost))}" if lost else "rebuild-map"
     return Task(
-        f"admin {command}{' --data-is-lost' if data_is_lost else ''} --yes",
+        f"admin {command}{' --data-is-lost' if data_is_lost else ''} --yes{', timed out' if has_timed_out else ''}",
         CONTROLLERS,
         Controllers.repair,
-        (lost, data_is_lost, _polls(cluster)),
+        (lost, data_is_lost, cancels_moves, _polls(cluster)),
         # Without a map, this option declares that every group which does not reply has lost its disks.
         needs_all_groups=data_is_lost and not cluster.controllers.is_intact,
     )
@@ -87,10 +91,13 @@ def advised_runs(cluster):
             continue
         run = runs[task] = run_task(cluster, task)
         if task.function is Controllers.repair and not run.changes:
-            refusal = " ".join(run.result)
+            refusal = " ".join(run.result.lines)
             tasks += _commands_in(refusal, cluster)
             if "with --data-is-lost" in refusal:
                 tasks.append(repair_task(cluster))
+            if run.result.awaits_returns:
+                lost, *_ = task.arguments
+                tasks.append(repair_task(cluster, lost, has_timed_out=True))
     return list(runs.values())
 
 

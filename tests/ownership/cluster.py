@@ -14,6 +14,7 @@ class DelayedReply(NamedTuple):
 
     point: Point
     reply: bytes | None
+    copied_keys: frozenset = frozenset()  # Some group had a complete copy of these when it was sent.
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -91,7 +92,7 @@ def run_task(cluster, task, silent=(), has_stalled=False):
 
 
 def deliver_delayed(cluster, silent=()):
-    point, reply = cluster.delayed
+    point, reply, _ = cluster.delayed
     return _run_from(point.after(reply, cluster.states[point.task.gid]), cluster, silent, False)
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from functools import cached_property, reduce
 from itertools import takewhile
 from types import SimpleNamespace
+from typing import NamedTuple
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BalancerState
@@ -19,6 +20,14 @@ from tests.ownership.memo import memoized
 from tests.ownership.process import CONTROLLERS, Process, address_of
 
 MAP_OPERATIONS = ("move", "split", "merge", "join", "leave")
+
+
+class Outcome(NamedTuple):
+    """What a repair command prints."""
+
+    lines: tuple  # The plan that it has carried out, or its refusal.
+    lost_spans: tuple  # The keys that it showed as lost before the operator confirmed it.
+    awaits_returns: bool  # It has cancelled moves, and their shards are not back yet.
 
 
 @dataclass(frozen=True, eq=False)
@@ -106,15 +115,17 @@ class Controllers(Process):
             if claim.joined and not self.machine.is_history_of(claim, since):
                 self.foreign_groups._last_seen[claim.gid] = claim, since, self.loop.time()
 
-    async def repair(self, lost, data_is_lost, polls):
-        """`leave --data-is-lost --yes` for the `lost` groups, or else `rebuild-map --yes`. Returns lines."""
+    async def repair(self, lost, data_is_lost, cancels_moves, polls):
+        """One attempt of `leave --data-is-lost --yes` for the `lost` groups, or else of `rebuild-map --yes`."""
         self.remember(polls)
         request = pb.RebuildRequest(lost=lost, data_is_lost=data_is_lost)
         reply = await self._rebuild(request)
+        shown = tuple((bytes.fromhex(start), bytes.fromhex(end)) for start, end in reply["lost"])
         if "plan" in reply:
-            request.confirmed = reply["plan"]
+            request.confirmed, request.cancels_moves = reply["plan"], cancels_moves
             reply = await self._rebuild(request)
-        return (reply["refused"],) if "refused" in reply else tuple(reply["lines"])
+        lines = (reply["refused"],) if "refused" in reply else tuple(reply["lines"])
+        return Outcome(lines, shown, awaits_returns="cancelled" in reply)
 
     async def _rebuild(self, request):
         _, body = parse_reply(await self._on_rebuild(request.SerializeToString()))

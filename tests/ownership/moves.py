@@ -198,7 +198,8 @@ class Moves:
 
     def _unadvised_repairs(self, cluster):
         tasks = [repair_task(cluster, data_is_lost=False), repair_task(cluster)]
-        tasks += [repair_task(cluster, lost) for lost in _subsets(cluster.lost_gids, self._scope.groups)]
+        for lost in _subsets(cluster.lost_gids, self._scope.groups):
+            tasks += [repair_task(cluster, lost), repair_task(cluster, lost, has_timed_out=True)]
         for task in tasks:
             yield from _with_silence(
                 lambda silent, task=task: run_task(cluster, task, silent), self._scope.silent
@@ -291,12 +292,13 @@ def _prefix(cluster, run, length):
             before, states = states[gid], replaced(states, gid, change.state)
             if gid != CONTROLLERS:
                 events += writes.data_events(before, change, gid, _has_delayed_chunk(run, position))
+                if change.dropped:
+                    reported = cluster.delayed.copied_keys if run.is_resumed else frozenset()
+                    copied = writes.copied_keys(replaced(states, gid, before))
+                    events += writes.discards(before, change, copied | reported)
                 events.append(writes.check(states))
-                # A delayed reply may tell of a copy that was lost since.
-                if run.task.name == "recover" and not run.is_resumed:
-                    events += writes.discards(before, change, replaced(states, gid, before))
             elif "--data-is-lost" in run.task.name:
-                events.append(writes.Consented())
+                events.append(writes.Consented(writes.keys_in(run.result.lost_spans)))
     return cluster_of(states, None if run.is_resumed else cluster.delayed), events
 
 
@@ -330,7 +332,7 @@ def _delays(cluster, run, costs):
             after, events = _prefix(cluster, run, position)
             if _is_chunk(event):
                 events.append(Copied(event.point.call.gid, DELAYED_CHUNK))
-            delayed = cluster_of(after.states, event)
+            delayed = cluster_of(after.states, event._replace(copied_keys=writes.copied_keys(after.states)))
             yield Move(Step(run, position + 1, "delay"), delayed, effect_of(tuple(events)), (*costs, "delays"))
 
 

@@ -7,6 +7,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state import commands
 from shardkv.state.ownership import START
 from tests.ownership.advice import advised_runs, status_of
+from tests.ownership.controllers import Outcome
 from tests.ownership.moves import name_of
 from tests.ownership.process import CONTROLLERS, Change
 
@@ -46,8 +47,8 @@ def _describe(label):
     if label.interruption == "delay":
         call = events[-1].point.call
         return f"{text}. The reply to `{call.method}` from {name_of(call.gid)} is DELAYED"
-    if run.task.gid == CONTROLLERS and isinstance(run.result, tuple):
-        return "\n        | ".join([text, *run.result])
+    if isinstance(run.result, Outcome):
+        return "\n        | ".join([text, *run.result.lines])
     return text
 
 
@@ -109,5 +110,5 @@ def _describe_descriptor(descriptor):
 
 def describe_advice(cluster):
     lines = [f"  status: {problem}" for problem in status_of(cluster).lines]
-    refused = [run for run in advised_runs(cluster) if isinstance(run.result, tuple) and not run.changes]
-    return lines + [f"  {run.task.name}: {' '.join(run.result)}" for run in refused]
+    refused = [run for run in advised_runs(cluster) if isinstance(run.result, Outcome) and not run.changes]
+    return lines + [f"  {run.task.name}: {' '.join(run.result.lines)}" for run in refused]

@@ -34,6 +34,7 @@ SPLIT_KEY = b"5"
 KEYS = (b"1", b"A", b"z")  # One key of each range that two shards and a split at SPLIT_KEY can make.
 DELAYED_CHUNK = 0  # This holder takes the place of the controllers, which have no data.
 MAX_GROUPS = 8
+CANCELLATIONS = (commands.GIVE_UP, commands.ENDED)  # With these entries, a target ends a cancelled move.
 
 TWO_OWNERS = "a key has two owners"
 LOST_WRITE = "a write is lost"
@@ -87,7 +88,7 @@ class KeyWrites(NamedTuple):
     last_owner: int = 0  # The group that has last received the key, or written to it.
     current: int = 0  # The holders that have that owner's copy. All other copies are outdated.
     may_lose: bool = False  # The step that is being taken may end the protection of writes.
-    has_consent: bool = False  # A command with `--data-is-lost` has changed the map.
+    has_consent: bool = False  # The operator has confirmed its loss, and it has not had a fresh start since.
 
     def owned_by(self, gid):
         return self._replace(last_owner=gid, current=1 << gid)
@@ -169,10 +170,12 @@ class Installed(NamedTuple):
 
 
 class Consented(NamedTuple):
-    """The operator has confirmed a plan with `--data-is-lost`."""
+    """The operator has confirmed a plan with `--data-is-lost`, which showed these keys as lost."""
+
+    keys: tuple
 
     def apply(self, position, before):
-        return before._replace(has_consent=True)
+        return before._replace(has_consent=True) if KEYS[position] in self.keys else before
 
 
 class Discarded(NamedTuple):
@@ -192,6 +195,7 @@ class Checked(NamedTuple):
 
     copies: tuple  # By key.
     is_disaster: bool
+    pulled_keys: frozenset = frozenset()  # Some group is still copying these.
 
     def apply(self, position, before):
         copies, key = self.copies[position], KEYS[position]
@@ -212,6 +216,8 @@ class Checked(NamedTuple):
         (owner,) = owners
         if not all(write & (1 << owner.gid) for write in writes):
             raise Unsafe(LOST_WRITE, f"group {owner.gid} serves {key} without a write that another group has")
+        if key not in self.pulled_keys:
+            after = after._replace(has_consent=False)
         return after.written_by(owner.gid, owner.is_outgoing)
 
 
@@ -249,7 +255,19 @@ def effect_of(events):
 
 
 def check(states, is_disaster=False):
-    return Checked(_by_key(tuple(copies_at(state) for state in states[1:] if state)), is_disaster)
+    groups = [state for state in states[1:] if state]
+    pulled_keys = frozenset().union(*map(_pulled_keys, groups))
+    return Checked(_by_key(tuple(map(copies_at, groups))), is_disaster, pulled_keys)
+
+
+def copied_keys(states):
+    """The keys of which some group has a complete copy."""
+    return frozenset(key for key, copies in zip(KEYS, check(states).copies, strict=True) if copies)
+
+
+@memoized
+def _pulled_keys(state):
+    return keys_in([(each.start, each.end) for each in state.view.ownership.in_state(State.PULLING)])
 
 
 @memoized
@@ -270,23 +288,21 @@ def data_events(before, change, holder, has_delayed_chunk):
         events.append(Chunk(source, holder, keys, has_data, has_journal=chunk.final))
         if chunk.final and holder == before.gid:
             events.append(Installed(holder, keys))
-    if keys := _dropped_keys(change):
+    if keys := keys_in(change.dropped):
         is_release = change.entry[0] == commands.RELEASE
         events.append(Deleted(holder, keys, is_release) if holder == before.gid else Copied(None, holder, keys))
     return tuple(events)
 
 
-def discards(before, change, states):
-    """The event for a change that deletes the last partial copy of some keys, if it does."""
-    if not change.dropped:
+def discards(before, change, copied):
+    """The event for a change that deletes a partial copy of keys that are not among the `copied`, if it does."""
+    if change.entry[0] in CANCELLATIONS:
         return ()
     partial = [each for each in before.view.ownership.in_state(State.PULLING) if each.cursor != START]
-    uncopied = [key for key, copies in zip(KEYS, check(states).copies, strict=True) if not copies]
-    keys = [
-        key for key in _dropped_keys(change) if key in uncopied and any(each.contains(key) for each in partial)
-    ]
+    uncopied = [key for key in keys_in(change.dropped) if key not in copied]
+    keys = [key for key in uncopied if any(each.contains(key) for each in partial)]
     return (Discarded(before.gid, tuple(keys)),) if keys else ()
 
 
-def _dropped_keys(change):
-    return tuple(key for key in KEYS if any(inside(key, *span) for span in change.dropped))
+def keys_in(spans):
+    return tuple(key for key in KEYS if any(inside(key, *span) for span in spans))
