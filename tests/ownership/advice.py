@@ -31,7 +31,6 @@ class Report(NamedTuple):
 
     lines: tuple
     losses: tuple  # Those of the lines which say that data is lost.
-    drained: tuple  # The groups that have left, and can be stopped. `leave` reports the same.
 
 
 def repair_task(cluster, lost=(), data_is_lost=True, has_timed_out=False):
@@ -67,7 +66,24 @@ def join_task(*gids):
 
 def status_of(cluster, down=()):
     """The report once the cluster has been in this state for a minute, during which some groups were `down`."""
-    return _report_for(tuple(None if gid in down else state for gid, state in enumerate(cluster.states)))
+    return _report_for(_without(cluster, down))
+
+
+def drained_gids(cluster, down):
+    """The groups of which `leave` and `status` say that they can be stopped."""
+    return _drained_in(_without(cluster, down))
+
+
+def _without(cluster, down):
+    return tuple(None if gid in down else state for gid, state in enumerate(cluster.states))
+
+
+@memoized
+def _drained_in(states):
+    cluster = cluster_of(states, None)
+    if all(group.gid in cluster.controllers.machine.config.groups for group in cluster.groups):
+        return ()
+    return run_task(cluster, Task("status", CONTROLLERS, _drained, (_polls(cluster),))).result
 
 
 @memoized
@@ -137,14 +153,22 @@ def _polls(cluster):
     return tuple(group.view.poll for group in cluster.groups)
 
 
-async def _status(controllers, polls):
+async def _survey(controllers, polls):
     controllers.remember(polls)
     client = OneAttemptClient(controllers)
     overview = await fetch_overview(client, controllers, [address_of(CONTROLLERS)], 1.0, with_sizes=False)
-    departed = await find_departed(overview, client, controllers, 1.0)
+    return overview, await find_departed(overview, client, controllers, 1.0)
+
+
+async def _drained(controllers, polls):
+    _, departed = await _survey(controllers, polls)
+    return tuple(group.gid for group in departed if group.can_stop)
+
+
+async def _status(controllers, polls):
+    overview, departed = await _survey(controllers, polls)
     found = problems(overview)
     return Report(
         lines=tuple(map(str, [*departed, *found])),
         losses=tuple(str(problem) for problem in found if problem.kind in LOSSES or "LOST" in problem),
-        drained=tuple(group.gid for group in departed if group.can_stop),
     )

@@ -1,8 +1,10 @@
 """All that can happen next in a state: a task runs, the operator types a command, or a fault strikes."""
 
+from functools import partial
 from itertools import combinations
 from typing import NamedTuple
 
+from shardkv.state.ownership import State as ShardState
 from tests.ownership import writes
 from tests.ownership.advice import (
     admin_task,
@@ -10,6 +12,7 @@ from tests.ownership.advice import (
     advised_runs,
     advised_stops,
     advised_undos,
+    drained_gids,
     join_task,
     move_task,
     repair_task,
@@ -28,6 +31,7 @@ from tests.ownership.controllers import new_controllers
 from tests.ownership.group import new_group
 from tests.ownership.memo import memoized
 from tests.ownership.process import CONTROLLERS, Change
+from tests.ownership.scopes import KNOWN_OPERATIONS
 from tests.ownership.writes import DELAYED_CHUNK, Copied, Effect, effect_of, survivor_of
 
 MAX_ADVISED_COMMANDS = 6  # Advice that needs more commands does not help.
@@ -108,13 +112,14 @@ class Moves:
     def __init__(self, scope):
         self._scope = scope
         self._kinds, self._operations = scope.kinds.split(","), scope.operations.split(",")
+        self._script = [partial(self._scripted_change, command) for command in scope.commands]
         self._known = {}
 
     def of(self, state):
         cluster, budget = state.cluster, state.budget
         sources = [(self._background_runs, ())]
         if budget.changes:
-            sources.append((self._map_changes, ("changes",)))
+            sources.append((self._script[-budget.changes] if self._script else self._map_changes, ("changes",)))
         if budget.repairs and state.damaged:
             sources.append((self._unadvised_repairs, ("repairs",)))
         if budget.undos:
@@ -164,10 +169,10 @@ class Moves:
         return [run_task(cluster, task) for task in dict.fromkeys(tasks)]
 
     def _stops(self, cluster):
-        if all(group.gid in cluster.controllers.machine.config.groups for group in cluster.groups):
-            return []
-        drained = {gid for down in self._outages(cluster) for gid in status_of(cluster, down).drained}
-        return [_stop(cluster, gid, "stops") for gid in sorted(drained)]
+        drained = {gid for down in self._outages(cluster) for gid in drained_gids(cluster, down)}
+        for gid in sorted(drained):
+            move = _stop(cluster, gid, "stops")
+            yield move._replace(damages=gid) if _strands_outdated_copy(cluster, gid) else move
 
     def _outages(self, cluster):
         """Each set of groups that may be down while the operator runs `status`. They come back later."""
@@ -186,11 +191,18 @@ class Moves:
                     yield run
 
     def _map_changes(self, cluster):
+        return [run_task(cluster, task) for task in self._commands(cluster, self._operations)]
+
+    def _scripted_change(self, command, cluster):
+        tasks = self._commands(cluster, KNOWN_OPERATIONS.split(","))
+        return [run_task(cluster, task) for task in tasks if task.name == f"admin {command}"]
+
+    def _commands(self, cluster, operations):
         if not cluster.controllers.is_intact:
-            return
+            return []
         config = cluster.controllers.machine.config
         tasks = _admin_tasks(tuple(shard.id for shard in config.in_order), tuple(self._gids(cluster)))
-        yield from (run_task(cluster, task) for operation in self._operations for task in tasks[operation])
+        return [task for operation in operations for task in tasks[operation]]
 
     def _gids(self, cluster):
         """Each group, and whether it may join. One whose disks are lost would be a new group."""
@@ -369,6 +381,21 @@ def _stop(cluster, gid, cost):
     effect = effect_of((writes.Deleted(gid), writes.check(after.states)))
     label = f"the operator stops group {gid}, and empties it"
     return Move(label, after, effect, (cost,), is_progress=cost == "advice")
+
+
+def _strands_outdated_copy(cluster, gid):
+    """Whether a group that has left has yet to hear from this one that its frozen copy has arrived.
+
+    This is the only stop that may need a repair. While that source is down, `leave` cannot tell it from a group
+    that was stopped for good, and no other group names it. No key waits for it.
+    """
+    target = cluster.states[gid].view.ownership
+    return any(
+        copy.peer.gid == gid and target.serves_epoch(copy.shard, copy.epoch)
+        for source in cluster.groups
+        if source.gid not in cluster.controllers.machine.config.groups
+        for copy in source.view.ownership.in_state(ShardState.FROZEN)
+    )
 
 
 # ---- Faults

@@ -1,6 +1,8 @@
 """The bounds of each search. Within them, everything happens in every possible order."""
 
+import re
 from dataclasses import astuple, dataclass, field, fields
+from shlex import quote
 
 from tests.ownership.writes import MAX_GROUPS
 
@@ -8,6 +10,7 @@ ALL_OPERATIONS = "move,split,merge,join,leave"
 KNOWN_OPERATIONS = f"{ALL_OPERATIONS},force"
 MAP_DISASTERS = "recover-map,lose-map"
 ALL_DISASTERS = f"recover,lose,{MAP_DISASTERS}"
+COMMAND = re.compile(r"move \d \d|(split|merge|join|leave) \d|leave \d --force")
 
 
 def _bound(default, help):
@@ -23,6 +26,7 @@ class Scope:
         "move", f"the kinds of changes of the map, from {ALL_OPERATIONS}, and force for `leave --force`"
     )
     changes: int = _bound(2, "the number of changes of the map")
+    script: str = _bound("", "the only changes, in their order, such as 'move 1 2,split 1,leave 2 --force'")
     disasters: int = _bound(1, "the number of disasters")
     kinds: str = _bound(
         "recover",
@@ -44,6 +48,10 @@ class Scope:
         for given, known in ((self.operations, KNOWN_OPERATIONS), (self.kinds, ALL_DISASTERS)):
             if unknown := set(given.split(",")) - set(known.split(",")):
                 raise ValueError(f"{min(unknown)!r} is not one of {known}")
+        if self.script and (
+            len(self.commands) != self.changes or not all(map(COMMAND.fullmatch, self.commands))
+        ):
+            raise ValueError("a script needs one command for each change, such as 'move 1 2' or 'leave 2'")
         if min(value for value in astuple(self) if isinstance(value, int)) < 0:
             raise ValueError("no bound may be negative")
         if not self.spare < self.groups <= MAX_GROUPS or self.shards not in (1, 2):
@@ -51,14 +59,23 @@ class Scope:
                 f"a scope needs 1 or 2 shards, and 1 to {MAX_GROUPS} groups, not all of them spare"
             )
 
+    @property
+    def commands(self):
+        return self.script.split(",") if self.script else []
+
     def __str__(self):
         """The options of the command line for this scope."""
         options = []
         for bound in fields(self):
             value = getattr(self, bound.name)
             if value != bound.default:
-                options.append(f"--{bound.name}" if value is True else f"--{bound.name} {value}")
+                options.append(f"--{bound.name}" if value is True else f"--{bound.name} {quote(str(value))}")
         return " ".join(options)
+
+
+def scripted(script, **bounds):
+    """A scope without disasters, for a sequence of changes that is too long to try all others like it."""
+    return Scope(script=script, changes=script.count(",") + 1, disasters=0, **bounds)
 
 
 QUICK = {"smallest": Scope(groups=2, changes=1)}
@@ -66,6 +83,13 @@ QUICK = {"smallest": Scope(groups=2, changes=1)}
 CI = {
     # No disaster.
     "three-changes": Scope(groups=2, changes=3, disasters=0, operations=ALL_OPERATIONS),
+    "round-trip": scripted("move 1 2,move 1 3,move 1 2,move 1 1"),
+    "forced-leave": scripted("leave 2,leave 1 --force", groups=2, stops=1, watched=True),
+    "undone-moves": Scope(
+        groups=2, operations="move,leave", changes=1, disasters=0, silent=1, undos=2, stops=1, watched=True
+    ),
+    "cancelled-then-stopped": scripted("move 1 2,leave 2,leave 1", silent=1, stops=1),
+    "drained-in-turn": scripted("leave 1,leave 2", silent=1, stops=1),
     # A group is recovered.
     "silent-groups": Scope(silent=1),
     "tails": Scope(operations="move,leave", tails=True),
