@@ -11,6 +11,8 @@ import pytest
 
 from shardkv.backup.source import open_view
 from shardkv.shardctrler.server import OPTIONS as CONTROLLER_OPTIONS
+from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import State
 from shardkv.wire.rpc.status import fetch_status
 from tests.cli.status_output import CAN_STOP
 from tests.sim.environment.network import SimDialer
@@ -205,3 +207,30 @@ def test_a_recovery_needs_a_drained_group_only_if_the_survivor_has_missed_the_mo
         assert "group 1 was recovered" in status and (NEEDED in status) == has_missed_the_move, status
 
     scenario()
+
+
+@pytest.mark.costly
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=1)
+async def test_a_drained_group_is_needed_while_a_departed_source_is_down(world: World) -> None:
+    """Group 1 has frozen the shard for group 2, and may serve it again only after a reply from that group."""
+    console, (source,) = Console(world), world.of(1)
+    await world.clerk().put("k", "v")
+    with mock.patch.object(ShardMachine, "_install_chunk", without_final_chunk(ShardMachine._install_chunk)):
+        await console.type("admin", "move", "1", "2")
+        while not any(source.group.machine.ownership.in_state(State.FROZEN)):
+            await asyncio.sleep(0.001)
+        world.kill(source)
+        await world.leave(2)
+        await asyncio.sleep(5)
+    await world.leave(1)
+    await asyncio.sleep(10)
+    status = (await console.type("status")).stdout
+    assert "group 2 has left, but may still be needed, because group 1 may not have finished" in status
+    await world.start_all()
+    await world.settle()
+    assert CAN_STOP in (await console.type("status")).stdout
+    assert await world.clerk().get("k") == b"v"
+
+
+def without_final_chunk(install):
+    return lambda machine, chunk, index: ([], False) if chunk.final else install(machine, chunk, index)

@@ -122,9 +122,15 @@ async def find_departed(
     everyone = Overview(overview.config, groups=overview.groups | overview.departed)
     gids = (everyone.groups.keys() & addresses.keys()) - overview.config.groups.keys()
     groups = {gid: everyone.groups[gid] for gid in sorted(gids)}
+    needed_for = {gid: _needed_for(gid, everyone, sources.get(gid, set())) for gid in gids}
     # A departed group that does not reply may have been stopped, so the others do not wait for it. Nor do they
-    # wait for one that was started on empty disks, because it learns no map until it joins again.
-    running = [gid for gid, replicas in everyone.groups.items() if gid not in gids or _has_map(replicas)]
+    # wait for one that was started on empty disks, because it learns no map until it joins again. But one that
+    # is still needed must come back, and may then have to ask them whether it can serve a frozen shard again.
+    running = [
+        gid
+        for gid, replicas in everyone.groups.items()
+        if gid not in gids or _has_map(replicas) or needed_for[gid]
+    ]
     config_num = overview.config.num
     reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
     # A group that left before `rebuild-map` never learns the new map, so nobody waits for it to do so.
@@ -137,9 +143,8 @@ async def find_departed(
     for gid, replicas in groups.items():
         ends = [status.archive.last_index for status in reachable(replicas).values() if status.archive]
         last_index = max(ends, default=0)
-        reason = retention_reason(gid, reports, config_num, last_index, archiver) if gid in reports else ""
-        shards = _needed_for(gid, everyone, sources.get(gid, set()))
-        found.append(DepartedGroup(gid, replicas, shards, reason, silent_seconds))
+        reason = retention_reason(gid, reports, config_num, last_index, archiver) if _has_map(replicas) else ""
+        found.append(DepartedGroup(gid, replicas, needed_for[gid], reason, silent_seconds))
     return [
         group for group in found if not group.can_stop or (group.gid in recent and any(group.replicas.values()))
     ]
