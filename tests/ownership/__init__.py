@@ -12,7 +12,7 @@ Begin with `search.py`. These are the modules, from the bottom up:
     controllers.py   the controllers: the real state machine and repair commands
     tasks.py         a real coroutine as a function of the replies that it gets
     cluster.py       the states of all processes, and one run of a task among them
-    writes.py        which copies have which writes, and the two safety properties
+    writes.py        which copies have which writes, and the safety properties
     advice.py        an operator who runs `status`, and follows its advice
     scopes.py        the bounds of each search
     moves.py         all that can happen next: tasks, commands and faults

@@ -40,8 +40,9 @@ def repair_task(cluster, lost=(), data_is_lost=True, has_timed_out=False):
     """
     cancels_moves = bool(lost) and not has_timed_out
     command = f"leave {' '.join(map(str, lost))}" if lost else "rebuild-map"
+    note = ", after its wait has timed out" if has_timed_out else ""
     return Task(
-        f"admin {command}{' --data-is-lost' if data_is_lost else ''} --yes{', timed out' if has_timed_out else ''}",
+        f"admin {command}{' --data-is-lost' if data_is_lost else ''} --yes{note}",
         CONTROLLERS,
         Controllers.repair,
         (lost, data_is_lost, cancels_moves, _polls(cluster)),

@@ -303,14 +303,15 @@ def _prefix(cluster, run, length):
             gid = change.state.gid
             before, states = states[gid], replaced(states, gid, change.state)
             if gid != CONTROLLERS:
-                events += writes.data_events(before, change, gid, _has_delayed_chunk(run, position))
                 if change.dropped:
                     reported = cluster.delayed.copied_keys if run.is_resumed else frozenset()
                     copied = writes.copied_keys(replaced(states, gid, before))
                     events += writes.discards(before, change, copied | reported)
+                events += writes.data_events(before, change, gid, _has_delayed_chunk(run, position))
                 events.append(writes.check(states))
             elif "--data-is-lost" in run.task.name:
-                events.append(writes.Consented(writes.keys_in(run.result.lost_spans)))
+                lost_gids, *_ = run.task.arguments
+                events.append(writes.Consented(writes.keys_in(run.result.lost_spans), is_leave=bool(lost_gids)))
     return cluster_of(states, None if run.is_resumed else cluster.delayed), events
 
 

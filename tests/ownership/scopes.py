@@ -92,7 +92,6 @@ CI = {
     "drained-in-turn": scripted("leave 1,leave 2", silent=1, stops=1),
     # A group is recovered.
     "silent-groups": Scope(silent=1),
-    "tails": Scope(operations="move,leave", tails=True),
     "abandoned-tails": Scope(groups=2, tails=True, abandons=1, silent=1),
     "all-operations": Scope(groups=2, operations=ALL_OPERATIONS, tails=True),
     "two-shards": Scope(groups=2, shards=2, operations="move,merge", tails=True),
@@ -102,8 +101,7 @@ CI = {
     ),
     # A group loses all disks.
     "lost-groups": Scope(operations="move,leave", kinds="lose"),
-    "repeated-repairs": Scope(kinds="lose", silent=1, repairs=2),
-    "broken-chains": Scope(changes=3, kinds="lose", repairs=2),
+    "broken-chain": Scope(script="move 1 2,move 1 3,move 1 1", changes=3, kinds="lose", repairs=2),
     # The controllers are recovered, or lose all disks.
     "lost-map": Scope(groups=2, operations=ALL_OPERATIONS, kinds=MAP_DISASTERS, tails=True),
     "hasty-rebuilds": Scope(groups=2, kinds=MAP_DISASTERS, silent=1, repairs=1),
@@ -117,18 +115,29 @@ CI = {
     "two-disasters": Scope(
         groups=2, changes=1, disasters=2, kinds="recover,lose,recover-map", tails=True, abandons=1
     ),
-    "thaw-across-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1, abandons=1),
     "two-tails": Scope(groups=2, disasters=2, tails=True),
 }
 
 RELEASE = {
+    # No disaster.
+    "watched-changes": Scope(
+        groups=2, changes=3, disasters=0, operations=KNOWN_OPERATIONS, stops=1, watched=True
+    ),
+    "two-shards-three-changes": Scope(
+        groups=2, shards=2, changes=3, disasters=0, operations="move,split,merge"
+    ),
+    "stopped-groups": Scope(operations="move,leave", changes=3, disasters=0, silent=1, stops=1),
     # One disaster, after more changes.
+    "tails": Scope(operations="move,leave", tails=True),
+    "repeated-repairs": Scope(kinds="lose", silent=1, repairs=2),
+    "broken-chains": Scope(changes=3, kinds="lose", repairs=2),
     "three-moves": Scope(changes=3),
     "two-shards-all-changes": Scope(
         groups=2, shards=2, operations="move,merge,split,leave", kinds="recover,lose", tails=True
     ),
     "all-hasty-rebuilds": Scope(groups=2, operations=ALL_OPERATIONS, kinds="recover-map", silent=1, repairs=1),
     # Two disasters.
+    "thaw-across-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1, abandons=1),
     "two-lost-groups": Scope(operations="move,leave", disasters=2, kinds="lose"),
     "two-moves-two-disasters": Scope(disasters=2, kinds="recover,lose"),
     "two-silent-disasters": Scope(changes=1, disasters=2, kinds="recover,lose", tails=True, silent=1),

@@ -6,19 +6,22 @@ import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.observe.diagnosing import diagnosis
+from shardkv.observe.diagnosing.departed import DepartedGroup
+from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.server.migration import source
+from shardkv.server.migration.target import ShardFetcher
 from shardkv.server.peers import PeerClient
 from shardkv.server.recovery.reconciler import Reconciler
-from shardkv.shardctrler.recovery import reassignment
+from shardkv.shardctrler.recovery import loss, reassignment
 from shardkv.state import commands
 from shardkv.state.codec import cursor_to_pb
 from shardkv.state.machine import ShardMachine
-from shardkv.state.ownership import JOURNAL, Ownership, State
+from shardkv.state.ownership import JOURNAL, Ownership, ShardDescriptor, State
 from tests.mutants.recoveries import a_recovered_group_checks_nothing
 from tests.ownership import group
 from tests.ownership.__main__ import main
-from tests.ownership.liveness import STUCK
-from tests.ownership.scopes import Scope
+from tests.ownership.liveness import FALSE_ALARM, STUCK
+from tests.ownership.scopes import CI, Scope, scripted
 from tests.ownership.search import CRASH, search
 from tests.ownership.writes import LAST_COPY, LOST_WRITE, TWO_OWNERS, Checked, Deleted, KeyWrites, Unsafe
 
@@ -93,6 +96,51 @@ def a_source_never_serves_again(patch):
     patch.setattr(Ownership, "thaw", lambda *_: False)
 
 
+def a_move_back_ignores_a_split(patch):
+    original = ShardDescriptor.is_returning.fget
+
+    def is_returning(self):
+        unsplit = [replace(each, start=self.start, end=self.end, foreign_change=0) for each in self.queue]
+        return original(replace(self, queue=unsplit))
+
+    patch.setattr(ShardDescriptor, "is_returning", property(is_returning))
+
+
+def an_abandoned_copy_keeps_its_cursor(patch):
+    original = Ownership.abandon
+
+    def abandon(self, shard, epoch, attempt):
+        cursor = self.descriptors[shard].cursor
+        effects = original(self, shard, epoch, attempt)
+        self.descriptors[shard].cursor = cursor
+        return effects
+
+    patch.setattr(Ownership, "abandon", abandon)
+
+
+def a_cancelled_move_waits_for_its_source(patch):
+    """The target gives up only once the source has replied that it took the shard back."""
+    patch.setattr(ShardFetcher, "_is_cancelled", lambda *_: False)
+
+
+def a_departed_group_can_stop_at_once(patch):
+    patch.setattr(DepartedGroup, "can_stop", True)
+
+
+def status_calls_a_stall_a_loss(patch):
+    original = diagnosis.stuck_migrations
+
+    def stuck_migrations(overview):
+        return [Problem(ProblemKind.LOST_SHARD, each) for each in original(overview)]
+
+    patch.setattr(diagnosis, "stuck_migrations", stuck_migrations)
+
+
+def a_loss_shows_no_keys(patch):
+    original = loss.as_json
+    patch.setattr(loss, "as_json", lambda lines, lost=(), **more: original(lines, **more))
+
+
 def a_release_raises(patch):
     patch.setattr(Ownership, "release", lambda *_: 1 / 0)
 
@@ -107,6 +155,12 @@ def a_release_raises(patch):
         (a_recovery_deletes_every_partial_copy, ONE_RECOVERY, LAST_COPY),
         (status_reports_no_disagreement, ONE_RECOVERY, STUCK),
         (a_release_raises, ONE_MOVE, CRASH),
+        (a_move_back_ignores_a_split, scripted("move 1 2,split 1,move 1 1", groups=2), STUCK),
+        (an_abandoned_copy_keeps_its_cursor, replace(ONE_MOVE, abandons=1), LOST_WRITE),
+        (a_cancelled_move_waits_for_its_source, CI["cancelled-then-stopped"], STUCK),
+        (a_departed_group_can_stop_at_once, CI["forced-leave"], LOST_WRITE),
+        (status_calls_a_stall_a_loss, replace(ONE_MOVE, watched=True), FALSE_ALARM),
+        (a_loss_shows_no_keys, replace(ONE_RECOVERY, kinds="lose"), LAST_COPY),
     ],
 )
 def test_a_planted_fault_violates_its_property(monkeypatch, plant, scope, violated):
@@ -118,7 +172,7 @@ def test_a_planted_fault_violates_its_property(monkeypatch, plant, scope, violat
 @pytest.mark.parametrize(
     ("plant", "scope", "bound", "violated"),
     [
-        (a_stale_chunk_is_installed, replace(ONE_MOVE, abandons=1), {"delays": 1}, TWO_OWNERS),
+        (a_stale_chunk_is_installed, replace(ONE_MOVE, abandons=1), {"delays": 1}, LOST_WRITE),
         (silence_counts_as_a_confirmation, ONE_RECOVERY, {"silent": 1}, TWO_OWNERS),
         (a_recovery_trusts_its_whole_log, replace(ONE_RECOVERY, abandons=1), {"tails": True}, LOST_WRITE),
         (a_source_never_serves_again, ONE_MOVE, {"abandons": 1}, CRASH),
@@ -158,7 +212,8 @@ def test_a_scope_that_is_not_exhausted_fails(capsys):
 
 
 @pytest.mark.parametrize(
-    "words", ["--kinds recovr", "--operations move,swap", "--shards 3", "--delays -1", "huge"]
+    "words",
+    ["--kinds recovr", "--operations move,swap", "--shards 3", "--delays -1", "--script swap,swap", "huge"],
 )
 def test_a_mistyped_scope_is_rejected(words):
     with pytest.raises(SystemExit, match="2"):

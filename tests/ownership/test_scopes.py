@@ -1,4 +1,4 @@
-"""The ownership protocol has its three properties in every state of the small scopes."""
+"""The ownership protocol has its properties in every state of the small scopes."""
 
 import pytest
 

@@ -5,7 +5,14 @@ in every state.
 
 1. A key has at most one owner.
 2. No *protected* write is lost: some group has it in a complete copy, and so does every owner of its key.
-3. While no group has a complete copy of a key, a recovery deletes a partial one only after `--data-is-lost`.
+3. While no group has a complete copy of a key, a partial one is deleted only after a command with
+   `--data-is-lost` has shown that key as lost.
+
+The third property has three exceptions:
+
+- A cancelled move deletes its partial copy at once (`CANCELLATIONS`).
+- A task acts on a delayed reply, and a complete copy existed when that was sent (`DelayedReply.copied_keys`).
+- A source is declared lost, and a second disaster then takes its target back to a partial copy (`Consented`).
 
 A write is protected from its acknowledgement on. That ends in only two ways:
 
@@ -34,6 +41,8 @@ SPLIT_KEY = b"5"
 KEYS = (b"1", b"A", b"z")  # One key of each range that two shards and a split at SPLIT_KEY can make.
 DELAYED_CHUNK = 0  # This holder takes the place of the controllers, which have no data.
 MAX_GROUPS = 8
+GROUPS = sum(1 << gid for gid in range(1, MAX_GROUPS + 1))
+SURVIVORS = GROUPS << MAX_GROUPS
 CANCELLATIONS = (commands.GIVE_UP, commands.ENDED)  # With these entries, a target ends a cancelled move.
 
 TWO_OWNERS = "a key has two owners"
@@ -88,7 +97,7 @@ class KeyWrites(NamedTuple):
     last_owner: int = 0  # The group that has last received the key, or written to it.
     current: int = 0  # The holders that have that owner's copy. All other copies are outdated.
     may_lose: bool = False  # The step that is being taken may end the protection of writes.
-    has_consent: bool = False  # The operator has confirmed its loss, and it has not had a fresh start since.
+    consent: int = 0  # The holders whose partial copies the operator has given up with `--data-is-lost`.
 
     def owned_by(self, gid):
         return self._replace(last_owner=gid, current=1 << gid)
@@ -121,7 +130,8 @@ class Copied(NamedTuple):
         journal = None if source is None else journal_of(source)
         writes = (_copy_bit(write, source, target) for write in before.writes)
         writes = frozenset(_copy_bit(write, journal, journal_of(target)) for write in writes)
-        return before._replace(writes=writes, current=_copy_bit(before.current, source, target))
+        current, consent = _copy_bit(before.current, source, target), _copy_bit(before.consent, source, target)
+        return before._replace(writes=writes, current=current, consent=consent)
 
 
 class Chunk(NamedTuple):
@@ -173,9 +183,12 @@ class Consented(NamedTuple):
     """The operator has confirmed a plan with `--data-is-lost`, which showed these keys as lost."""
 
     keys: tuple
+    is_leave: bool  # It has declared a group lost.
 
     def apply(self, position, before):
-        return before._replace(has_consent=True) if KEYS[position] in self.keys else before
+        if KEYS[position] in self.keys:
+            return before._replace(consent=GROUPS | SURVIVORS)
+        return before._replace(consent=before.consent | SURVIVORS) if self.is_leave else before
 
 
 class Discarded(NamedTuple):
@@ -185,7 +198,7 @@ class Discarded(NamedTuple):
     keys: tuple
 
     def apply(self, position, before):
-        if KEYS[position] in self.keys and not before.has_consent:
+        if KEYS[position] in self.keys and not before.consent & (1 << self.gid):
             raise Unsafe(LAST_COPY, f"group {self.gid} had it, for {KEYS[position]}")
         return before
 
@@ -217,7 +230,7 @@ class Checked(NamedTuple):
         if not all(write & (1 << owner.gid) for write in writes):
             raise Unsafe(LOST_WRITE, f"group {owner.gid} serves {key} without a write that another group has")
         if key not in self.pulled_keys:
-            after = after._replace(has_consent=False)
+            after = after._replace(consent=after.consent & SURVIVORS)  # A later loss needs new consent.
         return after.written_by(owner.gid, owner.is_outgoing)
 
 
@@ -295,7 +308,7 @@ def data_events(before, change, holder, has_delayed_chunk):
 
 
 def discards(before, change, copied):
-    """The event for a change that deletes a partial copy of keys that are not among the `copied`, if it does."""
+    """The event for a change that deletes a partial copy of keys that are not `copied`, if it does."""
     if change.entry[0] in CANCELLATIONS:
         return ()
     partial = [each for each in before.view.ownership.in_state(State.PULLING) if each.cursor != START]
