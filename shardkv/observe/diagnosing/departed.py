@@ -122,15 +122,9 @@ async def find_departed(
     everyone = Overview(overview.config, groups=overview.groups | overview.departed)
     gids = (everyone.groups.keys() & addresses.keys()) - overview.config.groups.keys()
     groups = {gid: everyone.groups[gid] for gid in sorted(gids)}
-    needed_for = {gid: _needed_for(gid, everyone, sources.get(gid, set())) for gid in gids}
     # A departed group that does not reply may have been stopped, so the others do not wait for it. Nor do they
-    # wait for one that was started on empty disks, because it learns no map until it joins again. But one that
-    # is still needed must come back, and may then have to ask them whether it can serve a frozen shard again.
-    running = [
-        gid
-        for gid, replicas in everyone.groups.items()
-        if gid not in gids or _has_map(replicas) or needed_for[gid]
-    ]
+    # wait for one that was started on empty disks, because it learns no map until it joins again.
+    running = [gid for gid, replicas in everyone.groups.items() if gid not in gids or _has_map(replicas)]
     config_num = overview.config.num
     reports = {gid: _report(everyone.replicas(gid), config_num) for gid in running}
     # A group that left before `rebuild-map` never learns the new map, so nobody waits for it to do so.
@@ -139,11 +133,16 @@ async def find_departed(
         if (report := reports.get(gid)) is not None:
             report.config_num = config_num
     archiver, silent_seconds = _archiver_record(overview.controllers)
+    needed_for = {gid: _needed_for(gid, everyone, sources.get(gid, set())) for gid in gids}
+    # A silent group that is still needed must come back. It may have frozen a shard for another departed group,
+    # and can serve it again only after that one's reply. So no group is reported as stoppable meanwhile.
+    missing = dict.fromkeys(gid for gid in groups if needed_for[gid] and gid not in reports)
     found = []
     for gid, replicas in groups.items():
+        awaited = reports | missing if gid in recent else reports
         ends = [status.archive.last_index for status in reachable(replicas).values() if status.archive]
         last_index = max(ends, default=0)
-        reason = retention_reason(gid, reports, config_num, last_index, archiver) if _has_map(replicas) else ""
+        reason = retention_reason(gid, awaited, config_num, last_index, archiver) if gid in reports else ""
         found.append(DepartedGroup(gid, replicas, needed_for[gid], reason, silent_seconds))
     return [
         group for group in found if not group.can_stop or (group.gid in recent and any(group.replicas.values()))
