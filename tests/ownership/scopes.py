@@ -115,7 +115,6 @@ CI = {
     "two-disasters": Scope(
         groups=2, changes=1, disasters=2, kinds="recover,lose,recover-map", tails=True, abandons=1
     ),
-    "two-tails": Scope(groups=2, disasters=2, tails=True),
 }
 
 RELEASE = {
@@ -126,7 +125,7 @@ RELEASE = {
     "two-shards-three-changes": Scope(
         groups=2, shards=2, changes=3, disasters=0, operations="move,split,merge"
     ),
-    "stopped-groups": Scope(operations="move,leave", changes=3, disasters=0, silent=1, stops=1),
+    "stopped-groups": Scope(operations="move,leave", disasters=0, silent=1, stops=1, undos=1),
     # One disaster, after more changes.
     "tails": Scope(operations="move,leave", tails=True),
     "repeated-repairs": Scope(kinds="lose", silent=1, repairs=2),
@@ -138,6 +137,7 @@ RELEASE = {
     "all-hasty-rebuilds": Scope(groups=2, operations=ALL_OPERATIONS, kinds="recover-map", silent=1, repairs=1),
     # Two disasters.
     "thaw-across-recoveries": Scope(groups=2, changes=1, disasters=2, tails=True, delays=1, abandons=1),
+    "two-tails": Scope(groups=2, disasters=2, tails=True),
     "two-lost-groups": Scope(operations="move,leave", disasters=2, kinds="lose"),
     "two-moves-two-disasters": Scope(disasters=2, kinds="recover,lose"),
     "two-silent-disasters": Scope(changes=1, disasters=2, kinds="recover,lose", tails=True, silent=1),
