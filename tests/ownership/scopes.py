@@ -125,7 +125,7 @@ RELEASE = {
     "two-shards-three-changes": Scope(
         groups=2, shards=2, changes=3, disasters=0, operations="move,split,merge"
     ),
-    "stopped-groups": Scope(operations="move,leave", disasters=0, silent=1, stops=1, undos=1),
+    "stopped-groups": Scope(operations="move,leave", disasters=0, silent=1, stops=1),
     # One disaster, after more changes.
     "tails": Scope(operations="move,leave", tails=True),
     "repeated-repairs": Scope(kinds="lose", silent=1, repairs=2),

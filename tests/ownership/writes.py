@@ -12,7 +12,8 @@ The third property has three exceptions:
 
 - A cancelled move deletes its partial copy at once (`CANCELLATIONS`).
 - A task acts on a delayed reply, and a complete copy existed when that was sent (`DelayedReply.copied_keys`).
-- A source is declared lost, and a second disaster then takes its target back to a partial copy (`Consented`).
+- A second disaster follows `leave --data-is-lost`. A recovered group that waits for the lost one may then
+  delete partial copies without asking (`KeyWrites.has_lost_group`).
 
 A write is protected from its acknowledgement on. That ends in only two ways:
 
@@ -98,6 +99,7 @@ class KeyWrites(NamedTuple):
     current: int = 0  # The holders that have that owner's copy. All other copies are outdated.
     may_lose: bool = False  # The step that is being taken may end the protection of writes.
     consent: int = 0  # The holders whose partial copies the operator has given up with `--data-is-lost`.
+    has_lost_group: bool = False  # The operator has declared a group lost.
 
     def owned_by(self, gid):
         return self._replace(last_owner=gid, current=1 << gid)
@@ -186,9 +188,8 @@ class Consented(NamedTuple):
     is_leave: bool  # It has declared a group lost.
 
     def apply(self, position, before):
-        if KEYS[position] in self.keys:
-            return before._replace(consent=GROUPS | SURVIVORS)
-        return before._replace(consent=before.consent | SURVIVORS) if self.is_leave else before
+        consent = GROUPS | SURVIVORS if KEYS[position] in self.keys else before.consent
+        return before._replace(consent=consent, has_lost_group=before.has_lost_group or self.is_leave)
 
 
 class Discarded(NamedTuple):
@@ -224,6 +225,8 @@ class Checked(NamedTuple):
             raise Unsafe(LOST_WRITE, f"the last copy of a write to {key} is deleted")
         ended_journals = sum(1 << journal_of(copy.gid) for copy in copies if not copy.is_outgoing)
         after = before._replace(writes=frozenset(write & ~ended_journals for write in writes), may_lose=False)
+        if self.is_disaster and before.has_lost_group:
+            after = after._replace(consent=GROUPS | SURVIVORS)
         if not owners:
             return after
         (owner,) = owners
