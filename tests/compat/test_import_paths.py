@@ -58,6 +58,8 @@ REMOVED = {
     "shardkv.celery.pools": {"execute", "keep_tracking", "slots_of"},
     "shardkv.cli.probe": {"check_ready"},
     "shardkv.client.endpoint": {"name_constructor"},
+    "shardkv.client.requests": {"add_cas_of_either"},
+    "shardkv.client.typed_json": {"other_spelling"},
     "shardkv.client.transport.direct": {"DirectOwner"},
     "shardkv.load.workload": {"small_range_around"},
     "shardkv.observe.replica_problems": {"format_local_time"},

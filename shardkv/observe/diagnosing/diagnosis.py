@@ -44,7 +44,6 @@ from shardkv.observe.symptoms.replica_problems import (
     catch_up_problems,
     clock_problems,
     commit_blocker,
-    few_voters_problems,
     follower_of_unseen_leader,
     lost_group_advice,
     map_problems,
@@ -52,6 +51,7 @@ from shardkv.observe.symptoms.replica_problems import (
     replica_notes,
     replica_problems,
     restart_advice,
+    single_voter_problems,
     stale_users_problems,
     unseen_leader_problem,
 )
@@ -285,7 +285,7 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
     elif any(status.read_only for status in statuses.values()):
         text = f"is READ-ONLY except for deletes: the disks of a majority are nearly full. {FREE_SPACE}"
         found.append(Problem(ProblemKind.READ_ONLY, text).with_prefix(f"{name} "))
-    found += missing_voters(overview, gid, name) if has_nodes else few_voters_problems(name, gid, leader)
+    found += missing_voters(overview, gid, name) if has_nodes else single_voter_problems(name, gid, leader)
     found += clock_problems(name, statuses)
     found += slow_problems(name, replicas, has_nodes)
     found += catch_up_problems(name, leader, replicas | overview.newcomers)

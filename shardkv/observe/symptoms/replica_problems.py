@@ -455,7 +455,7 @@ def commit_blocker(name: str, replicas: Statuses) -> str:
     return ""
 
 
-def few_voters_problems(name: str, gid: int, leader: ReplicaStatus | None) -> list[Problem]:
+def single_voter_problems(name: str, gid: int, leader: ReplicaStatus | None) -> list[Problem]:
     """Report a group that `shardkv recover` has left with too few voters to survive a failure."""
     if leader is None or not leader.lost_replicas or len(leader.members.voters) > 2:
         return []
