@@ -65,6 +65,18 @@ async def test_only_the_first_round_waits_for_a_silent_member(compacted, caplog,
 
 
 @in_virtual_time
+async def test_the_wait_pauses_between_its_attempts(compacted, monkeypatch):
+    cluster = LargeCluster(1)
+    cluster.last[1] = BASE_INDEX
+    compacted.add(1)
+    read_log = mock.AsyncMock(wraps=archiver_module.read_log)
+    monkeypatch.setattr(archiver_module, "read_log", read_log)
+    await (await cluster.archiver()).run_round()
+    attempts = [call for call in read_log.await_args_list if call.args[2] == 0]
+    assert 2 < len(attempts) <= 2 + MEMBER_WAIT_SECONDS / (DIAL_SECONDS + archiver_module.MEMBER_POLL_SECONDS)
+
+
+@in_virtual_time
 async def test_the_check_for_a_fork_does_not_wait_for_a_silent_member(compacted):
     cluster = LargeCluster(1)
     cluster.last[1] = BASE_INDEX

@@ -90,3 +90,13 @@ async def test_the_change_does_not_wait_for_the_move_of_another_shard(world):
         await asyncio.sleep(1)
     is_migrating = (await world.overview()).is_migrating()
     assert (await merging).exit_code == 0 and is_migrating
+
+
+@two_groups
+async def test_another_refusal_is_reported_at_once_and_without_advice_to_wait(world):
+    await start_slow_move(world)
+    for options in ("", "--wait"):
+        began = world_time()
+        done = await admin(world, f"merge 9 {options} -o json")
+        assert done.exit_code == 1 and "--wait" not in json.loads(done.stdout)["error"]["message"]
+        assert world_time() - began < 2
