@@ -23,7 +23,7 @@ def explain_idle_groups(results: RunResults, workload: Workload, config: Config)
         elif gid in key_owners and results.total().errors:
             reason = "operations have failed. `shardkv status` shows whether a group is down"
         elif gid in key_owners:
-            reason = "the run was too short to reach the keys there"
+            reason = "the run was too short to reach the keys there, or their shards have moved away"
         elif workload.prefix:
             reason = (
                 "shards are ranges of keys, and the keys below --prefix all fall into other groups' shards. "
