@@ -8,8 +8,10 @@ import re
 
 PATTERNS = (
     # The releases between the oldest one and the latest ones.
-    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|10)",
-    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.([78]|11)",
+    r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|1[0-2])",
+    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.([78]|1[12])",
+    r"compat/test_stored.py::\w+\[(5ca526b|4a9a316e|c269794b|cb076a02|cf24db20|f1bc35a4|3329b5ff|b30707a8)\]",
+    r"compat/test_import_paths.py::test_every_released_module_still_imports\w+\[0\.1[12]\]",
     # Further variants of a procedure with real processes.
     r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
     r"node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
@@ -18,6 +20,11 @@ PATTERNS = (
     r"node/test_lost_majority.py::test_a_schedule_with_keep_1_holds_the_backup",
     r"celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",
     # Further seeds and loads.
+    r"majority/test_table.py::test_each_cell_holds\[nodes-(slow_dns|narrow)\]",
+    r"majority/liveness/test_liveness.py::test_a_seed\[[3-7]\]",
+    r"observe/test_check.py::test_replicas_agree_while_shards_move\w+\[[1-3]\]",
+    r"cluster/test_sharded_kv.py::test_concurrent_clients_through_every_change\[2\]",
+    r"backup/test_map_changes.py::test_backups_are_exact_while_the_map_keeps_changing\[[23]\]",
     r"server/test_moves_under_load.py::test_a_move_ends_with_a_short_freeze\w+\[(markers|small|sorted|transac)",
     r"majority/liveness/test_liveness.py::test_the_rows_hold_for_longer_than_the_timers\[default",
     r"server/test_slow_syncs.py::test_a_sudden_overload_of_a_slow_group\w+\[0\.5-3-10",
