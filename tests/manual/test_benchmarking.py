@@ -19,7 +19,7 @@ SMALLER = {
 RECIPE = "What does a move cost?"
 # The test waits for these conditions where the recipe sleeps: a first line, and a line after the move.
 INSTEAD_OF_SLEEP = {
-    "sleep 5": "until grep -qs 2: lines.txt || ! kill -0 $!; do sleep 0.1; done",
+    "sleep 20": "until grep -qs 2: lines.txt || ! kill -0 $!; do sleep 0.1; done",
     "sleep 3": "until tail -1 lines.txt | grep -q ' 2:0$' || ! kill -0 $!; do sleep 0.1; done",
 }
 
