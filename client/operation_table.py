@@ -37,9 +37,9 @@ from shardkv.client.operations import (
 from shardkv.shardctrler.shard_map import ShardId
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv.frames import ABANDON, GET, Status
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases("shardkv.client.core", "shardkv.client.clerk_core")
+log = logger_of(__name__)
 
 # After this long, the clerk gives up on a write whose outcome is unknown, and sends later writes to its key.
 ABANDON_SECONDS = 60.0

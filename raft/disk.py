@@ -29,11 +29,11 @@ from typing import Generic, NamedTuple, TypeVar
 from shardkv.raft.errors import CorruptState, DirectoryInUse
 from shardkv.raft.file_permissions import FILE_MODE, make_directory
 from shardkv.wire.util.files import TEMPORARY_SUFFIX, sync_directory, write_all
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.platform import known_errnos, lock_file, sync_data, sync_file
 from shardkv.wire.util.tasks import resolve
 
-log = logger_with_aliases(__name__, "raft.disk")
+log = logger_of(__name__)
 
 SLOW_APPEND_SECONDS = 1.0  # An append that takes longer than this is logged.
 # The names of the files that can be large: the state, log segments and backlog files.

@@ -13,10 +13,10 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.text import plural
 
-log = logger_with_aliases(__name__, "shardkv.raft.private")
+log = logger_of(__name__)
 
 DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
 GROUP_AND_WORLD_BITS, WORLD_BITS = 0o077, 0o007

@@ -43,9 +43,9 @@ from shardkv.raft.protocol.messages import (
     Term,
 )
 from shardkv.raft.protocol.ready import Ready
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(__name__, "raft.snapshot", "raft.node")
+log = logger_of(__name__)
 
 
 class SnapshotSource(Protocol):

@@ -41,10 +41,10 @@ from shardkv.raft.protocol.log import payload_bytes
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, SnapshotMeta, Term
 from shardkv.raft.protocol.ready import Write, merge_writes
 from shardkv.raft.protocol.waits import Wait
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
 
-log = logger_with_aliases(__name__, "raft.wal")
+log = logger_of(__name__)
 
 FORMAT_VERSION = 3
 SEGMENT_MAGIC = b"SKVWAL\0\0"

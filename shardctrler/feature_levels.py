@@ -32,10 +32,10 @@ from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.upgrades import UPGRADE_FIRST
 from shardkv.wire.util.backoff import next_delay
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logger_with_aliases(__name__, "shardkv.shardctrler.levels")
+log = logger_of(__name__)
 
 STATUS_TIMEOUT_SECONDS = 2.0  # The timeout of a status call to a replica.
 MAX_BACKOFF_SECONDS = 5.0  # The maximum backoff between two polls of the replicas.

@@ -29,10 +29,10 @@ from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, ShardId, quote_
 from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 
-log = logger_with_aliases(__name__, "shardkv.shardctrler.balancer")
+log = logger_of(__name__)
 
 MAX_OPERATIONS_IN_STATUS = 20  # The status shows this many of the latest operations.
 HEAT_ROWS = 32  # The approximate maximum number of key ranges in the heat map.

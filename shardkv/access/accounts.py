@@ -20,11 +20,9 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
     DataIsLost,
 )
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-_FORMER_LOGGERS = ("shardkv.server.access", "shardkv.server.accounts_copy", "shardkv.access")
-# Log lines keep their released name, which operators' searches and filters use.
-log = logger_with_aliases("shardkv.server.access.accounts", *_FORMER_LOGGERS)
+log = logger_of(__name__)
 
 # The duration of one long poll for changed users.
 POLL_SECONDS = 20.0

@@ -93,11 +93,10 @@ from shardkv.shardctrler.client import is_addresses_request
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.wire.security.auth import Caller, Origin
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.text import printable
 
-# Log lines keep their released name, which operators' searches and filters use.
-log = logger_with_aliases("shardkv.server.access.audit", "shardkv.server.audit")
+log = logger_of(__name__)
 
 AUDIT_FILE = "audit.log"
 MAX_FILE_BYTES = 8 << 20

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -11,8 +10,9 @@ from shardkv import ClaimLost, Job, Queue, ShardKVError
 from shardkv.celery.attempts import Attempts
 from shardkv.celery.options import BrokerOptions
 from shardkv.celery.store import Store
+from shardkv.wire.util.loggers import logger_of
 
-log = logging.getLogger("shardkv.celery.queues")
+log = logger_of(__name__)
 
 
 class Outcome(Enum):

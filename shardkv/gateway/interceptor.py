@@ -27,9 +27,9 @@ from shardkv.wire.rpc.handshake import ORIGIN
 from shardkv.wire.rpc.listener import GrpcConnections
 from shardkv.wire.rpc.server_stream import OVER_QUOTA_SECONDS
 from shardkv.wire.security.auth import AssertedLogin, Caller, Origin
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(__name__, "shardkv.server.grpc_interceptor")
+log = logger_of(__name__)
 
 NO_SUCH_METHOD = "this process has no such method: groups serve `KV`, and controllers serve `Controller`"
 

@@ -20,9 +20,9 @@ import grpc.aio
 
 from shardkv.gateway.open_calls import LIMITS, OpenCalls
 from shardkv.wire.rpc.listener import GrpcConnections, PrivateSocket
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(__name__, "shardkv.process.grpc_server")
+log = logger_of(__name__)
 
 # The size of the pool. More servers gain little: 8 and 32 cost the same CPU per call with 32 connections.
 MAX_SERVERS = 8

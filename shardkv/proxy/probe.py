@@ -18,12 +18,11 @@ from shardkv.shardctrler.client import addresses_request
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.rpc.retries import CallResult, call_once
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-# Released versions log failed checks under the Redis proxy's names, which applications may have configured.
-log = logger_with_aliases("shardkv.resp.proxy", "shardkv.resp.door")
+log = logger_of(__name__)
 
 CALL_SECONDS = 3.0  # The time for one server's reply, including the handshake.
 HEDGE_SECONDS = 0.25  # After this time without a verdict, further servers are asked.

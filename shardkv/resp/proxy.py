@@ -17,9 +17,9 @@ from shardkv.wire.rpc.acceptor import Acceptor
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
 from shardkv.wire.security.auth import Audit, Login
 from shardkv.wire.security.tls import TlsFiles
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(__name__, "shardkv.resp.door")
+log = logger_of(__name__)
 
 # The idle timeout is long, because clients keep unused connections, and treat it as an error if one is closed.
 IDLE_SECONDS = 7 * 86_400.0

@@ -13,9 +13,9 @@ from shardkv.wire.rpc.attempts import is_absent
 from shardkv.wire.rpc.lookups import confirm_group, unanswered_lookup
 from shardkv.wire.rpc.retries import ReplicaCaller
 from shardkv.wire.util.address import LeaderTracker
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(__name__, "shardkv.server.neighbours", "shardkv.migration")
+log = logger_of(__name__)
 
 # The stall timeout of one call to another group or to the controllers.
 CALL_SECONDS = 2.0

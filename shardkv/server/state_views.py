@@ -28,10 +28,10 @@ from shardkv.state.digests import Digester, ShardRange, shard_ranges_of
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import View, ViewGone
 from shardkv.wire.kv import frames
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.time_slice import TimeSlice
 
-log = logger_with_aliases(__name__, "shardkv.server.views", "shardkv.server.checking")
+log = logger_of(__name__)
 
 
 @dataclass(frozen=True)

@@ -40,10 +40,10 @@ from shardkv.wire.kv.transactions import (
     ResolveAction,
 )
 from shardkv.wire.status import ReplicaStatus, Undecided
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-log = logger_with_aliases(__name__, "shardkv.server.abandoned_transactions", "shardkv.server.resolving")
+log = logger_of(__name__)
 
 
 @dataclass(frozen=True)

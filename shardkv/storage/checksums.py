@@ -37,11 +37,11 @@ from shardkv.storage.tables import Interrupted, Throttle, no_throttle
 from shardkv.wire.status import ScrubProgress
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import drop_cached_pages, sync_file
 
-log = logger_with_aliases(__name__, "shardkv.storage.sums", "shardkv.storage.scrub")
+log = logger_of(__name__)
 
 SUMS = "SUMS"
 MAGIC = b"SKVSUMS1"

@@ -39,10 +39,10 @@ from shardkv.storage.database import (
     rocks_options,
 )
 from shardkv.storage.engine import ViewGone
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.os_errors import ADVICE
 
-log = logger_with_aliases(__name__, "shardkv.storage.faults")
+log = logger_of(__name__)
 
 APPLIED_KEY = b"a"  # This sorts below all keys of the state machine.
 APPLIED = struct.Struct("<QQ")

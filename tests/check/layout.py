@@ -71,6 +71,7 @@ OUTSIDE_LAYERS = {
 }
 # This file belongs to no layer either. It imports nothing of ours, and any module may import it.
 FORMER_PATHS = "shardkv/_former_paths.py"
+LOGGER_NAMES = "wire/util/logger_names.py"
 # These parts of `shardkv` are clients themselves.
 CLIENTS = (
     "shardkv/admin/",
@@ -361,7 +362,7 @@ def celery_stays_apart(source: Source) -> Iterator[str]:
         elif found.top in PACKAGES and not is_celery:
             is_public = found.module == "shardkv" and found.name in ("", *shardkv.__all__)
             # These helpers are no parts of the clerk.
-            helpers = ("wire/util/extras.py", "wire/util/platform.py", "shardkv/_former_paths.py")
+            helpers = ("wire/util/extras.py", "wire/util/loggers.py", "wire/util/platform.py", FORMER_PATHS)
             if not is_public and found.file not in helpers:
                 yield f"{found.module}.{found.name} is not public: import the clerk's names from shardkv"
 
@@ -438,16 +439,12 @@ def _is_set(node: ast.expr) -> bool:
 
 def calls_are_in_the_table(source: Source) -> Iterator[str]:
     """`wire/calls.py` lists every RPC with the permission that it needs. No code may send or serve another."""
-    if source.name == FORMER_PATHS:  # The paths of modules look like the names of RPCs.
+    if source.name in (FORMER_PATHS, LOGGER_NAMES):  # The names of modules look like the names of RPCs.
         return
-    logger_names: list[ast.expr] = []  # Some of them look like the names of RPCs.
     for node in source.nodes:
         match node:
-            case ast.Call(func=ast.Name(id="logger_with_aliases"), args=names):
-                logger_names += names
-                continue
             case ast.Constant(value=str(name)) if re.fullmatch(r"(kv|ctl|shard|raft)\.[a-z_]+", name):
-                unknown = name not in METHODS and node not in logger_names
+                unknown = name not in METHODS
             case ast.Call(func=ast.Attribute(attr="call"), args=[_, ast.Constant(value=str(name)), *_]):
                 unknown = name not in METHODS
             case ast.Compare(left=ast.Name(id="method"), comparators=[ast.Constant(value=str(name))]):
@@ -644,6 +641,13 @@ def server_files_stay_short(source: Source) -> Iterator[str]:
         yield f"split the file: it may have at most {max_lines} lines"
 
 
+def modules_ask_only_for_their_own_logger(source: Source) -> Iterator[str]:
+    for node in source.tree.body:
+        if isinstance(node, ast.Assign) and dotted(node.targets[0]) == "log":
+            if ast.unparse(node.value) not in ("logger_of(__name__)", "logging.getLogger(__name__)"):
+                yield f"use `logger_of(__name__)`, and put other names into {LOGGER_NAMES}"
+
+
 def every_file_has_a_docstring(source: Source) -> Iterator[str]:
     """Outside `server/` and `access/`, a long file is fine if its first sentence still describes all of it."""
     if not ast.get_docstring(source.tree):
@@ -670,6 +674,7 @@ RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     nothing_is_silenced,
     long_calls_use_keywords,
     server_files_stay_short,
+    modules_ask_only_for_their_own_logger,
     every_file_has_a_docstring,
 )
 

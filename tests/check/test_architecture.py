@@ -157,6 +157,7 @@ PLANTED = [
     ("raft/node.py", "time.sleep(0.1)", "nothing_is_silenced"),
     ("shardkv/state/codec.py", "ShardDescriptor(a, b, c, d, e, f, g, h, i, j)", "long_calls_use_keywords"),
     ("shardkv/server/reads/long.py", "pass\n" * 600, "server_files_stay_short"),
+    ("raft/wal.py", "log = logging.getLogger('shardkv.raft.log')", "modules_ask_only_for_their_own_logger"),
 ]
 
 

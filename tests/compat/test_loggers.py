@@ -9,7 +9,8 @@ import subprocess
 
 import pytest
 
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.logger_names import LOGGER_NAMES
+from shardkv.wire.util.loggers import logger_of, logger_with_aliases
 from tests.check.sources import MOUNTED, PACKAGES, ROOT
 from tests.compat.releases import COMMITS
 
@@ -78,7 +79,7 @@ def root(monkeypatch):
 
 
 def dialer_log():
-    return logger_with_aliases(PRESENT, FORMER, FIRST)
+    return logger_of(PRESENT)
 
 
 @pytest.mark.processes
@@ -98,7 +99,7 @@ def test_every_logger_of_every_release_gets_records(monkeypatch):
     for log in logs:
         log.critical("a record")
     lost = sorted(name for name in released if not senders[name])
-    assert not lost, "pass these names to `logger_with_aliases` in the modules that have their code now"
+    assert not lost, "add these names to `LOGGER_NAMES`, for the modules that have their code now"
     assert senders["shardkv.server.audit"] == ["shardkv.server.access.audit"]
 
 
@@ -107,8 +108,21 @@ def test_records_keep_the_names_of_the_last_release():
     """Operators search their logs for these names, so an alias is not enough."""
     *_, last_release = COMMITS.values()
     released = {name for _, name in modules_with_loggers(last_release)}
-    present = {name for _, name in modules_with_loggers()}
+    present = {importlib.import_module(module).log.name for module, _ in modules_with_loggers()}
     assert released - present == set()
+
+
+@pytest.mark.processes
+def test_each_row_of_the_table_is_used_by_its_module():
+    assert LOGGER_NAMES.keys() <= {module.removeprefix("shardkv.") for module, _ in modules_with_loggers()}
+    for module, (name, *_) in LOGGER_NAMES.items():
+        assert importlib.import_module(f"shardkv.{module}").log.name == (name or f"shardkv.{module}")
+        # A module that asked `logging` directly would lose its former names.
+        assert importlib.import_module(f"shardkv.{module}").logger_of is logger_of
+
+
+def test_a_module_without_a_row_gets_its_ordinary_logger():
+    assert logger_of("shardkv.new_module") is logging.getLogger("shardkv.new_module")
 
 
 def with_calls(name, propagate):

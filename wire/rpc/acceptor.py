@@ -39,11 +39,11 @@ from shardkv.wire.security.rejected_certificates import PresentedCertificate
 from shardkv.wire.security.tls import REVOKED
 from shardkv.wire.status import Connections
 from shardkv.wire.util.limits import TokenBucket
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.ready_probe import is_same_machine
 from shardkv.wire.util.tasks import cancel
 
-log = logger_with_aliases(__name__, "shardkv.wire.acceptor", "shardkv.wire.listening", "raft.frontdoor")
+log = logger_of(__name__)
 
 
 # ---- One connection

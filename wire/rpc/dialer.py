@@ -57,10 +57,10 @@ from shardkv.wire.security.client_contexts import RefreshingContexts
 from shardkv.wire.security.tls import Tls, TlsFiles, abort_when_revoked, client_context_factory
 from shardkv.wire.util import backoff
 from shardkv.wire.util.address import host_of, split_address
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
-log = logger_with_aliases(__name__, "shardkv.wire.dialer", "raft.rpc")
+log = logger_of(__name__)
 
 # Before the first connection, a distant peer cannot be distinguished from lost packets. So one attempt
 # continues for `LONG_DIAL_SECONDS`, which is as long as a server waits for the login. Meanwhile, calls fail

@@ -50,10 +50,10 @@ from shardkv.wire.security.auth import (
     recheck_permissions,
     serial_number,
 )
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel
 
-log = logger_with_aliases(__name__, "shardkv.wire.server_stream", "raft.rpc")
+log = logger_of(__name__)
 
 # The limit for replies that an unauthenticated client has not read yet.
 MAX_UNAUTHENTICATED_QUEUED_BYTES = 64 << 10

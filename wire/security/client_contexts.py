@@ -23,9 +23,9 @@ from shardkv.wire.security.client_expiry import ExpiryWarner
 from shardkv.wire.security.fork_safety import guard_handshakes
 from shardkv.wire.security.reloading import Reloader, Snapshot
 from shardkv.wire.security.tls_contexts import BadCertificate, Tls, with_absolute_paths
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(__name__, "shardkv.wire.tls")
+log = logger_of(__name__)
 
 
 @dataclass(frozen=True)

@@ -28,12 +28,12 @@ from shardkv.wire.calls import Code, Dialer, ok_reply, reject
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import MAX_SECRETS, Secrets
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-log = logger_with_aliases(__name__, "shardkv.wire.secret_renewal")
+log = logger_of(__name__)
 
 METHOD = "node.secret"  # An empty request to this method returns the process's public key.
 # The length of an X25519 public key.

@@ -40,14 +40,14 @@ from shardkv.wire.security.tls_contexts import certificate_hash as certificate_h
 from shardkv.wire.security.tls_contexts import summarize as summarize
 from shardkv.wire.util.address import split_address
 from shardkv.wire.util.log_throttle import LogThrottle
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate, CertificateRevocationList
 
     from shardkv.wire.status import Certificates, Expiry
 
-log = logger_with_aliases(__name__, "shardkv.wire.tls", "shardkv.wire.tls_files")
+log = logger_of(__name__)
 
 REVOKED = "its certificate is revoked"
 # The interval between two checks for changed files.

@@ -1,9 +1,7 @@
 """Loggers with aliases, which keep the logging configurations of earlier releases working.
 
 A logger is named after its module, and keeps that name if its code moves. But earlier releases have renamed
-some loggers. The module of such a logger lists its former names:
-
-    log = logger_with_aliases(__name__, "shardkv.wire.dialer")
+some loggers. `logger_names.py` has both kinds of names, so a module asks only for `logger_of(__name__)`.
 
 A record has the present name, and is handled as if all the names belonged to one logger. It passes the filters
 of each name, and goes once to each handler of those loggers and their ancestors. The most specific level
@@ -18,6 +16,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 from logging import Logger, LogRecord
+
+from shardkv.wire.util.logger_names import LOGGER_NAMES, OWN
+
+
+def logger_of(module: str) -> Logger:
+    """Return the logger of the module whose `__name__` is given."""
+    first, *former_names = LOGGER_NAMES.get(module.removeprefix("shardkv."), (OWN,))
+    name = module if first == OWN else first
+    return logger_with_aliases(name, *former_names) if former_names else logging.getLogger(name)
 
 
 def logger_with_aliases(name: str, *former_names: str) -> Logger:

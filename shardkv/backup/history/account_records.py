@@ -18,7 +18,6 @@ apart clusters with the same name (`stores/clusters.py`). `restoring/restored_ac
 from __future__ import annotations
 
 import asyncio
-import logging
 import struct
 import time
 from collections.abc import Callable, Iterable
@@ -41,8 +40,9 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.shardctrler.machine import EXPORT_FORMAT
 from shardkv.wire.calls import Dialer
 from shardkv.wire.security.auth import Login, Operator
+from shardkv.wire.util.loggers import logger_of
 
-log = logging.getLogger("shardkv.backup.account_records")
+log = logger_of(__name__)
 
 FORMAT = 1
 HEADER = struct.Struct(">BQ")

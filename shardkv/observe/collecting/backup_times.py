@@ -26,11 +26,11 @@ from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import BackupStatus, ReplicaStatus
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.files import replace_durably
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import MAX_TIME_MS
 
-log = logger_with_aliases("shardkv.observe.backup_times", "shardkv.observe.backed_up")
+log = logger_of(__name__)
 
 KINDS = ("backup", "archive")
 FIELDS = ("saved", *(kind + suffix for kind in KINDS for suffix in ("", "_age", "_period", "_period_age")))

@@ -56,7 +56,7 @@ from shardkv.wire.calls import BUCKETS
 from shardkv.wire.kv.frames import Status
 from shardkv.wire.kv.transactions import ParticipantStatus
 from shardkv.wire.status import Connections, PaceStatus
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.shield import shielded
 
 # A scrape fails if the event loop does not gather the values within this time.
@@ -613,7 +613,7 @@ def problem_metrics(health: Mapping[str, Any]) -> Iterator[Metric]:
 # ---- The HTTP server
 
 
-log = logger_with_aliases("shardkv.observe.metrics", "shardkv.observe.scrapes")
+log = logger_of(__name__)
 
 
 class MetricsServer:

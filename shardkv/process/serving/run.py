@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import os
 import random
 import signal
@@ -67,12 +66,13 @@ from shardkv.wire.security.sealing import Sealing, seal, unseal
 from shardkv.wire.security.secrets import Secrets
 from shardkv.wire.security.tls import BadCertificate, TlsFiles
 from shardkv.wire.util.address import split_address
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.os_errors import describe_os_error
 from shardkv.wire.util.platform import raise_open_file_limit
 from shardkv.wire.util.scratch import remove_abandoned_scratch
 from shardkv.wire.util.tasks import cancel
 
-log = logging.getLogger("shardkv.process.run")
+log = logger_of(__name__)
 
 # Fail at import if these handlers do not match the table of calls. A `GroupServer` checks its own.
 calls.check_streams(calls.ServerKind.CONTROLLER, ControllerServer.HANDLERS)

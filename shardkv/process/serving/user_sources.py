@@ -35,10 +35,9 @@ from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.security.auth import Audit
 from shardkv.wire.security.sealing import seal, unseal
 from shardkv.wire.security.secrets import Secrets
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-# Log lines keep their released name, which operators' searches and filters use.
-log = logger_with_aliases("shardkv.process.listeners", "shardkv.process.callers", "shardkv.process")
+log = logger_of(__name__)
 
 # If the controllers do not reply within this time, a group serves clients without their confirmation.
 CONFIRM_SECONDS = 2.0

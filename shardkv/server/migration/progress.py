@@ -18,15 +18,9 @@ from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.wire.calls import REJECTS_LOGIN
 from shardkv.wire.status import ShardStatus
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(
-    __name__,
-    "shardkv.server.hand_over",
-    "shardkv.server.errands",
-    "shardkv.server.move_log",
-    "shardkv.migration",
-)
+log = logger_of(__name__)
 
 
 class StallReason(StrEnum):

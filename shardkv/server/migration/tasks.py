@@ -47,10 +47,10 @@ from shardkv.wire.kv.features import Feature, new_incarnation
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.status import RecoveryStatus, ShardStatus
 from shardkv.wire.util.backoff import next_delay, with_jitter
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.steps import run_in_steps
 
-log = logger_with_aliases(__name__, "shardkv.server.hand_over", "shardkv.server.errands", "shardkv.migration")
+log = logger_of(__name__)
 
 # A task restarts after these errors.
 RETRIABLE_ERRORS = (RaftError, ControllerUnavailable, AccessDenied, BadQuery, DecodeError, MalformedFrame)

@@ -35,11 +35,11 @@ from shardkv.state.values import value_in
 from shardkv.storage.engine import is_known_empty
 from shardkv.storage.tombstones import TooManyTombstones
 from shardkv.wire.calls import Dialer
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.time_slice import LONG_SLICE_MS, TimeSlice
 
-log = logger_with_aliases(__name__, "shardkv.server.load_reports", "shardkv.server.reports")
+log = logger_of(__name__)
 
 
 @dataclass(frozen=True)

@@ -35,9 +35,9 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.write_context import FRAME_BYTES
 from shardkv.wire.kv.frames import FIRST_VERSION, MAX_SECTIONS, TTL_VERSION, WRITE, FrameHeader, Limits
 from shardkv.wire.kv.small_frames import merge_writes, parse_small_write, split_reply
-from shardkv.wire.util.loggers import logger_with_aliases
+from shardkv.wire.util.loggers import logger_of
 
-log = logger_with_aliases(__name__, "shardkv.server.group_commit")
+log = logger_of(__name__)
 
 OnResult = Callable[[bytes | RaftError], None]
 """Called exactly once, in a later loop iteration, with the reply to a frame or the error that ended it."""
