@@ -178,12 +178,12 @@ MOVED_NAMES = {
     "shardctrler.balance.view.format_mib": "wire.util.text",
 }
 
-# A pickle names the module of each class. These public classes can be pickled, but earlier releases lack their
-# present modules. So they keep the former path as their `__module__`, under which both sides can find them.
+# A pickle names the module of each class. Programs can pickle classes of these modules, but earlier releases
+# lack their present paths. So the classes keep the former path as their `__module__`, which both sides know.
 PICKLED_UNDER_FORMER_PATH = {
-    "client._async.keys": ["AsyncBatch"],
-    "client._async.namespaces": ["AsyncNamespace", "AsyncNamespaceAtomic"],
-    "client._async.queues": ["AsyncQueue"],
+    "client._async.keys",
+    "client._async.namespaces",
+    "client._async.queues",
 }
 
 # The hook serves only the packages that have called `forward_former_paths`.
@@ -215,8 +215,10 @@ def register_former_paths(package: str) -> None:
         # An import makes a module an attribute of its package only if it loads the module.
         parent, _, attribute = name.rpartition(".")
         setattr(sys.modules[parent], attribute, module)
-        for class_name in PICKLED_UNDER_FORMER_PATH.get(former, ()):
-            getattr(module, class_name).__module__ = name
+        if former in PICKLED_UNDER_FORMER_PATH:
+            for value in vars(module).values():
+                if isinstance(value, type) and value.__module__ == f"shardkv.{present}":
+                    value.__module__ = name
 
 
 def _present_name(name: str) -> str | None:
