@@ -31,3 +31,7 @@ of retried writes.
     Bad links       `bypass.py` lets heartbeats overtake a large message, and `relay/` calls other groups
                     through a third replica.
 """
+
+from shardkv._former_paths import forward_former_paths
+
+forward_former_paths(__name__)

@@ -15,7 +15,7 @@ from math import inf
 from random import Random
 from typing import Any
 
-from shardkv.raft.backlog import Backlog
+from shardkv.raft.catch_up.backlog import Backlog
 from shardkv.raft.log_aging import AgingOptions, is_costly_to_replay, last_aged_index
 from shardkv.raft.machine import StateMachine
 from shardkv.raft.node import Node

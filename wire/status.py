@@ -46,7 +46,7 @@ Span = tuple[bytes, bytes]  # The keys in [start, end). An empty end is unbounde
 TimeMs = Annotated[int, _check_time_ms]
 TimeSeconds = Annotated[float, _check_time_seconds]
 
-# An archiver's lease (`raft/retention.py`) keeps the log for this long, which outlasts its restart.
+# An archiver's lease (`raft/catch_up/retention.py`) keeps the log for this long, which outlasts its restart.
 LEASE_SECONDS = 120.0
 
 

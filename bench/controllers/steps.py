@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from bench.controllers.state import USERS, apply, join_of, next_entry, prefix_of
+from shardkv.raft.catch_up.snapshot import StreamOptions
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.raft.snapshot import StreamOptions
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.map_replies import MapReplies

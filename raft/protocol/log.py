@@ -56,7 +56,7 @@ class Log:
 
     @property
     def oldest_index(self) -> Index:
-        """A follower that has the log up to here needs no snapshot (`raft/backlog.py`)."""
+        """A follower that has the log up to here needs no snapshot (`raft/catch_up/backlog.py`)."""
         return self.base_index if self.retained_index is None else self.retained_index
 
     @property

@@ -1,6 +1,6 @@
 """Keeps a group's log for those who read it with `kv.log`: archivers and backups.
 
-Each reader gets a retention lease (`raft/retention.py`), in one of three ways:
+Each reader gets a retention lease (`raft/catch_up/retention.py`), in one of three ways:
 
 - An archiver renews its lease at every replica, with its id and its position (`backup/archiving/leases.py`).
 - Backups, and archivers up to version 0.7, send no id, so only the replica that they read from knows of them. A

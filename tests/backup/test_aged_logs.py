@@ -26,7 +26,7 @@ aging_world = in_world(groups=(1,), controllers=1, shards=1, aging=AGING)
 @pytest.fixture(autouse=True)
 def short_leases_and_no_threads(monkeypatch):
     """A lease ends before an entry is old, as between two runs of `--once`."""
-    monkeypatch.setattr("shardkv.raft.retention.RetentionLeases.__init__.__defaults__", (1.0,))
+    monkeypatch.setattr("shardkv.raft.catch_up.retention.RetentionLeases.__init__.__defaults__", (1.0,))
     with simulated_backups():
         yield
 

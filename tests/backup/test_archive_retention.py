@@ -12,7 +12,7 @@ from shardkv.backup.archiving.leases import RENEW_SECONDS
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.restoring import cluster_writer
 from shardkv.observe.diagnosing.migrations import stuck_migrations
-from shardkv.raft import backlog, retention
+from shardkv.raft.catch_up import backlog, retention
 from shardkv.raft.protocol.space import Space
 from shardkv.server.log_readers import renew_lease
 from shardkv.server.migration.options import MigrationOptions

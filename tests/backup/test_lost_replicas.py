@@ -185,7 +185,7 @@ async def test_a_cut_is_chosen_while_the_log_grows_faster_than_the_store_accepts
 @pytest.mark.costly
 @pytest.mark.parametrize(("size", "repeated"), [(200, ["group 2"]), (3000, ["group 1", "group 2"])])
 def test_a_group_with_a_compacted_log_is_read_again_only_if_that_is_cheaper(size, repeated, monkeypatch):
-    monkeypatch.setattr("shardkv.raft.retention.LEASE_SECONDS", 3)
+    monkeypatch.setattr("shardkv.raft.catch_up.retention.LEASE_SECONDS", 3)
     monkeypatch.setattr(create, "MAX_CHUNK_BYTES", 2000)
 
     @in_world(controllers=1, replicas=1, shards=2, compact_bytes=1000, segment_bytes=1000)

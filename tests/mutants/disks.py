@@ -11,6 +11,7 @@ import pytest
 from shardkv.process.directory import identity
 from shardkv.process.directory.identity import Identity
 from shardkv.raft import disk, reconfigure, replica
+from shardkv.raft.catch_up.snapshot import SnapshotSink, _IncomingSnapshot
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.node import Node
@@ -19,7 +20,6 @@ from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.membership import Membership, MembershipHistory
 from shardkv.raft.protocol.messages import Envelope, Index, SnapshotMeta, Term
 from shardkv.raft.protocol.progress import Progress
-from shardkv.raft.snapshot import SnapshotSink, _IncomingSnapshot
 from shardkv.raft.wal import RecoveredLog, Wal
 from shardkv.storage import checkpoint
 from shardkv.storage.checkpoint import CheckpointSource

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv.raft import checked_file, reconfigure, replica, transport, wal
+from shardkv.raft.catch_up.snapshot import SnapshotReceiver
 from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.protocol import elections, membership, replication
 from shardkv.raft.protocol.core import Raft
@@ -19,7 +20,6 @@ from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, Enve
 from shardkv.raft.protocol.pace import Pace
 from shardkv.raft.protocol.ready import DeferredMessage, Outbox, Write
 from shardkv.raft.protocol.state import Leader, RaftState
-from shardkv.raft.snapshot import SnapshotReceiver
 from shardkv.raft.wal import RecoveredLog
 from shardkv.storage import tables
 from tests.sim.checks.raft_files import pack_state

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft import backlog
+from shardkv.raft.catch_up import backlog
 from shardkv.raft.compaction import LAGGING_RETENTION_FACTOR, SNAPSHOT_RETENTION_FACTOR
 from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.node import Node

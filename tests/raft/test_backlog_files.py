@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft.backlog import LAG_FACTOR, PREFIX, REMOVE_BATCH_FILES, TRIM_SECONDS
+from shardkv.raft.catch_up.backlog import LAG_FACTOR, PREFIX, REMOVE_BATCH_FILES, TRIM_SECONDS
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, InstallSnapshot
 from tests.raft.scripted_replica import (
     ENTRY_BYTES,

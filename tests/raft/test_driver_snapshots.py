@@ -7,13 +7,13 @@ from dataclasses import replace
 
 import pytest
 
+from shardkv.raft.catch_up.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOptions
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.errors import CorruptState, NotLeader
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendReply, InstallSnapshot, InstallSnapshotReply
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOptions
 from shardkv.raft.status import corruption_status, status
 from shardkv.raft.wal import Wal
 from tests.raft.held_entries import hold_next_entries

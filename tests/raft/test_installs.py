@@ -8,6 +8,7 @@ import google_crc32c
 import pytest
 
 from shardkv.raft import replica
+from shardkv.raft.catch_up.snapshot import BytesSink, SnapshotReceiver
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
@@ -19,7 +20,6 @@ from shardkv.raft.protocol.messages import (
     SnapshotMeta,
 )
 from shardkv.raft.protocol.ready import Options, Ready
-from shardkv.raft.snapshot import BytesSink, SnapshotReceiver
 from shardkv.raft.wal import RecoveredLog, open_wal
 from shardkv.storage.memory import MemoryEngine
 from tests.sim.checks.raft_files import pack_state

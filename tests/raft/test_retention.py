@@ -10,10 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.raft import backlog
-from shardkv.raft.backlog import Backlog
+from shardkv.raft.catch_up import backlog
+from shardkv.raft.catch_up.backlog import Backlog
+from shardkv.raft.catch_up.retention import ACTIVE_SECONDS, MAX_LEASES, RetentionLeases
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index
-from shardkv.raft.retention import ACTIVE_SECONDS, MAX_LEASES, RetentionLeases
 from shardkv.wire.status import LEASE_SECONDS
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.raft.bare import Core

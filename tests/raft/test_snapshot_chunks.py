@@ -9,8 +9,7 @@ from dataclasses import replace
 import google_crc32c
 import pytest
 
-from shardkv.raft.protocol.messages import InstallSnapshot, InstallSnapshotReply, SnapshotMeta
-from shardkv.raft.snapshot import (
+from shardkv.raft.catch_up.snapshot import (
     FIRST_CHUNK_BYTES,
     GROW_BELOW_SECONDS,
     MIN_CHUNK_BYTES,
@@ -23,6 +22,7 @@ from shardkv.raft.snapshot import (
     StreamOptions,
     next_chunk_size,
 )
+from shardkv.raft.protocol.messages import InstallSnapshot, InstallSnapshotReply, SnapshotMeta
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 

@@ -11,6 +11,13 @@ import google_crc32c
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.catch_up.snapshot import (
+    RECEIVE_TIMEOUT_SECONDS,
+    SnapshotReceiver,
+    SnapshotSink,
+    SnapshotSource,
+    StreamOptions,
+)
 from shardkv.raft.checked_file import pack_file
 from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.interfaces import Directory
@@ -19,13 +26,6 @@ from shardkv.raft.protocol.messages import Envelope, Index, InstallSnapshot, Ins
 from shardkv.raft.protocol.progress import MAX_SNAPSHOT_BACKOFF_HEARTBEATS, Mode, Progress
 from shardkv.raft.protocol.state import Leader
 from shardkv.raft.reconfigure import reconfigure
-from shardkv.raft.snapshot import (
-    RECEIVE_TIMEOUT_SECONDS,
-    SnapshotReceiver,
-    SnapshotSink,
-    SnapshotSource,
-    StreamOptions,
-)
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine

@@ -9,6 +9,15 @@ import asyncio
 import google_crc32c
 import pytest
 
+from shardkv.raft.catch_up.snapshot import (
+    VERIFY_REPLY_SECONDS,
+    BytesSink,
+    BytesSource,
+    SnapshotReceiver,
+    SnapshotSender,
+    SnapshotSink,
+    StreamOptions,
+)
 from shardkv.raft.errors import Stopped
 from shardkv.raft.protocol.messages import (
     Entry,
@@ -19,15 +28,6 @@ from shardkv.raft.protocol.messages import (
     SnapshotMeta,
 )
 from shardkv.raft.protocol.ready import Ready
-from shardkv.raft.snapshot import (
-    VERIFY_REPLY_SECONDS,
-    BytesSink,
-    BytesSource,
-    SnapshotReceiver,
-    SnapshotSender,
-    SnapshotSink,
-    StreamOptions,
-)
 from shardkv.raft.transport import decode_batch, encode_batch
 from tests.sim.loop import run
 from tests.sim.raft.group import RaftWorld, in_world

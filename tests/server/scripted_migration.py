@@ -15,8 +15,8 @@ from typing import NamedTuple
 from unittest import mock
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.retention import RetentionLeases
 from shardkv.server.migration import departure, target, tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.shardctrler.shard_map import Change, Config, Move

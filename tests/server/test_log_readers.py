@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.raft.retention import RetentionLeases
+from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.server import log_readers
 from shardkv.server.reports.group_report import BEYOND_ANY_LOG, ArchiverPosition
 from shardkv.server.restore import ARCHIVER_WAIT_SECONDS, restore_chunk, restore_step

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.raft.errors import Busy, RaftError
 from shardkv.raft.protocol.log import Log
-from shardkv.raft.retention import RetentionLeases
 from shardkv.server.migration import source
 from shardkv.server.migration.options import DEFAULT_OPTIONS
 from shardkv.server.migration.service import MigrationService

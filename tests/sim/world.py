@@ -31,6 +31,7 @@ from shardkv.process.serving.wiring import (
     build_group_server,
     open_replica,
 )
+from shardkv.raft.catch_up.snapshot import StreamOptions
 from shardkv.raft.disk import Volume
 from shardkv.raft.errors import CorruptLog, CorruptState
 from shardkv.raft.interfaces import Directory
@@ -42,7 +43,6 @@ from shardkv.raft.protocol.space import Space
 from shardkv.raft.recover import force_single_voter
 from shardkv.raft.repair import record_corruption
 from shardkv.raft.replica import ReplicaOptions, membership_of
-from shardkv.raft.snapshot import StreamOptions
 from shardkv.server.group import GroupServer
 from shardkv.server.recovery.tail import unproven_takeovers
 from shardkv.shardctrler import shardctrler_pb2 as pb

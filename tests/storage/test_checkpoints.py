@@ -19,9 +19,9 @@ from pathlib import Path
 import pytest
 from rocksdict import DbClosedError, Rdict
 
+from shardkv.raft.catch_up.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.raft.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
 from shardkv.storage import checkpoint, checksum_updater
 from shardkv.storage.checkpoint import (
     CheckpointSink,

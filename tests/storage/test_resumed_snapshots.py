@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
+from shardkv.raft.catch_up.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
 from shardkv.raft.protocol.messages import InstallSnapshot, SnapshotMeta
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.snapshot import SnapshotReceiver, SnapshotSender, StreamOptions
 from shardkv.server.space import SpaceReclaimer
 from shardkv.storage.rocks import RocksEngine
 from tests.doubles import replica_double

@@ -22,7 +22,7 @@ from shardkv.shardctrler.client import AccessDenied, ControllerClient, Controlle
 from shardkv.wire.calls import Dialer
 
 # The interval between two renewals, and the timeout of their calls. Three times this must be well below
-# `raft/retention.py::ACTIVE_SECONDS`.
+# `raft/catch_up/retention.py::ACTIVE_SECONDS`.
 RENEW_SECONDS = 2.0
 
 

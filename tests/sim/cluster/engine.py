@@ -15,10 +15,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import Random
 
+from shardkv.raft.catch_up.snapshot import BytesSource, SnapshotSink
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.messages import Index, SnapshotMeta
-from shardkv.raft.snapshot import BytesSource, SnapshotSink
 from shardkv.storage.engine import Range, Table
 from shardkv.storage.memory import PAIR_LENGTHS, MemoryEngine, pack_pairs
 from shardkv.storage.prefetch import Prefetcher

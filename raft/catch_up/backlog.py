@@ -21,7 +21,6 @@ starts again.
 from __future__ import annotations
 
 import asyncio
-import logging
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ from dataclasses import dataclass
 from math import inf
 from operator import attrgetter
 
+from shardkv.raft.catch_up.retention import RetentionLeases
 from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.disk import Unreadable
 from shardkv.raft.interfaces import Directory
@@ -37,11 +37,11 @@ from shardkv.raft.protocol.log import Log, payload_bytes
 from shardkv.raft.protocol.messages import Entry, Index, NodeId, Term
 from shardkv.raft.protocol.progress import Progress
 from shardkv.raft.protocol.state import followers_of
-from shardkv.raft.retention import RetentionLeases
 from shardkv.raft.wal import pack_entries, unpack_entries
+from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.text import format_size
 
-log = logging.getLogger(__name__)
+log = logger_of(__name__)
 
 PREFIX = "backlog-"
 MAGIC = b"SKVBKLOG"
