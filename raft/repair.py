@@ -28,9 +28,9 @@ from typing import Protocol
 
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.errors import CorruptState, StorageError
-from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.interfaces import Directory, Transport
 from shardkv.raft.machine import StateMachine
+from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import NodeId
 from shardkv.raft.replica import Replica, ReplicaOptions, open_replica

@@ -16,10 +16,10 @@ from shardkv.raft.errors import (
     Stopped,
     Transferring,
 )
+from shardkv.raft.membership.reconfigure import reconfigure, transfer_leadership
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import MAX_NODE, NodeId
-from shardkv.raft.reconfigure import reconfigure, transfer_leadership
 from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, Replica
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, HandshakeFailed, Unreachable, ok_reply, reject
 from shardkv.wire.rpc.status import StatusRejected, fetch_status, request_status

@@ -28,8 +28,8 @@ class Membership:
 
     `outgoing` is empty unless the membership is joint. If `voters` is empty, this replica has not learned the
     membership yet. `incarnations` lacks the replicas that have not been in contact yet
-    (`raft/incarnations.py`). `abandoned` maps the replicas that an operator gave up permanently
-    (`raft/recover.py`) to their last incarnations, or to 0 if unknown.
+    (`raft/membership/incarnations.py`). `abandoned` maps the replicas that an operator gave up permanently
+    (`raft/membership/recover.py`) to their last incarnations, or to 0 if unknown.
 
     `is_recovering` means that such a recovery may have lost committed entries, and that the group has yet to
     deal with that. Raft only passes it on. A leader before 0.12 ignores it, and its next change drops it.

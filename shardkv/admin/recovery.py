@@ -1,7 +1,7 @@
 """Disaster recovery after a group has permanently lost its quorum, like etcd's `--force-new-cluster`.
 
 It works on the data directory of a stopped replica, and makes that replica the only voter of its group. Writes
-that only the lost replicas had are lost. The change of the log itself is in `raft/recover.py`.
+that only the lost replicas had are lost. The change of the log itself is in `raft/membership/recover.py`.
 
 A running node stops its replicas for this (`process/directory/pauses.py`). All directories are checked before
 any replica stops, and again before any is changed. Each change is one atomic append, and repeating it does no
@@ -32,9 +32,9 @@ from shardkv.process.serving.wiring import store_of
 from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import DirectoryInUse, StorageError
+from shardkv.raft.membership.recover import force_single_voter
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, Index
-from shardkv.raft.recover import force_single_voter
 from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.server.recovery.tail import Takeover, unproven_takeovers
 from shardkv.shardctrler.machine import ControllerMachine

@@ -6,7 +6,7 @@ replayed entries. Every replica buffers the same changes of an entry in the same
 at any replica. Older changes of retained keys are in the change log (`change_log.py`).
 
 A watcher's position in a group is a log entry, given by index and term. The term matters if the group was
-recovered without its last entries (`raft/recover.py`), because their indexes are then reused.
+recovered without its last entries (`raft/membership/recover.py`), because their indexes are then reused.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from shardkv.backup.history.incidents import find_incidents
 from shardkv.backup.manifest import BackupError, GroupBackup, Manifest, manifest_name
 from shardkv.backup.retention import catalog, gc_lock, incident_holds
 from shardkv.backup.stores.store import StoreFull, chunk_name
-from shardkv.raft.recover import SKIPPED_TERMS
+from shardkv.raft.membership.recover import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from tests.backup.archived_logs import puts, restored, single_group_log
 from tests.backup.in_memory import InMemory

@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 
 from shardkv.client import ShardKVError
+from shardkv.raft.membership.reconfigure import transfer_before_stop, transfer_leadership
 from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.reconfigure import transfer_before_stop, transfer_leadership
 from tests.cluster.expired_certificates import REPORT_SECONDS, expire
 from tests.helpers.waiting import eventually
 from tests.sim.faults.slow_parts import hung_read, slow_syncs

@@ -14,7 +14,7 @@ from math import inf
 from unittest import mock
 
 from shardkv.client.waiting import Wakeup
-from shardkv.raft.reconfigure import transfer_leadership
+from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.server.migration import tasks
 from shardkv.wire.kv.features import Feature
 from tests.helpers.waiting import eventually

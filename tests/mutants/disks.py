@@ -10,10 +10,11 @@ import pytest
 
 from shardkv.process.directory import identity
 from shardkv.process.directory.identity import Identity
-from shardkv.raft import disk, reconfigure, replica
+from shardkv.raft import disk, replica
 from shardkv.raft.catch_up.snapshot import SnapshotSink, _IncomingSnapshot
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.interfaces import Directory
+from shardkv.raft.membership import reconfigure
 from shardkv.raft.node import Node
 from shardkv.raft.protocol import core
 from shardkv.raft.protocol.core import Raft

@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.raft import checked_file, reconfigure, replica, transport, wal
+from shardkv.raft import checked_file, replica, transport, wal
 from shardkv.raft.catch_up.snapshot import SnapshotReceiver
 from shardkv.raft.machine import InMemoryMachine
+from shardkv.raft.membership import reconfigure
 from shardkv.raft.protocol import elections, membership, replication
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.log import Log

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft.incarnations import IncarnationTracker
+from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.protocol import reads, receipts, replication
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.membership import Membership, MembershipHistory

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.raft import incarnations
-from shardkv.raft.incarnations import IncarnationTracker
+from shardkv.raft.membership import incarnations
+from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendEntries
 from tests.raft.bare import Core

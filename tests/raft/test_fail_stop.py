@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.errors import CorruptState, NotLeader, Stopped
-from shardkv.raft.incarnations import IncarnationTracker
+from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.protocol.messages import Envelope, ReadIndex, ReadIndexReply
 from shardkv.raft.readiness import ReplicaReadiness
 from shardkv.raft.replica import Hooks

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from shardkv.raft.membership.recover import SKIPPED_TERMS, force_single_voter
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, SnapshotMeta
-from shardkv.raft.recover import SKIPPED_TERMS, force_single_voter
 from shardkv.raft.wal import open_wal
 from tests.raft.envelopes import known
 from tests.sim.checks.durability import recover

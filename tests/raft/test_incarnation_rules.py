@@ -1,4 +1,4 @@
-"""Tests the rules of `raft/incarnations.py` one by one, for replica 1 of a group of three.
+"""Tests the rules of `raft/membership/incarnations.py` one by one, for replica 1 of a group of three.
 
 The registered disk of replica 1 is 11, that of replica 2 is 22, and so on. Disks 10 and 23 are not registered.
 """
@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raft.errors import PeerFault, WrongMembers
-from shardkv.raft.incarnations import (
+from shardkv.raft.membership.incarnations import (
     ABANDONED,
     ABANDONED_OR_READDED,
     RECORD_DELAY_TICKS,

@@ -14,7 +14,8 @@ from shardkv.process.directory import identity
 from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import IDENTITY
 from shardkv.raft.errors import Busy, NotLeader, PeerFault, Stopped, WrongDirectory, WrongMembers
-from shardkv.raft.incarnations import RECORD_DELAY_TICKS, IncarnationTracker, tick
+from shardkv.raft.membership.incarnations import RECORD_DELAY_TICKS, IncarnationTracker, tick
+from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.protocol.membership import Membership, next_membership
 from shardkv.raft.protocol.messages import (
     AppendEntries,
@@ -26,7 +27,6 @@ from shardkv.raft.protocol.messages import (
     RequestVoteReply,
 )
 from shardkv.raft.protocol.ready import Options
-from shardkv.raft.reconfigure import reconfigure
 from tests.helpers.cases import cases
 from tests.raft.envelopes import ASK, HEARTBEAT, THREE, envelope, known
 from tests.sim.environment.disk import SimDisk

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import pytest
 
 from shardkv.raft.errors import NotLeader, RaftError, Transferring
+from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.protocol.messages import Envelope, TimeoutNow
-from shardkv.raft.reconfigure import reconfigure
 from tests.sim.environment.disk import DiskFaults
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld, in_world

@@ -10,6 +10,8 @@ import pytest
 
 from shardkv.raft.errors import Busy, NotLeader, Stopped
 from shardkv.raft.machine import InMemoryMachine
+from shardkv.raft.membership.reconfigure import MAX_LEARNER_LAG_ENTRIES, reconfigure
+from shardkv.raft.membership.recover import force_single_voter
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import (
     AppendEntries,
@@ -22,8 +24,6 @@ from shardkv.raft.protocol.messages import (
 )
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.state import Leader
-from shardkv.raft.reconfigure import MAX_LEARNER_LAG_ENTRIES, reconfigure
-from shardkv.raft.recover import force_single_voter
 from shardkv.raft.replica import ReplicaOptions, open_replica
 from shardkv.raft.wal import open_wal
 from tests.helpers.cases import cases

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import google_crc32c
 import pytest
 
-from shardkv.raft.incarnations import ABANDONED
+from shardkv.raft.membership.incarnations import ABANDONED
 from shardkv.raft.protocol.messages import (
     AppendEntries,
     AppendReply,

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from shardkv.raft.errors import Busy, NotLeader
-from shardkv.raft.reconfigure import reconfigure
+from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.service import QUERY_INCARNATION, change_members
 from shardkv.wire.calls import Code, Unreachable, ok_reply, parse_reply, reject
 from shardkv.wire.status import DiskIdentities, ReplicaStatus

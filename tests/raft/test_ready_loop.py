@@ -11,7 +11,7 @@ import pytest
 
 from shardkv.raft.applier import Applier
 from shardkv.raft.certificate_monitor import RELOAD_SECONDS, monitor_certificate
-from shardkv.raft.incarnations import ABANDONED, RECORD_DELAY_TICKS, IncarnationTracker
+from shardkv.raft.membership.incarnations import ABANDONED, RECORD_DELAY_TICKS, IncarnationTracker
 from shardkv.raft.node import (
     MAX_COUNTED_SENDERS,
     REJECTION_LOG_SECONDS,

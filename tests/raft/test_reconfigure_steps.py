@@ -9,18 +9,18 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raft.errors import Busy, NotLeader, Stopped
-from shardkv.raft.node import Node
-from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.protocol.messages import NO_NODE, AppendEntries, AppendReply, Entry, EntryKind
-from shardkv.raft.protocol.pace import Pace, PaceOptions
-from shardkv.raft.protocol.replica_waits import ReplicaWaits
-from shardkv.raft.reconfigure import (
+from shardkv.raft.membership.reconfigure import (
     MAX_CATCH_UP_ROUND_SECONDS,
     MAX_LEARNER_LAG_ENTRIES,
     reconfigure,
     transfer_before_stop,
     transfer_leadership,
 )
+from shardkv.raft.node import Node
+from shardkv.raft.protocol.membership import Membership
+from shardkv.raft.protocol.messages import NO_NODE, AppendEntries, AppendReply, Entry, EntryKind
+from shardkv.raft.protocol.pace import Pace, PaceOptions
+from shardkv.raft.protocol.replica_waits import ReplicaWaits
 from tests.doubles import double_of
 from tests.raft.bare import TICK, Core
 from tests.sim.environment.virtual_time import in_virtual_time

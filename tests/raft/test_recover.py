@@ -8,7 +8,7 @@ import asyncio
 
 import pytest
 
-from shardkv.raft.reconfigure import reconfigure
+from shardkv.raft.membership.reconfigure import reconfigure
 from tests.helpers.cases import cases
 from tests.sim.raft.group import RaftWorld, in_world
 

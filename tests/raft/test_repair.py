@@ -16,8 +16,8 @@ from shardkv.raft.catch_up.snapshot import SnapshotSource
 from shardkv.raft.corruption import CORRUPTION_FILE, SUSPECT_DISK_EVENTS, CorruptionHistory
 from shardkv.raft.errors import CorruptState, NotLeader, StorageError
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE
+from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.reconfigure import reconfigure
 from shardkv.raft.status import corruption_status
 from tests.helpers.cases import cases
 from tests.raft.repairs import fill, history_of

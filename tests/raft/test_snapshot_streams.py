@@ -22,10 +22,10 @@ from shardkv.raft.checked_file import pack_file
 from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, STATE_FILE, InMemoryMachine
+from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.protocol.messages import Envelope, Index, InstallSnapshot, InstallSnapshotReply, SnapshotMeta
 from shardkv.raft.protocol.progress import MAX_SNAPSHOT_BACKOFF_HEARTBEATS, Mode, Progress
 from shardkv.raft.protocol.state import Leader
-from shardkv.raft.reconfigure import reconfigure
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine

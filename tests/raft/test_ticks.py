@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 
 from shardkv.raft.errors import OutcomeUnknown
+from shardkv.raft.membership.reconfigure import transfer_before_stop
 from shardkv.raft.node import Node, Ticker
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Envelope, Message
 from shardkv.raft.protocol.state import ReadRequest
-from shardkv.raft.reconfigure import transfer_before_stop
 from tests.sim.raft.group import RaftWorld, in_world
 
 

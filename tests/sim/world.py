@@ -36,11 +36,11 @@ from shardkv.raft.disk import Volume
 from shardkv.raft.errors import CorruptLog, CorruptState
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import StateFile
+from shardkv.raft.membership.recover import force_single_voter
 from shardkv.raft.node import NodeOptions
 from shardkv.raft.protocol.membership import Membership, format_incarnation
 from shardkv.raft.protocol.messages import Entry, Envelope
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.recover import force_single_voter
 from shardkv.raft.repair import record_corruption
 from shardkv.raft.replica import ReplicaOptions, membership_of
 from shardkv.server.group import GroupServer

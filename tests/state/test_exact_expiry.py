@@ -12,7 +12,7 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
 from shardkv.client.requests import check_ttl
-from shardkv.raft.reconfigure import transfer_leadership
+from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.server.group import GroupServer
 from shardkv.server.migration import source
 from shardkv.server.migration.options import MigrationOptions

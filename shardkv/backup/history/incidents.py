@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from shardkv.backup.history.archive import ArchivedGroup, read_watermark
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.stores.store import Store
+from shardkv.raft.membership.recover import SKIPPED_TERMS
 from shardkv.raft.protocol.messages import Term
-from shardkv.raft.recover import SKIPPED_TERMS
 from shardkv.shardctrler.shardctrler_pb2 import Claim
 from shardkv.state.ownership import Ownership, State
 

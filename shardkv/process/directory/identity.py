@@ -6,7 +6,7 @@ read before the log and the state machine are opened, and a directory of another
 engine is rejected. The identity also contains:
 
 - The directory's incarnation, which is 64 random bits. The group's log has it too, so a replica with an old id
-  and an empty directory is detected (`raft/incarnations.py`).
+  and an empty directory is detected (`raft/membership/incarnations.py`).
 - The group's members when this replica was first started. A later start with other replica ids in --peers is
   rejected, because a shorter list would make a smaller quorum. The members' addresses may change.
 - The feature level, once it has been raised (`level_guard.py`). The file then has a format that releases 0.2
@@ -29,8 +29,8 @@ from shardkv.process.file_names import IDENTITY
 from shardkv.process.options import ProcessOptions
 from shardkv.raft.disk import RealDirectory, Unreadable
 from shardkv.raft.errors import CorruptLog, WrongDirectory
-from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.interfaces import Directory
+from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.protocol.membership import Membership, format_incarnation
 from shardkv.raft.wal import create_log, is_log_empty
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable

@@ -45,7 +45,7 @@ from shardkv.raft.file_permissions import (
     set_private_umask,
     warn_if_open,
 )
-from shardkv.raft.incarnations import IncarnationTracker
+from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
 from shardkv.raft.repair import record_corruption

@@ -22,7 +22,7 @@ from shardkv.process.secret_file import SecretFile
 from shardkv.process.serving.frontend import Frontend
 from shardkv.process.serving.resources import Resources
 from shardkv.process.serving.wiring import Server
-from shardkv.raft.reconfigure import transfer_before_stop
+from shardkv.raft.membership.reconfigure import transfer_before_stop
 from shardkv.raft.replica import Replica
 from shardkv.wire.security.secret_rotation import SecretRotation, reject_rotation
 from shardkv.wire.status import ReplicaStatus, Throttling

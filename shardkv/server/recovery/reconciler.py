@@ -23,8 +23,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.raft.membership.reconfigure import end_recovery
 from shardkv.raft.protocol.membership import majority
-from shardkv.raft.reconfigure import end_recovery
 from shardkv.raft.replica import Replica
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.peers import CALL_SECONDS, PeerClient

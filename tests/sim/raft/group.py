@@ -14,16 +14,16 @@ from random import Random
 from typing import Any
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
-from shardkv.raft.incarnations import IncarnationTracker
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import InMemoryMachine, StateFile, unstamp
+from shardkv.raft.membership.incarnations import IncarnationTracker
+from shardkv.raft.membership.recover import force_single_voter
 from shardkv.raft.node import NodeOptions
 from shardkv.raft.protocol.core import Raft
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, EntryKind, Envelope, SnapshotMeta
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.state import Leader
-from shardkv.raft.recover import force_single_voter
 from shardkv.raft.repair import open_or_repair
 from shardkv.raft.replica import Replica, ReplicaOptions, membership_of
 from tests.helpers.waiting import eventually
@@ -163,7 +163,7 @@ class RaftWorld:
             await self._end(node).stop()
 
     async def recover(self, survivor: int) -> None:
-        """All replicas are down, and an operator makes one the only voter (`raft/recover.py`), and starts it.
+        """All replicas are down, and an operator makes one the only voter (`raft/membership/recover.py`), and starts it.
 
         From here on there may be two groups: the survivor's, and that of the others. So the checks across the
         group end.

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from random import Random
 
 from shardkv.raft.errors import RaftError
+from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.reconfigure import reconfigure
 from tests.sim import loop
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.raft.group import RaftWorld
