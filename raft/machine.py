@@ -20,9 +20,9 @@ from functools import partial
 from typing import NamedTuple, Protocol, Self
 
 from shardkv.raft.catch_up.snapshot import BytesSink, BytesSource, SnapshotSink, SnapshotSource
-from shardkv.raft.checked_file import UnsupportedVersion, pack_file_in_steps, unpack_file_in_steps
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState, StorageError
+from shardkv.raft.integrity.checked_file import UnsupportedVersion, pack_file_in_steps, unpack_file_in_steps
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
 from shardkv.wire.util.steps import Steps, run_at_once, run_in_steps

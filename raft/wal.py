@@ -33,9 +33,9 @@ from random import Random
 
 import google_crc32c
 
-from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.disk import Unreadable
 from shardkv.raft.errors import CorruptEntry, CorruptLog, WrongDirectory
+from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory, File
 from shardkv.raft.protocol.log import payload_bytes
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, SnapshotMeta, Term

@@ -195,7 +195,7 @@ class PaceStatus(Document):
 
 
 class DamageEvent(Document):
-    """One file that failed its checksum. See `raft/corruption.py`."""
+    """One file that failed its checksum. See `raft/integrity/corruption.py`."""
 
     file: str = ""
     why: str = ""

@@ -29,8 +29,8 @@ from math import inf
 from operator import attrgetter
 
 from shardkv.raft.catch_up.retention import RetentionLeases
-from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.disk import Unreadable
+from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.node import Node
 from shardkv.raft.protocol.log import Log, payload_bytes

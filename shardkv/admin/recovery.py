@@ -29,9 +29,9 @@ from shardkv.process.directory.recovered_members import record_recovery
 from shardkv.process.file_names import ABANDONED, IDENTITY, NODE_FILE, REINSTATED
 from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.process.serving.wiring import store_of
-from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import DirectoryInUse, StorageError
+from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.raft.membership.recover import force_single_voter
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, Index

@@ -32,8 +32,8 @@ from shardkv.observe.collecting.node_reports import report_of
 from shardkv.process.directory.identity import RENUMBERING_ADVICE, CannotStart, Identity, claim_directory
 from shardkv.process.exit_report import ExitReason
 from shardkv.process.file_names import FOUNDING, NODE_FILE
-from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.errors import StorageError
+from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.raft.relay.request import SUPERVISOR_CALLS

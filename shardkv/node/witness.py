@@ -28,8 +28,8 @@ from shardkv.node.abandonment import (
     recovered_membership,
     seal_directory,
 )
-from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.errors import StorageError
+from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable

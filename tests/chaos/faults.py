@@ -17,7 +17,7 @@ from random import Random
 from typing import Any
 
 from shardkv.process.local_cluster import Process
-from shardkv.raft.corruption import SUSPECT_DISK_EVENTS
+from shardkv.raft.integrity.corruption import SUSPECT_DISK_EVENTS
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.storage.rocks import read_current

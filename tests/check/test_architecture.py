@@ -133,7 +133,7 @@ PLANTED = [
     ("raft/node.py", "self.core.health = health", "raft_core_changes_only_by_events"),
     ("raft/replica.py", "core.log.durable_index += 1", "raft_core_changes_only_by_events"),
     ("raft/health.py", "role.progress[peer].delay = 0", "raft_core_changes_only_by_events"),
-    ("raft/repair.py", "setattr(self._core, 'state_lost', True)", "raft_core_changes_only_by_events"),
+    ("raft/integrity/repair.py", "setattr(self._core, 'state_lost', True)", "raft_core_changes_only_by_events"),
     ("shardkv/server/group.py", "driver = server.replica.node", "raft_driver_stays_private"),
     ("shardkv/server/extra.py", "self._replica.node.spawn(work)", "raft_driver_stays_private"),
     ("shardkv/server/group.py", "replica.after_tick = print", "replicas_are_complete"),

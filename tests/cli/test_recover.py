@@ -19,8 +19,8 @@ from shardkv.process.directory.identity import Identity, claim_directory, read_i
 from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
 from shardkv.process.file_names import NODE_FILE
 from shardkv.process.serving.wiring import ROCKS
-from shardkv.raft.corruption import CORRUPTION_FILE
 from shardkv.raft.disk import RealDirectory
+from shardkv.raft.integrity.corruption import CORRUPTION_FILE
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.replica import STAMP
 from shardkv.raft.wal import open_wal, read_log

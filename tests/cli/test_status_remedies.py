@@ -31,7 +31,7 @@ from shardkv.observe.symptoms import replica_problems
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.process.secret_file import fresh_secret
 from shardkv.process.serving.listeners import Listeners
-from shardkv.raft.corruption import SUSPECT_DISK_EVENTS
+from shardkv.raft.integrity.corruption import SUSPECT_DISK_EVENTS
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.space import Space
 from shardkv.shardctrler.client import ControllerClient

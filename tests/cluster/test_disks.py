@@ -18,9 +18,9 @@ from bench.live import Appenders, LiveCluster, attempt
 from shardkv.process.directory.identity import CannotStart, Identity, learn_cluster, read_identity
 from shardkv.process.options import ProcessOptions
 from shardkv.process.serving.run import record_corruption_when_space_is_free, try_record_corruption
-from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptState, WrongDirectory
+from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.secrets import Secrets

@@ -10,8 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.raft import checked_file, replica, transport, wal
+from shardkv.raft import replica, transport, wal
 from shardkv.raft.catch_up.snapshot import SnapshotReceiver
+from shardkv.raft.integrity import checked_file
 from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.membership import reconfigure
 from shardkv.raft.protocol import elections, membership, replication

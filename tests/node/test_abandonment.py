@@ -14,7 +14,7 @@ from shardkv.node.abandonment import INVITATION, NOTICE_CALLS, QUESTION, Channel
 from shardkv.node.agent import NodeAgent
 from shardkv.process.directory import recovered_members
 from shardkv.process.file_names import ABANDONED, NODE_FILE, RECOVERED_MEMBERS, REINSTATED
-from shardkv.raft.checked_file import pack_file
+from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.protocol.membership import Membership
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.options import OPTIONS

@@ -21,7 +21,7 @@ from shardkv.node.options import SupervisorOptions, cgroup_limits, metrics_addre
 from shardkv.observe.diagnosing.node_summary import placement_problems
 from shardkv.process.cluster_wide.preflight import PreflightChecks
 from shardkv.process.local_cluster import free_port_base
-from shardkv.raft.checked_file import pack_file
+from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.shardctrler import nodes_pb2 as pb
 from tests.cli.commands import CLOSED_ADDRESS, forget
 from tests.sim.environment.network import SimDialer

@@ -16,7 +16,7 @@ import pytest
 from shardkv.access.accounts import ACCOUNTS_MAGIC, ACCOUNTS_VERSION
 from shardkv.observe.collecting.node_reports import fetch_node_report
 from shardkv.process.local_cluster import free_port_base
-from shardkv.raft.checked_file import unpack_file
+from shardkv.raft.integrity.checked_file import unpack_file
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.testing import SHARDKV
 from shardkv.wire.calls import Unreachable

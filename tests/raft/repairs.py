@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv.raft.corruption import CorruptionHistory
+from shardkv.raft.integrity.corruption import CorruptionHistory
 from tests.sim.raft.group import RaftWorld
 
 

@@ -17,9 +17,9 @@ import pytest
 
 from shardkv.process.directory.identity import read_identity
 from shardkv.process.file_names import IDENTITY
-from shardkv.raft.corruption import CORRUPTION_FILE, CorruptionHistory
 from shardkv.raft.disk import UNREADABLE_ERRNOS, RealDirectory, Unreadable
 from shardkv.raft.errors import CorruptLog, CorruptState, WrongDirectory
+from shardkv.raft.integrity.corruption import CORRUPTION_FILE, CorruptionHistory
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, InMemoryMachine, StateFile
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, SnapshotMeta

@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raft.catch_up.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOptions
-from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.errors import CorruptState, NotLeader
+from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendReply, InstallSnapshot, InstallSnapshotReply

@@ -13,8 +13,8 @@ import pytest
 
 from shardkv.observe.diagnosing.diagnosis import notes, problems
 from shardkv.raft.catch_up.snapshot import SnapshotSource
-from shardkv.raft.corruption import CORRUPTION_FILE, SUSPECT_DISK_EVENTS, CorruptionHistory
 from shardkv.raft.errors import CorruptState, NotLeader, StorageError
+from shardkv.raft.integrity.corruption import CORRUPTION_FILE, SUSPECT_DISK_EVENTS, CorruptionHistory
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE
 from shardkv.raft.membership.reconfigure import reconfigure
 from shardkv.raft.protocol.membership import Membership
@@ -388,8 +388,8 @@ async def test_a_controller_whose_state_file_is_corrupt_is_repaired(world: World
 
 
 def test_corruption_of_the_new_empty_state_is_reported_by_name() -> None:
-    from shardkv.raft.corruption import CorruptionHistory as Book
-    from shardkv.raft.repair import open_or_repair
+    from shardkv.raft.integrity.corruption import CorruptionHistory as Book
+    from shardkv.raft.integrity.repair import open_or_repair
     from shardkv.raft.replica import ReplicaOptions
 
     class Broken:

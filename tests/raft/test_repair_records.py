@@ -7,8 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from shardkv.raft.checked_file import pack_file
-from shardkv.raft.corruption import (
+from shardkv.raft.errors import CorruptLog, CorruptState
+from shardkv.raft.integrity.checked_file import pack_file
+from shardkv.raft.integrity.corruption import (
     BACKOFF_SECONDS,
     CORRUPTION_FILE,
     FORMAT_VERSION,
@@ -19,10 +20,9 @@ from shardkv.raft.corruption import (
     CorruptionEvent,
     CorruptionHistory,
 )
-from shardkv.raft.errors import CorruptLog, CorruptState
+from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, StateFile
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.raft.repair import record_corruption
 from shardkv.raft.status import corruption_status
 from shardkv.raft.wal import open_wal
 from tests.sim.checks.raft_files import pack_state

@@ -18,8 +18,8 @@ from shardkv.raft.catch_up.snapshot import (
     SnapshotSource,
     StreamOptions,
 )
-from shardkv.raft.checked_file import pack_file
 from shardkv.raft.disk_monitor import monitor_disk_space
+from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, STATE_FILE, InMemoryMachine
 from shardkv.raft.membership.reconfigure import reconfigure

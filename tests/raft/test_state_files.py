@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
-from shardkv.raft.checked_file import MAX_VERSION, UnsupportedVersion, pack_file, unpack_file
 from shardkv.raft.errors import CorruptState, StorageError
+from shardkv.raft.integrity.checked_file import MAX_VERSION, UnsupportedVersion, pack_file, unpack_file
 from shardkv.raft.machine import (
     FORMAT_VERSION,
     MAGIC,

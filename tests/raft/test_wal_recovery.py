@@ -13,8 +13,8 @@ import google_crc32c
 import pytest
 
 from shardkv.raft import wal
-from shardkv.raft.checked_file import pack_file
 from shardkv.raft.errors import CorruptLog, WrongDirectory
+from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import BATCH_HEADER, SEGMENT_HEADER, RecoveredLog, open_wal, read_log
 from tests.sim.environment.disk import SimDisk

@@ -18,7 +18,7 @@ from shardkv.access.unary import login_in
 from shardkv.admin.tokens import new_token
 from shardkv.client import Login
 from shardkv.process.serving.user_sources import _confirm_membership
-from shardkv.raft.checked_file import pack_file
+from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.relay.request import RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User

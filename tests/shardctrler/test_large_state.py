@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from bench.controllers.state import apply, join_of, next_entry
-from shardkv.raft.checked_file import pack_file, pack_file_in_steps, unpack_file, unpack_file_in_steps
+from shardkv.raft.integrity.checked_file import pack_file, pack_file_in_steps, unpack_file, unpack_file_in_steps
 from shardkv.raft.protocol.messages import Entry
 from shardkv.shardctrler import codec, nodes_pb2, planner
 from shardkv.shardctrler import shardctrler_pb2 as pb

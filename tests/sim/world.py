@@ -34,6 +34,7 @@ from shardkv.process.serving.wiring import (
 from shardkv.raft.catch_up.snapshot import StreamOptions
 from shardkv.raft.disk import Volume
 from shardkv.raft.errors import CorruptLog, CorruptState
+from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import StateFile
 from shardkv.raft.membership.recover import force_single_voter
@@ -41,7 +42,6 @@ from shardkv.raft.node import NodeOptions
 from shardkv.raft.protocol.membership import Membership, format_incarnation
 from shardkv.raft.protocol.messages import Entry, Envelope
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.repair import record_corruption
 from shardkv.raft.replica import ReplicaOptions, membership_of
 from shardkv.server.group import GroupServer
 from shardkv.server.recovery.tail import unproven_takeovers

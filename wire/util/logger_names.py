@@ -36,6 +36,7 @@ LOGGER_NAMES: dict[str, tuple[str, ...]] = {
     "raft.disk": (OWN, "raft.disk"),
     "raft.disk_monitor": ("shardkv.raft.replica", "shardkv.raft.space_watch", "raft.room", "raft.rsm"),
     "raft.file_permissions": (OWN, "shardkv.raft.private"),
+    "raft.integrity.repair": ("shardkv.raft.repair",),
     "raft.membership.incarnations": ("shardkv.raft.incarnations",),
     "raft.membership.reconfigure": ("shardkv.raft.reconfigure",),
     "raft.node": (OWN, "shardkv.raft.refusals", "raft.node"),

@@ -45,10 +45,10 @@ from shardkv.raft.file_permissions import (
     set_private_umask,
     warn_if_open,
 )
+from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
-from shardkv.raft.repair import record_corruption
 from shardkv.raft.replica import Replica, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport
 from shardkv.shardctrler import shardctrler_pb2 as ctl_pb

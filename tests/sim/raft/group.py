@@ -14,6 +14,7 @@ from random import Random
 from typing import Any
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
+from shardkv.raft.integrity.repair import open_or_repair
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import InMemoryMachine, StateFile, unstamp
 from shardkv.raft.membership.incarnations import IncarnationTracker
@@ -24,7 +25,6 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, EntryKind, Envelope, SnapshotMeta
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.state import Leader
-from shardkv.raft.repair import open_or_repair
 from shardkv.raft.replica import Replica, ReplicaOptions, membership_of
 from tests.helpers.waiting import eventually
 from tests.sim.checks.durability import DurabilityChecker

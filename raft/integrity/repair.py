@@ -21,21 +21,21 @@ planner does that (`shardctrler/nodes/verdicts.py`).
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
-from shardkv.raft.corruption import CorruptionHistory
 from shardkv.raft.errors import CorruptState, StorageError
+from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.raft.interfaces import Directory, Transport
 from shardkv.raft.machine import StateMachine
 from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import NodeId
 from shardkv.raft.replica import Replica, ReplicaOptions, open_replica
+from shardkv.wire.util.loggers import logger_of
 
-log = logging.getLogger(__name__)
+log = logger_of(__name__)
 
 
 class StateStore(Protocol):

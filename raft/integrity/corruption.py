@@ -12,9 +12,9 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, field, replace
 
-from shardkv.raft.checked_file import pack_file, unpack_file
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
+from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.messages import NodeId
 from shardkv.wire.status import Damage, DamageEvent

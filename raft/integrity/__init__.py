@@ -1,0 +1,6 @@
+"""Detection and repair of corrupt data. Begin with `checked_file.py`. A corruption passes these files in order:
+
+checked_file.py     detects it in a file that is written as a whole
+corruption.py       records it in the data directory
+repair.py           restores a corrupt state machine from the other replicas
+"""
