@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
-from shardkv.raft.disk_monitor import SPACE_POLL_SECONDS
+from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.node import Node
 from shardkv.wire.security.tls import POLL_SECONDS as RELOAD_SECONDS
 

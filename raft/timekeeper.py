@@ -12,8 +12,8 @@ import asyncio
 from contextlib import suppress
 from typing import Protocol
 
-from shardkv.raft.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.errors import RaftError
+from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.replica import Replica
 
 MAX_SLEEP_SECONDS = 10.0  # A timer that must run sooner than this after a change calls `reschedule`.

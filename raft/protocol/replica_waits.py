@@ -2,7 +2,7 @@
 
 The driver (`raft/node.py`) feeds it, and nothing else times the log. It decides nothing. Its readers are the
 handover of a slow leader (`pace.py`), admission control (`shardkv/server/writes/`), and the status
-(`raft/status.py::pace_status`). Each measurement is a `Wait` (`waits.py`).
+(`raft/monitoring/status.py::pace_status`). Each measurement is a `Wait` (`waits.py`).
 
 The module is pure. All times are seconds on one monotonic clock.
 """

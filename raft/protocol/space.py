@@ -9,7 +9,7 @@
 
 The reserve leaves enough space for elections, membership changes, shard migrations and deletes. If another
 program suddenly fills the disk, an append may still fail, which stops the replica like any failed append.
-`raft/disk_monitor.py` measures the free space.
+`raft/monitoring/disk_monitor.py` measures the free space.
 """
 
 from __future__ import annotations

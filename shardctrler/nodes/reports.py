@@ -10,7 +10,7 @@ from dataclasses import asdict
 from google.protobuf.message import DecodeError
 
 from shardkv.raft.errors import NotLeader
-from shardkv.raft.health import check_health, own_incarnation
+from shardkv.raft.monitoring.health import check_health, own_incarnation
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.state import NodeTable

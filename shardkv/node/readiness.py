@@ -6,7 +6,7 @@ Kubernetes' limit on the pods that may be stopped at once.
 
 So if all nodes are ready, any one of them may stop. A disruption budget of one pod relies on that.
 
-- Each voter on the node must be ready by its own account (`raft/readiness.py`).
+- Each voter on the node must be ready by its own account (`raft/monitoring/readiness.py`).
 - Once in each run, the controllers must confirm that the node lacks no replica. Its own disk cannot show that,
   because an empty disk looks like that of a spare. The confirmation is latched, so that an outage of the
   controllers does not make further nodes unready.
@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError
 
 from shardkv.node.abandonment import describe_abandonment
 from shardkv.node.agent import IS_EMPTY, IS_REMOVED, NodeAgent
-from shardkv.raft.readiness import ONLY_IF_VOTER
+from shardkv.raft.monitoring.readiness import ONLY_IF_VOTER
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import list_nodes

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shardkv.raft.readiness import ReplicaReadiness
+from shardkv.raft.monitoring.readiness import ReplicaReadiness
 from shardkv.raft.replica import Replica
 from shardkv.raft.service import change_members, transfer_leader
 from shardkv.server.service import CallHandler, Service

@@ -132,7 +132,7 @@ PLANTED = [
     ("shardctrler/server.py", "term = getattr(replica, 'core').term", "raft_core_stays_private"),
     ("raft/node.py", "self.core.health = health", "raft_core_changes_only_by_events"),
     ("raft/replica.py", "core.log.durable_index += 1", "raft_core_changes_only_by_events"),
-    ("raft/health.py", "role.progress[peer].delay = 0", "raft_core_changes_only_by_events"),
+    ("raft/monitoring/health.py", "role.progress[peer].delay = 0", "raft_core_changes_only_by_events"),
     ("raft/integrity/repair.py", "setattr(self._core, 'state_lost', True)", "raft_core_changes_only_by_events"),
     ("shardkv/server/group.py", "driver = server.replica.node", "raft_driver_stays_private"),
     ("shardkv/server/extra.py", "self._replica.node.spawn(work)", "raft_driver_stays_private"),
@@ -140,7 +140,7 @@ PLANTED = [
     ("shardctrler/server.py", "self.replica.applier.prepare = print", "replicas_are_complete"),
     ("shardctrler/server.py", "replica.attach(hooks)", "replicas_are_complete"),
     ("raft/preference.py", "replica.preferred_leader = 1", "replicas_are_complete"),
-    ("raft/disk_monitor.py", "setattr(replica.node, 'volume', None)", "replicas_are_complete"),
+    ("raft/monitoring/disk_monitor.py", "setattr(replica.node, 'volume', None)", "replicas_are_complete"),
     ("raft/replica.py", "class Replica:\n    def rewire(self): self.hooks = 1", "replicas_are_complete"),
     ("shardkv/server/group.py", "replica._applied_index += 1", "private_names_stay_in_their_file"),
     (

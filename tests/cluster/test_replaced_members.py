@@ -11,9 +11,9 @@ import pytest
 
 from shardkv.client.transport.router import STALE_SECONDS
 from shardkv.process.directory import controller_addresses
+from shardkv.raft.monitoring.stall import STALL_SECONDS, StallDetector
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Follower
-from shardkv.raft.stall import STALL_SECONDS, StallDetector
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import MAX_HINTS, ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient

@@ -6,7 +6,7 @@ import pytest
 
 from shardkv.client.transport.replica_selector import ExcludedReplicas
 from shardkv.process.serving import user_sources
-from shardkv.raft.stall import StallDetector
+from shardkv.raft.monitoring.stall import StallDetector
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.long_polls import LongPolls
 from shardkv.shardctrler.server import ControllerServer

@@ -10,11 +10,11 @@ import pytest
 
 from shardkv.raft.catch_up import backlog
 from shardkv.raft.compaction import LAGGING_RETENTION_FACTOR, SNAPSHOT_RETENTION_FACTOR
-from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.membership.reconfigure import reconfigure
+from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
+from shardkv.raft.monitoring.status import status
 from shardkv.raft.node import Node
 from shardkv.raft.protocol.ready import DriverHealth, Options
-from shardkv.raft.status import status
 from tests.helpers.cases import cases
 from tests.sim import raft_soak
 from tests.sim.environment.network import NetworkFaults

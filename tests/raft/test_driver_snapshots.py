@@ -11,10 +11,10 @@ from shardkv.raft.catch_up.snapshot import RECEIVE_TIMEOUT_SECONDS, StreamOption
 from shardkv.raft.errors import CorruptState, NotLeader
 from shardkv.raft.integrity.corruption import CorruptionHistory
 from shardkv.raft.machine import STATE_FILE
+from shardkv.raft.monitoring.status import corruption_status, status
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import AppendReply, InstallSnapshot, InstallSnapshotReply
 from shardkv.raft.protocol.space import Space
-from shardkv.raft.status import corruption_status, status
 from shardkv.raft.wal import Wal
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (

@@ -12,8 +12,8 @@ import pytest
 
 from shardkv.raft.errors import CorruptState, NotLeader, Stopped
 from shardkv.raft.membership.incarnations import IncarnationTracker
+from shardkv.raft.monitoring.readiness import ReplicaReadiness
 from shardkv.raft.protocol.messages import Envelope, ReadIndex, ReadIndexReply
-from shardkv.raft.readiness import ReplicaReadiness
 from shardkv.raft.replica import Hooks
 from tests.raft.bare import TICK
 from tests.raft.envelopes import HEARTBEAT

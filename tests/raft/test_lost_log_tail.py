@@ -12,9 +12,9 @@ import pytest
 
 from shardkv.observe.symptoms.replica_problems import replica_notes
 from shardkv.process.directory.identity import Identity, claim_directory
-from shardkv.raft import status as raft_status
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
+from shardkv.raft.monitoring import status as raft_status
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import open_wal
 from tests.sim.environment.disk import last_batch

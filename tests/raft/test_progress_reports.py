@@ -8,10 +8,10 @@ import pytest
 
 from shardkv.raft.catch_up.snapshot import FIRST_CHUNK_BYTES
 from shardkv.raft.errors import CorruptState
-from shardkv.raft.health import Replication, check_health
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.membership.reconfigure import reconfigure
-from shardkv.raft.status import corruption_status, status
+from shardkv.raft.monitoring.health import Replication, check_health
+from shardkv.raft.monitoring.status import corruption_status, status
 from tests.raft.repairs import fill, history_of
 from tests.sim.environment.disk import last_batch
 from tests.sim.raft.group import RaftWorld, in_world

@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.errors import Stopped
+from shardkv.raft.monitoring.readiness import ReplicaReadiness
 from shardkv.raft.protocol.messages import NO_NODE
-from shardkv.raft.readiness import ReplicaReadiness
 from shardkv.wire.calls import Code, parse_reply
 
 HEALTHY = {

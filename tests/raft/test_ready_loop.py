@@ -12,6 +12,7 @@ import pytest
 from shardkv.raft.applier import Applier
 from shardkv.raft.certificate_monitor import RELOAD_SECONDS, monitor_certificate
 from shardkv.raft.membership.incarnations import ABANDONED, RECORD_DELAY_TICKS, IncarnationTracker
+from shardkv.raft.monitoring.status import pace_status
 from shardkv.raft.node import (
     MAX_COUNTED_SENDERS,
     REJECTION_LOG_SECONDS,
@@ -32,7 +33,6 @@ from shardkv.raft.protocol.messages import (
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Hooks
-from shardkv.raft.status import pace_status
 from shardkv.wire.util.time_slice import SLICE_MS
 from tests.raft.bare import TICK
 from tests.raft.envelopes import ASK, HEARTBEAT

@@ -17,8 +17,8 @@ from shardkv.raft.errors import CorruptState, NotLeader, StorageError
 from shardkv.raft.integrity.corruption import CORRUPTION_FILE, SUSPECT_DISK_EVENTS, CorruptionHistory
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE
 from shardkv.raft.membership.reconfigure import reconfigure
+from shardkv.raft.monitoring.status import corruption_status
 from shardkv.raft.protocol.membership import Membership
-from shardkv.raft.status import corruption_status
 from tests.helpers.cases import cases
 from tests.raft.repairs import fill, history_of
 from tests.sim import loop

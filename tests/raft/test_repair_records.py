@@ -22,8 +22,8 @@ from shardkv.raft.integrity.corruption import (
 )
 from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.machine import QUARANTINED_STATE_FILE, STATE_FILE, StateFile
+from shardkv.raft.monitoring.status import corruption_status
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.raft.status import corruption_status
 from shardkv.raft.wal import open_wal
 from tests.sim.checks.raft_files import pack_state
 from tests.sim.environment.disk import SimDisk

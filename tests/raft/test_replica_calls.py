@@ -7,11 +7,11 @@ import asyncio
 import pytest
 
 from shardkv.raft.errors import Busy, EntryOverwritten, NotLeader, OutcomeUnknown, Stopped
+from shardkv.raft.monitoring.stall import STALL_SECONDS, StallDetector
 from shardkv.raft.protocol.messages import AppendEntries, Entry, EntryKind, ReadIndex, ReadIndexReply
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import MAX_APPLY_LAG_ENTRIES, CommandEncoder, Hooks
-from shardkv.raft.stall import STALL_SECONDS, StallDetector
 from tests.doubles import double_of
 from tests.raft.bare import TICK, Core
 from tests.raft.envelopes import HEARTBEAT

@@ -10,19 +10,19 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.disk import Volume
-from shardkv.raft.disk_monitor import (
+from shardkv.raft.errors import OutOfSpace
+from shardkv.raft.monitoring.disk_monitor import (
     MAX_FILL_BYTES_PER_SECOND,
     MAX_SPACE_POLL_SECONDS,
     SPACE_POLL_SECONDS,
     monitor_disk_space,
 )
-from shardkv.raft.errors import OutOfSpace
+from shardkv.raft.monitoring.status import pace_status, raft_stats, status
 from shardkv.raft.protocol.handover import Reason
 from shardkv.raft.protocol.messages import TimeoutNow
 from shardkv.raft.protocol.pace import Handover, PaceOptions
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.replica import Hooks, committed_voters, has_space_for
-from shardkv.raft.status import pace_status, raft_stats, status
 from tests.raft.bare import TICK, set_progress
 from tests.raft.held_entries import hold_next_entries
 from tests.raft.scripted_replica import (

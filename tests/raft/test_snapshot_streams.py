@@ -18,11 +18,11 @@ from shardkv.raft.catch_up.snapshot import (
     SnapshotSource,
     StreamOptions,
 )
-from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.integrity.checked_file import pack_file
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.machine import FORMAT_VERSION, MAGIC, META, STATE_FILE, InMemoryMachine
 from shardkv.raft.membership.reconfigure import reconfigure
+from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
 from shardkv.raft.protocol.messages import Envelope, Index, InstallSnapshot, InstallSnapshotReply, SnapshotMeta
 from shardkv.raft.protocol.progress import MAX_SNAPSHOT_BACKOFF_HEARTBEATS, Mode, Progress
 from shardkv.raft.protocol.state import Leader

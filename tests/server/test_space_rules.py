@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.raft.disk_monitor import MAX_SPACE_POLL_SECONDS
+from shardkv.raft.monitoring.disk_monitor import MAX_SPACE_POLL_SECONDS
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
 from shardkv.server.reports.disks import DiskSurvey

@@ -36,8 +36,8 @@ from shardkv.observe.collecting.backup_times import BackupTimes
 from shardkv.observe.diagnosing.node_summary import STATES, node_problems, node_rows, placement_problems
 from shardkv.observe.exporting.http import http_response
 from shardkv.observe.symptoms.replica_problems import ProblemKind
+from shardkv.raft.monitoring.status import pace_status, raft_stats
 from shardkv.raft.replica import Replica, voters
-from shardkv.raft.status import pace_status, raft_stats
 from shardkv.server.reads.batched_gets import BatchedGets
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.server.throttle import WriteThrottle

@@ -37,7 +37,6 @@ from shardkv.process.serving.listeners import check_certificate
 from shardkv.process.serving.resources import Resources
 from shardkv.process.serving.wiring import Interfaces, Settings, open_replica, store_of, with_relative_path
 from shardkv.raft.disk import RealDirectory, free_bytes
-from shardkv.raft.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.errors import CorruptLog, CorruptState, StorageError
 from shardkv.raft.file_permissions import (
     GROUP_AND_WORLD_BITS,
@@ -47,6 +46,7 @@ from shardkv.raft.file_permissions import (
 )
 from shardkv.raft.integrity.repair import record_corruption
 from shardkv.raft.membership.incarnations import IncarnationTracker
+from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
 from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
 from shardkv.raft.replica import Replica, wall_ms

@@ -22,12 +22,12 @@ from shardkv.process.file_names import FOUNDING
 from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.raft.certificate_monitor import monitor_certificate
 from shardkv.raft.disk import RealDirectory, Volume
-from shardkv.raft.disk_monitor import monitor_disk_space
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.integrity.repair import StateStore, open_or_repair
 from shardkv.raft.interfaces import Directory, Transport
 from shardkv.raft.machine import StateFile, StateMachine
 from shardkv.raft.membership.incarnations import IncarnationTracker
+from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
 from shardkv.raft.protocol.messages import Envelope, NodeId, Term
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.raft.relay.request import GROUP_CALLS

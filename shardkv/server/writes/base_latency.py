@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.raft.log_progress import follower_delay
+from shardkv.raft.monitoring.log_progress import follower_delay
 from shardkv.raft.replica import Replica
 from shardkv.server.writes.backpressure import NEGLIGIBLE_DELAY_SECONDS, WriteBacklog
 

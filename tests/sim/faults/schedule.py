@@ -18,9 +18,9 @@ from typing import Any
 from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.raft.errors import RaftError, StorageError
 from shardkv.raft.machine import STATE_FILE
+from shardkv.raft.monitoring.status import pace_status
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Leader
-from shardkv.raft.status import pace_status
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from tests.sim.checks.durability import read_state
 from tests.sim.environment.disk import last_batch

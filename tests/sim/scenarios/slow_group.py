@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import count
 
-from shardkv.raft.status import pace_status
+from shardkv.raft.monitoring.status import pace_status
 from tests.sim import loop
 from tests.sim.environment.network import three_sites
 from tests.sim.faults import slow_parts as parts

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.raft.errors import RaftError, Stopped
-from shardkv.raft.health import REPLY_SECONDS
+from shardkv.raft.monitoring.health import REPLY_SECONDS
 from shardkv.raft.protocol.messages import NO_NODE
 from shardkv.raft.replica import Replica
 from shardkv.wire.calls import Code, ok_reply, reject
