@@ -2,7 +2,7 @@
 
     low on space        Its disk is LOW or FULL (`space.py`). It can serve, but may soon have to stop.
     full                Its disk is FULL, so it may log nothing. Followers that are only LOW can go on.
-    closed to clients   Its certificate has expired, or is about to (`raft/certificate_monitor.py`). Connections
+    closed to clients   Its certificate has expired, or is about to (`raft/leadership/certificate_monitor.py`). Connections
                         that are open still work, so it may go on replicating, but no client can make a new one.
 
 Each follower reports its handicaps in its replies. Leadership moves only to a strictly fitter replica, so it

@@ -139,7 +139,7 @@ PLANTED = [
     ("shardkv/server/group.py", "replica.after_tick = print", "replicas_are_complete"),
     ("shardctrler/server.py", "self.replica.applier.prepare = print", "replicas_are_complete"),
     ("shardctrler/server.py", "replica.attach(hooks)", "replicas_are_complete"),
-    ("raft/preference.py", "replica.preferred_leader = 1", "replicas_are_complete"),
+    ("raft/leadership/preference.py", "replica.preferred_leader = 1", "replicas_are_complete"),
     ("raft/monitoring/disk_monitor.py", "setattr(replica.node, 'volume', None)", "replicas_are_complete"),
     ("raft/replica.py", "class Replica:\n    def rewire(self): self.hooks = 1", "replicas_are_complete"),
     ("shardkv/server/group.py", "replica._applied_index += 1", "private_names_stay_in_their_file"),

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from shardkv.client import ShardKVError
+from shardkv.raft.leadership.preference import CHECK_SECONDS, keep_preferred_leader
 from shardkv.raft.membership.reconfigure import transfer_before_stop, transfer_leadership
-from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
 from shardkv.raft.protocol.space import Space
 from tests.cluster.expired_certificates import REPORT_SECONDS, expire
 from tests.helpers.waiting import eventually
@@ -173,7 +173,7 @@ def test_a_leader_that_stops_falls_back_on_an_expired_replica(dies_silently):
 @with_certificates
 async def test_a_replica_logs_its_expiry_and_its_renewal_once(world):
     process = world.of(1)[0]
-    with mock.patch("shardkv.raft.certificate_monitor.log") as log:
+    with mock.patch("shardkv.raft.leadership.certificate_monitor.log") as log:
         await expire(world, process)
         world.network.renew(process.address)
         await asyncio.sleep(2)

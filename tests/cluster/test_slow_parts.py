@@ -12,9 +12,9 @@ import pytest
 
 from shardkv.gateway.local_dialer import LocalDialer
 from shardkv.raft import transport
+from shardkv.raft.leadership.preference import keep_preferred_leader
 from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.raft.monitoring.status import pace_status
-from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.pace import PaceOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.shardctrler.nodes.reports import report_members

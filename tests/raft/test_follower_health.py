@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from shardkv.raft.errors import NotLeader
+from shardkv.raft.leadership.preference import CHECK_SECONDS, HEARTBEAT_REPLY_SECONDS, keep_preferred_leader
 from shardkv.raft.monitoring.health import POLL_SECONDS, REPLY_SECONDS, Replication, check_health
 from shardkv.raft.monitoring.log_progress import follower_delay
-from shardkv.raft.preference import CHECK_SECONDS, HEARTBEAT_REPLY_SECONDS, keep_preferred_leader
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import InstallSnapshot, TimeoutNow
 from shardkv.raft.protocol.progress import Mode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.raft.preference import CHECK_SECONDS, keep_preferred_leader
+from shardkv.raft.leadership.preference import CHECK_SECONDS, keep_preferred_leader
 from tests.sim.raft.group import RaftWorld, in_world
 
 

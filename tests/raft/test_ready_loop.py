@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.applier import Applier
-from shardkv.raft.certificate_monitor import RELOAD_SECONDS, monitor_certificate
+from shardkv.raft.leadership.certificate_monitor import RELOAD_SECONDS, monitor_certificate
 from shardkv.raft.membership.incarnations import ABANDONED, RECORD_DELAY_TICKS, IncarnationTracker
 from shardkv.raft.monitoring.status import pace_status
 from shardkv.raft.node import (

@@ -36,6 +36,8 @@ LOGGER_NAMES: dict[str, tuple[str, ...]] = {
     "raft.disk": (OWN, "raft.disk"),
     "raft.file_permissions": (OWN, "shardkv.raft.private"),
     "raft.integrity.repair": ("shardkv.raft.repair",),
+    "raft.leadership.certificate_monitor": ("shardkv.raft.certificate_monitor",),
+    "raft.leadership.preference": ("shardkv.raft.preference",),
     "raft.membership.incarnations": ("shardkv.raft.incarnations",),
     "raft.membership.reconfigure": ("shardkv.raft.reconfigure",),
     "raft.monitoring.disk_monitor": (

@@ -45,9 +45,9 @@ from shardkv.raft.file_permissions import (
     warn_if_open,
 )
 from shardkv.raft.integrity.repair import record_corruption
+from shardkv.raft.leadership.preference import keep_preferred_leader
 from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.monitoring.disk_monitor import SPACE_POLL_SECONDS
-from shardkv.raft.preference import keep_preferred_leader
 from shardkv.raft.protocol.space import FULL_RESERVE_DIVISOR
 from shardkv.raft.replica import Replica, wall_ms
 from shardkv.raft.transport import RAFT_METHOD, TcpTransport

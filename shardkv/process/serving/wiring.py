@@ -20,11 +20,11 @@ from shardkv.process.directory import controller_addresses, recovered_members
 from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import FOUNDING
 from shardkv.process.options import CONTROLLER_GROUP
-from shardkv.raft.certificate_monitor import monitor_certificate
 from shardkv.raft.disk import RealDirectory, Volume
 from shardkv.raft.errors import CorruptState
 from shardkv.raft.integrity.repair import StateStore, open_or_repair
 from shardkv.raft.interfaces import Directory, Transport
+from shardkv.raft.leadership.certificate_monitor import monitor_certificate
 from shardkv.raft.machine import StateFile, StateMachine
 from shardkv.raft.membership.incarnations import IncarnationTracker
 from shardkv.raft.monitoring.disk_monitor import monitor_disk_space
