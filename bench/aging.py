@@ -26,9 +26,9 @@ from bench.command import chosen_scenarios
 from bench.live import LiveCluster
 from bench.scale import rss_megabytes
 from shardkv.raft.disk import RealDirectory
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.wal import open_wal
 from shardkv.state import commands, layout
 from shardkv.state.codec import decode_descriptor, encode_descriptor

@@ -16,13 +16,13 @@ from random import Random
 from typing import Any
 
 from shardkv.raft.catch_up.backlog import Backlog
-from shardkv.raft.log_aging import AgingOptions, is_costly_to_replay, last_aged_index
 from shardkv.raft.machine import StateMachine
 from shardkv.raft.node import Node
 from shardkv.raft.protocol.log import Log
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.protocol.progress import Mode, Progress
 from shardkv.raft.protocol.state import followers_of
+from shardkv.raft.quiet_groups.log_aging import AgingOptions, is_costly_to_replay, last_aged_index
 from shardkv.wire.util.tasks import cancel_and_wait
 
 # These factors are multiples of `compact_bytes`. Followers delay compaction until the log has this size.

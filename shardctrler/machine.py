@@ -304,7 +304,7 @@ class ControllerMachine(InMemoryMachine):
         self.level = max(self.level, level)
 
     def session_tick(self) -> bytes | None:
-        """See `raft/idle_sessions.py`. Every `initialize` but the first changes nothing."""
+        """See `raft/quiet_groups/idle_sessions.py`. Every `initialize` but the first changes nothing."""
         if not self._sessions or self.config.num == 0:
             return None
         return pb.AdminRequest(initialize=pb.Initialize()).SerializeToString()

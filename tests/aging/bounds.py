@@ -4,8 +4,8 @@ Any other count must grow by less than `NOISE_PER_EVENT`, so a leak of one item 
 """
 
 from shardkv.client.txn import reservations
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.state import MAX_TIMED_BROADCASTS
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.reports import key_survival
 from shardkv.shardctrler.balance import heat
 from shardkv.shardctrler.balance.options import OPTIONS

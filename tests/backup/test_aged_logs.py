@@ -9,7 +9,7 @@ import pytest
 
 from shardkv.backup.archiving.archiver import MEMBER_WAIT_SECONDS, Archiver
 from shardkv.backup.source import Compacted, MaybeCompacted, read_log
-from shardkv.raft.log_aging import AgingOptions
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.wire.status import BackupStatus
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory

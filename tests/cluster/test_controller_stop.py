@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from bench.live import LiveCluster
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.machine import STATE_FILE
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -11,8 +11,8 @@ from shardkv.admin.session import Session
 from shardkv.raft.node import DiskSpace
 from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.quiet_groups.timekeeper import Timekeeper
 from shardkv.raft.replica import Replica
-from shardkv.raft.timekeeper import Timekeeper
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
 

@@ -13,7 +13,7 @@ from shardkv.backup.history import entry_times
 from shardkv.backup.history.entry_times import EntryTimes
 from shardkv.backup.restoring import restore
 from shardkv.raft.compaction import LogCompactor
-from shardkv.raft.log_aging import last_aged_index
+from shardkv.raft.quiet_groups.log_aging import last_aged_index
 
 
 def entries_are_dated_by_wall_clocks(patch: pytest.MonkeyPatch) -> None:

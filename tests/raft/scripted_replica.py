@@ -19,7 +19,6 @@ from unittest import mock
 
 import google_crc32c
 
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.machine import STAMP
 from shardkv.raft.node import NodeOptions
 from shardkv.raft.protocol.membership import Membership
@@ -34,6 +33,7 @@ from shardkv.raft.protocol.messages import (
     SnapshotMeta,
     TimeoutNow,
 )
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.replica import ReplicaOptions, open_replica
 from tests.raft.envelopes import HEARTBEAT
 from tests.sim.checks.raft_files import pack_state

@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.monitoring.status import status
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.wal import read_log
 from tests.raft.scripted_replica import (
     ENTRY_BYTES,

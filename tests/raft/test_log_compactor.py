@@ -8,9 +8,9 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.compaction import LogCompactor
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.log import Log
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from tests.sim.environment.virtual_time import in_virtual_time
 
 

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.errors import Busy
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.space import MIN_FREE_BYTES, Space
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from tests.helpers.waiting import eventually
 from tests.raft.scripted_replica import ENTRY_BYTES, as_follower, as_leader
 from tests.server.retained_changes import retain

@@ -28,7 +28,7 @@ from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, TargetTime, choose_restore_point
 from shardkv.backup.retention import catalog
 from shardkv.raft.errors import RaftError
-from shardkv.raft.log_aging import AgingOptions
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups

@@ -17,7 +17,7 @@ from unittest import mock
 from shardkv.client import operations
 from shardkv.client.transport.batcher import Batcher
 from shardkv.client.transport.overflow import Overflow
-from shardkv.raft.log_aging import AgingOptions
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.expiry import ticks
 from shardkv.server.migration.options import MigrationOptions
 from tests.helpers.waiting import eventually

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.replica import Replica
 from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.server.group import GroupServer

@@ -21,9 +21,9 @@ from random import Random
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
-from shardkv.raft.log_aging import AgingOptions
 from shardkv.raft.protocol.ready import Options
 from shardkv.raft.protocol.space import Space
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.replica import LEASE_SECONDS
 from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.server.migration.options import MigrationOptions

@@ -21,7 +21,7 @@ from itertools import product
 from random import Random
 from unittest import mock
 
-from shardkv.raft.log_aging import AgingOptions
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.migration.pacing import Pacer
 from shardkv.shardctrler import shardctrler_pb2 as pb

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from shardkv.raft.log_aging import AgingOptions
+from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.raft.sessions import DEFAULT_TTL_MS
 
 MARGIN = 1.05
