@@ -36,8 +36,8 @@ from shardkv.client.history_plan import HistoryPlanner, Plan
 from shardkv.client.history_survey import NOT_READ, read_page
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.locating.shard_search import ask_groups
 from shardkv.shardctrler.shard_map import Config, Gid, Group, Retention
-from shardkv.shardctrler.shard_search import ask_groups
 from shardkv.wire.kv.history import LAST_ENTRY as LAST_ENTRY
 from shardkv.wire.kv.history import NOT_COVERED, HistoryPage, HistoryRequest, LoggedChange
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Span, unpack_previous

@@ -16,13 +16,17 @@ from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
 from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.host import ControllerHost
+from shardkv.shardctrler.locating.redistribution import Redistributor
+from shardkv.shardctrler.locating.split_merge_gate import (
+    CLIENT_TIMEOUT_FRACTION,
+    DEFAULT_WAIT_SECONDS,
+    SplitMergeGate,
+)
 from shardkv.shardctrler.long_polls import MAX_WAIT_MS
 from shardkv.shardctrler.machine import MOVE_RATE_LEVEL, POLICY_LEVEL, RELOCATION_LEVEL, ControllerMachine
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.service import NodeService
-from shardkv.shardctrler.redistribution import Redistributor
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
-from shardkv.shardctrler.split_merge_gate import CLIENT_TIMEOUT_FRACTION, DEFAULT_WAIT_SECONDS, SplitMergeGate
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel

@@ -3,7 +3,7 @@
 An operation names its shard by id, so it fails while the clerk and the group disagree about a split or a merge.
 That normally takes milliseconds. But it lasts as long as a fault does if the clerk cannot fetch the map, or if
 the group cannot learn or commit the change. The clerk then uses the boundaries that the group's replicas have
-reported in a search (`shardctrler/shard_search.py`).
+reported in a search (`shardctrler/locating/shard_search.py`).
 
 This is as safe as any outdated map, because the group checks the id and the key when it applies an operation.
 A group may accept an id whose boundaries have changed again, so a refresh of the map also renews the reports.

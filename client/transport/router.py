@@ -5,7 +5,7 @@ it redirects the clerk to the group that may. The redirect overrides the cached 
 until that group is unreachable.
 
 A group without a leader gives no redirect. If it stays unavailable, the clerk searches for other groups that
-serve its shards (`shardctrler/shard_search.py`). The redirects that a search finds outlast brief failures and
+serve its shards (`shardctrler/locating/shard_search.py`). The redirects that a search finds outlast brief failures and
 unrelated changes of the map, because each return to the unavailable group would cost the callers seconds. A
 search may also find that a group has other shard boundaries than the map (`reported_shards.py`).
 
@@ -23,9 +23,9 @@ from random import Random
 
 from shardkv.client.transport.reported_shards import ReportedShards, differing_shards
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.previous_owners import PreviousOwners
+from shardkv.shardctrler.locating.previous_owners import PreviousOwners
+from shardkv.shardctrler.locating.shard_search import ShardSearch, ask_groups, with_voters
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
-from shardkv.shardctrler.shard_search import ShardSearch, ask_groups, with_voters
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.status import ReplicaStatus

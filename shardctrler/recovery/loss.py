@@ -29,6 +29,7 @@ from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_to_pb
+from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.machine import ANY_INCARNATION, REASSIGNMENT_LEVEL, ControllerMachine
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.recovery.foreign_groups import (
@@ -45,7 +46,6 @@ from shardkv.shardctrler.recovery.former_owners import possible_holders
 from shardkv.shardctrler.recovery.intact_map import check_intact, fetch_named
 from shardkv.shardctrler.recovery.reassignment import Reassignment, describe_kept, disputed_keys, with_copies
 from shardkv.shardctrler.recovery.rebuild import pending_migrations
-from shardkv.shardctrler.redistribution import Redistributor
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode, unknown_group
 from shardkv.shardctrler.shard_map import NO_GROUP, Change, Config, Gid, Group, KeyRange, Move, Shard, ShardId
 from shardkv.wire.calls import Dialer, HandshakeFailed, Unreachable

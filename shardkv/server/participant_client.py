@@ -17,9 +17,9 @@ from shardkv.raft.replica import Replica
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
-from shardkv.shardctrler.previous_owners import PreviousOwners
+from shardkv.shardctrler.locating.previous_owners import PreviousOwners
+from shardkv.shardctrler.locating.shard_search import ShardSearch, with_voters
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
-from shardkv.shardctrler.shard_search import ShardSearch, with_voters
 from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.state import commands
 from shardkv.wire.calls import Dialer

@@ -106,9 +106,9 @@ CELERY_INTERNAL_ATTRIBUTES = {"Strategy", "conninfo", "execute_using_pool", "on_
 CLIENT_MAY_IMPORT = {
     "raft/protocol/clock.py",
     "shardctrler/client.py",
-    "shardctrler/previous_owners.py",
+    "shardctrler/locating/previous_owners.py",
     "shardctrler/shard_map.py",
-    "shardctrler/shard_search.py",
+    "shardctrler/locating/shard_search.py",
     "shardctrler/shared_map.py",
 }
 # Other packages may import these types of the Raft protocol, but never its core.

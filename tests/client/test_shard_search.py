@@ -18,8 +18,8 @@ from shardkv.client.transport.router import (
     STALE_SECONDS,
     Router,
 )
-from shardkv.shardctrler import previous_owners, shard_search
 from shardkv.shardctrler import shardctrler_pb2 as controller_pb
+from shardkv.shardctrler.locating import previous_owners, shard_search
 from tests.cluster.grpc_world import FrontEnd, leader, service_at
 from tests.helpers.cases import cases
 from tests.resp.simulated import SimulatedProxy

@@ -15,8 +15,8 @@ from shardkv.raft.protocol.allowance import FullDiskAllowance
 from shardkv.raft.relay.dialer import RelayingDialer
 from shardkv.server.participant_client import ParticipantClient
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.previous_owners import PreviousOwners
-from shardkv.shardctrler.redirects import RedirectGuard
+from shardkv.shardctrler.locating.previous_owners import PreviousOwners
+from shardkv.shardctrler.locating.redirects import RedirectGuard
 from shardkv.state.ownership import Ownership
 
 

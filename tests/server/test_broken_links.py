@@ -10,7 +10,7 @@ import pytest
 
 from shardkv.raft.relay.request import FORWARD, RELAY, RelayedCall
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.whereabouts import poll_groups
+from shardkv.shardctrler.locating.whereabouts import poll_groups
 from shardkv.state.ownership import State
 from shardkv.wire.calls import Code, HandshakeFailed, parse_reply
 from shardkv.wire.kv import frames, transactions

@@ -7,7 +7,7 @@ from random import Random
 
 from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.shard_search import BACKOFF_SECONDS
+from shardkv.shardctrler.locating.shard_search import BACKOFF_SECONDS
 from shardkv.wire.kv.transactions import ParticipantStatus, ResolveAction
 from tests.sim.environment.network import SimDialer
 from tests.sim.world import World, in_world

@@ -12,9 +12,9 @@ from shardkv.shardctrler.balance.balancer import Balancer
 from shardkv.shardctrler.balance.loads import ShardLoad, Window
 from shardkv.shardctrler.balance.rules import ClusterStatistics
 from shardkv.shardctrler.balance.state import ON, BalancerState
+from shardkv.shardctrler.locating.split_merge_gate import SplitMergeGate
 from shardkv.shardctrler.machine import LEVEL
 from shardkv.shardctrler.shard_map import Config, Group, Shard
-from shardkv.shardctrler.split_merge_gate import SplitMergeGate
 from tests.sim.models.balance_model import START_MS
 
 MB = 1 << 20

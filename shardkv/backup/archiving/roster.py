@@ -26,10 +26,10 @@ from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.observe.collecting.group_statuses import gather_statuses
 from shardkv.observe.collecting.leaving_groups import names_all_partners
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.locating.whereabouts import partners_of
 from shardkv.shardctrler.machine import ANY_INCARNATION
 from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.shardctrler.shardctrler_pb2 import Claim
-from shardkv.shardctrler.whereabouts import partners_of
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.status import ReplicaStatus, reachable

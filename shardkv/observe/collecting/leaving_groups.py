@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from shardkv.shardctrler.locating.whereabouts import partners_of
 from shardkv.shardctrler.shard_map import Config, Gid
-from shardkv.shardctrler.whereabouts import partners_of
 from shardkv.wire.status import ReplicaStatus, Statuses, leader_among, reachable
 
 

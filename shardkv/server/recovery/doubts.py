@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from shardkv.server.recovery.gate import MigrationId
+from shardkv.shardctrler.locating.whereabouts import STATES_WITH_DATA
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
 from shardkv.shardctrler.shard_map import Config, Gid
-from shardkv.shardctrler.whereabouts import STATES_WITH_DATA
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.projection import Projection
 from shardkv.wire.kv.key_ranges import KeyRanges

@@ -32,9 +32,9 @@ from shardkv.server.recovery.doubts import ForeignCopies, arrivals_before, diffe
 from shardkv.server.recovery.gate import MigrationId, RecoveryGate
 from shardkv.server.recovery.tail import Takeover
 from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.locating.whereabouts import partners_of, poll_groups
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
 from shardkv.shardctrler.shard_map import Config, Gid, Group, Move, ShardId
-from shardkv.shardctrler.whereabouts import partners_of, poll_groups
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import START, ShardDescriptor, State

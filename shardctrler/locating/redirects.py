@@ -16,11 +16,11 @@ from contextlib import suppress
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import placement_to_pb
+from shardkv.shardctrler.locating.redistribution import Redistributor
+from shardkv.shardctrler.locating.whereabouts import Location, locations_in, partners_of, poll_groups
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, ControllerMachine, is_redistribution, joining_groups
-from shardkv.shardctrler.redistribution import Redistributor
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.shard_map import NO_GROUP, RETURN_REASON, Gid, ShardId
-from shardkv.shardctrler.whereabouts import Location, locations_in, partners_of, poll_groups
 from shardkv.wire.calls import Dialer
 from shardkv.wire.status import ReplicaStatus
 

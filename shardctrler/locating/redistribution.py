@@ -21,6 +21,7 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_from_pb, change_to_pb, group_from_pb, placement_in, placement_to_pb
 from shardkv.shardctrler.even_shares import plan_by_load
+from shardkv.shardctrler.locating.whereabouts import locate_shards
 from shardkv.shardctrler.machine import (
     LOSS_LEVEL,
     PLACEMENT_LEVEL,
@@ -31,7 +32,6 @@ from shardkv.shardctrler.machine import (
 from shardkv.shardctrler.planner import Placement
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Change, Gid, ShardId
-from shardkv.shardctrler.whereabouts import locate_shards
 from shardkv.wire.calls import Dialer
 
 Propose = Callable[[pb.AdminRequest], Awaitable[bytes]]

@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
-from shardkv.shardctrler.previous_owners import Source
+from shardkv.shardctrler.locating.previous_owners import Source
 from shardkv.shardctrler.shard_map import Gid, Shard
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
 from shardkv.wire.kv.key_ranges import KeyRanges

@@ -25,10 +25,10 @@ from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import change_from_pb
+from shardkv.shardctrler.locating.whereabouts import poll_group
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Group, Move, Shard, inside
-from shardkv.shardctrler.whereabouts import poll_group
 from shardkv.wire.calls import CHANGE_MUST_WAIT, Dialer, busy_text
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util import backoff
