@@ -56,8 +56,8 @@ from shardkv.client.transport.router import Router
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import ReservationClient
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
-from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc.dialer import TcpDialer, start_call_of

@@ -16,8 +16,8 @@ from shardkv.raft.machine import STAMP
 from shardkv.raft.protocol.messages import Entry, EntryKind
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.machine import ControllerMachine
-from shardkv.shardctrler.map_replies import MapReplies
-from shardkv.shardctrler.reply_pacer import ReplyPacer
+from shardkv.shardctrler.queries.map_replies import MapReplies
+from shardkv.shardctrler.queries.reply_pacer import ReplyPacer
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.storage.memory import MemoryEngine

@@ -25,8 +25,8 @@ from shardkv.client.transport.reported_shards import ReportedShards, differing_s
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.locating.previous_owners import PreviousOwners
 from shardkv.shardctrler.locating.shard_search import ShardSearch, ask_groups, with_voters
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, Shard, ShardId
-from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.rpc.lookups import confirm_group
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.address import LeaderTracker, host_of

@@ -25,8 +25,8 @@ from shardkv.shardctrler.balance.loads import LoadStatistics, PackedLoads, Windo
 from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import BALANCER_SESSION, DRY_RUN, OFF
 from shardkv.shardctrler.machine import DRAIN_LEVEL, ControllerMachine
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import NO_GROUP, Config, Gid, ShardId, quote_key
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.wire.status import BalancerChange, BalancerStatus
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_of

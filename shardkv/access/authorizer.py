@@ -46,7 +46,7 @@ from shardkv.raft.transport import RAFT_METHOD
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
-from shardkv.shardctrler.visibility import REDACTED_CALLS, KeyVisibility
+from shardkv.shardctrler.queries.visibility import REDACTED_CALLS, KeyVisibility
 from shardkv.wire.calls import (
     BRIEF,
     CALLS,

@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from shardkv import shardkv_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.access.accounts import User
-from shardkv.shardctrler.visibility import KeyVisibility
+from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.wire.kv import frames, reservations
 from shardkv.wire.kv.frames import (
     DELETE_RANGE,

@@ -19,8 +19,8 @@ from shardkv.gateway.bulk_frames import MAX_SMALL_FRAME_BYTES, BulkDialer, SendW
 from shardkv.gateway.logins import MIN_LOGINS, LoginPool
 from shardkv.gateway.principal import Principal
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import NO_GROUP
-from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, Unreachable
 from shardkv.wire.kv.frames import REPLY, SectionStatus, unpack_sections
 from shardkv.wire.rpc.lookups import confirm_group

@@ -25,7 +25,7 @@ from shardkv.gateway.service import KVService
 from shardkv.gateway.transactions import IMPOSSIBLE_WRITES
 from shardkv.http.replace import replace_value
 from shardkv.proxy.clerk import LoginClerk
-from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import CAS_OP, DELETE, EXPIRE, GET, IF_VERSION, PUT, TTL, WITH_TTL
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES

@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from shardkv.client.internal import ClerkInternals, InterceptingClerk
-from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import WRONG_LOGIN
 from shardkv.wire.security.auth import Login
 

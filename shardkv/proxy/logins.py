@@ -27,7 +27,7 @@ from shardkv.client.internal import ClerkInternals
 from shardkv.client.limits import FRESH_SECONDS
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.proxy.probe import ClusterProbe, Verdict
-from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Login

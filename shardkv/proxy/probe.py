@@ -15,7 +15,7 @@ from random import Random
 
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import addresses_request
-from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import Code, Dialer
 from shardkv.wire.rpc.retries import CallResult, call_once
 from shardkv.wire.util.loggers import logger_of

@@ -17,7 +17,7 @@ from shardkv.proxy.monitoring import Monitoring
 from shardkv.proxy.probe import ClusterProbe, Readiness
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import AccessDenied, ControllerClient
-from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.acceptor import Acceptor
 from shardkv.wire.rpc.dialer import TcpDialer

@@ -19,8 +19,8 @@ from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.locating.previous_owners import PreviousOwners
 from shardkv.shardctrler.locating.shard_search import ShardSearch, with_voters
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard, ShardId
-from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.state import commands
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv import frames

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from shardkv.shardctrler.visibility import KeyVisibility
+from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.wire.status import ReplicaStatus
 
 # A handler maps the payload of a call to its whole reply, which begins with a `Code`. It may also raise

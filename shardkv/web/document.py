@@ -22,8 +22,8 @@ from shardkv.observe.diagnosing.verdict import health_steps, is_map_known, probl
 from shardkv.observe.symptoms.backup_problems import backup_age_seconds
 from shardkv.observe.symptoms.replica_problems import Problem
 from shardkv.observe.symptoms.slow_parts import slow_notes
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility, round_up
 from shardkv.shardctrler.shard_map import Config, Shard
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility, round_up
 from shardkv.web.history import HistoryOptions, Point, visible_rate
 from shardkv.wire.status import ReplicaStatus, ShardStatus, Statuses
 from shardkv.wire.util.document import Json

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from shardkv.observe.collecting.group_load import Load, LoadTracker
 from shardkv.observe.collecting.overview import Overview
+from shardkv.shardctrler.queries.visibility import KeyVisibility, round_up
 from shardkv.shardctrler.shard_map import Gid
-from shardkv.shardctrler.visibility import KeyVisibility, round_up
 from shardkv.wire.util.steps import Steps, run_at_once
 
 

@@ -27,7 +27,7 @@ from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.exporting.log_output import TracebackToWarning
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerUnavailable
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.assets import bundle
 from shardkv.web.document import encode_steps, filter_steps, page_steps, shard_rows
 from shardkv.web.document import page_json as page_json  # Release 0.9 had it here.

@@ -109,7 +109,7 @@ CLIENT_MAY_IMPORT = {
     "shardctrler/locating/previous_owners.py",
     "shardctrler/shard_map.py",
     "shardctrler/locating/shard_search.py",
-    "shardctrler/shared_map.py",
+    "shardctrler/queries/shared_map.py",
 }
 # Other packages may import these types of the Raft protocol, but never its core.
 PROTOCOL_TYPES = {

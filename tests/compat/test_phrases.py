@@ -14,8 +14,8 @@ from shardkv.shardctrler.nodes.corrupt_logs import (
     find_corrupt_logs,
     history_record,
 )
+from shardkv.shardctrler.queries.visibility import QUOTED_KEY
 from shardkv.shardctrler.shard_map import quote_key
-from shardkv.shardctrler.visibility import QUOTED_KEY
 from shardkv.wire import calls, upgrades
 from shardkv.wire.calls import Code, Reason, Rejection
 from shardkv.wire.kv import frames

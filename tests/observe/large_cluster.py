@@ -11,8 +11,8 @@ from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.codec import change_to_pb, config_to_pb, group_to_pb
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Group, Shard
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.wire.brief_status import abbreviate
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, Code, Unreachable, ok_reply, reject
 from shardkv.wire.status import Members, NodeReport, ReplicaStatus, ShardStatus

@@ -12,8 +12,8 @@ from shardkv.cli.status_table import _shards_cell, _size_cell
 from shardkv.observe.collecting.group_load import LoadTracker
 from shardkv.observe.diagnosing.diagnosis import headline, notes, problems
 from shardkv.observe.diagnosing.verdict import health_json
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Change, Split
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web.document import encode_steps, page_json
 from shardkv.web.history import History, HistoryOptions
 from shardkv.web.server import Page

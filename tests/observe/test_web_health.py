@@ -18,8 +18,8 @@ from shardkv.observe.exporting.metrics import problem_metrics
 from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes_pb2 import NodeList, NodeStatus
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.shardctrler.shard_map import Config
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
 from shardkv.web import server
 from shardkv.web.assets import bundle
 from shardkv.web.history import History, HistoryOptions

@@ -20,7 +20,7 @@ from shardkv.server.recovery.tail import unproven_takeovers
 from shardkv.server.reports.shard_status import ShardStatusService
 from shardkv.server.service import StatusRequest
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.visibility import ALL_KEYS
+from shardkv.shardctrler.queries.visibility import ALL_KEYS
 from shardkv.state import commands, layout
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import DropShard

@@ -15,7 +15,7 @@ from shardkv.proxy.probe import ClusterProbe, Readiness, Verdict
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.addresses import ControllerAddresses
 from shardkv.shardctrler.client import NO_CHANGES, ControllerClient, addresses_request
-from shardkv.shardctrler.shared_map import SharedMap
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.wire.calls import WRONG_LOGIN, Code, Unreachable, ok_reply, reject
 from shardkv.wire.security.auth import Caller, Login
 from tests.client.one_group import OneGroup

@@ -16,7 +16,7 @@ from shardkv.server.reports import shard_status
 from shardkv.server.reports.shard_status import shard_statuses
 from shardkv.server.reports.sizes import ShardSize
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.visibility import ALL_KEYS, KeyVisibility
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, KeyVisibility
 from shardkv.state import change_buffer
 from shardkv.state.ownership import RestoreLock, ShardDescriptor, State
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply

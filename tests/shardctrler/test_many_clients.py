@@ -14,10 +14,10 @@ from shardkv.gateway.errors import CallFailed
 from shardkv.raft.errors import Busy
 from shardkv.shardctrler import client, codec
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.map_replies import OPTIONS, MapReplies
-from shardkv.shardctrler.reply_pacer import REPLY_COST_BYTES, ReplyPacer
+from shardkv.shardctrler.queries.map_replies import OPTIONS, MapReplies
+from shardkv.shardctrler.queries.reply_pacer import REPLY_COST_BYTES, ReplyPacer
+from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Change, Config
-from shardkv.shardctrler.shared_map import SharedMap
 from shardkv.wire.calls import parse_reply, retry_after
 from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.util.steps import BYTES_PER_STEP

@@ -13,8 +13,8 @@ from shardkv.observe.collecting.group_load import Load
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
 from shardkv.shardctrler.codec import retention_in
+from shardkv.shardctrler.queries.visibility import ALL_KEYS, REDACTED_CALLS, KeyVisibility
 from shardkv.shardctrler.shard_map import Config, quote_key
-from shardkv.shardctrler.visibility import ALL_KEYS, REDACTED_CALLS, KeyVisibility
 from shardkv.wire.calls import BRIEF, WITHOUT_SIZES, parse_reply
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.auth import Caller, Member

@@ -8,7 +8,7 @@ from shardkv.raft.replica import Replica
 from shardkv.server.migration.tasks import LeaderTasks
 from shardkv.server.reports.sizes import ShardSize, ShardSizes
 from shardkv.server.service import Service, StatusRequest
-from shardkv.shardctrler.visibility import KeyVisibility
+from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.shard_load import ShardWork

@@ -16,9 +16,9 @@ from shardkv.raft.errors import Busy
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.codec import ShardEncoder, config_to_pb, retention_to_pb
 from shardkv.shardctrler.machine import ControllerMachine
-from shardkv.shardctrler.reply_pacer import ReplyPacer
+from shardkv.shardctrler.queries.reply_pacer import ReplyPacer
+from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Retention
-from shardkv.shardctrler.visibility import KeyVisibility
 from shardkv.wire.calls import busy_text, ok_reply
 from shardkv.wire.rpc.fairness import OWNER, FairLock
 from shardkv.wire.util.shield import shielded
