@@ -14,7 +14,6 @@ from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
-from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.split_merge_gate import (
@@ -27,6 +26,7 @@ from shardkv.shardctrler.machine import MOVE_RATE_LEVEL, POLICY_LEVEL, RELOCATIO
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel

@@ -1,6 +1,6 @@
 """A group's feature level: when it rises by itself, and the call with which an operator raises it.
 
-`shardctrler/feature_levels.py` has the mechanism, which groups share with the controllers.
+`shardctrler/upgrades/feature_levels.py` has the mechanism, which groups share with the controllers.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
 from shardkv.server.service import CallHandler, Service, StatusRequest
-from shardkv.shardctrler.feature_levels import LevelUpgrader
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import WITHOUT_SIZES, Code, Dialer, ok_reply, reject

@@ -17,8 +17,8 @@ from math import inf
 
 from shardkv.raft.replica import Replica
 from shardkv.server.service import CallHandler, Service, StatusRequest
-from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.shard_map import inside, overlap
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state.change_rows import previous_ttls_of, values_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State

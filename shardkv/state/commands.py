@@ -191,7 +191,7 @@ def restore_chunk(encoded: bytes) -> bytes:
 
 
 def raise_level(level: int) -> bytes:
-    """Raise the group's feature level. `shardctrler/feature_levels.py` decides when."""
+    """Raise the group's feature level. `shardctrler/upgrades/feature_levels.py` decides when."""
     return bytes([RAISE_LEVEL, level])
 
 

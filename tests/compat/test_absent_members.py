@@ -12,8 +12,8 @@ from bench.live import LiveCluster, attempt, free_port_base
 from shardkv.process.directory.identity import Identity
 from shardkv.process.file_names import IDENTITY
 from shardkv.process.local_cluster import Process
-from shardkv.shardctrler import oldest_member
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, POLICY_LEVEL
+from shardkv.shardctrler.upgrades import oldest_member
 from tests.check.sources import ROOT
 from tests.compat.releases import code_of, run_with
 from tests.helpers.waiting import until

@@ -9,7 +9,7 @@ import pytest
 from shardkv.server.expiry.ticks import ExpiryTicker
 from shardkv.server.migration import source
 from shardkv.server.writes import admission
-from shardkv.shardctrler.feature_levels import LevelUpgrader
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands, expiry
 from shardkv.state.expiry import Expiry
 from shardkv.state.timers import EXPIRY_ENTRY

@@ -13,9 +13,9 @@ from shardkv import BadRequest
 from shardkv.observe.diagnosing.migrations import _advice
 from shardkv.server.migration import tasks
 from shardkv.server.migration.options import DEFAULT_OPTIONS
-from shardkv.shardctrler import oldest_member
-from shardkv.shardctrler.feature_levels import LevelUpgrader
-from shardkv.shardctrler.oldest_member import OldestMember
+from shardkv.shardctrler.upgrades import oldest_member
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
+from shardkv.shardctrler.upgrades.oldest_member import OldestMember
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.features import (
     LEVEL,

@@ -7,12 +7,12 @@ import pytest
 
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.admin_requests import AdminRequests
-from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.split_merge_gate import SplitMergeGate
 from shardkv.shardctrler.machine import POLICY_LEVEL, ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from tests.doubles import double_of, replica_double
 from tests.sim.environment.virtual_time import in_virtual_time
 

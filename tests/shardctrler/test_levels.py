@@ -10,10 +10,11 @@ from random import Random
 
 import pytest
 
-from shardkv.shardctrler import feature_levels, server
+from shardkv.shardctrler import server
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.machine import AUTOMATIC_LEVEL, LEVEL, MOVE_RATE_LEVEL
+from shardkv.shardctrler.upgrades import feature_levels
 from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.shardctrler.older_controllers import once_old

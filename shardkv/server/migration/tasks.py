@@ -36,9 +36,9 @@ from shardkv.shardctrler.client import (
     ControllerUnavailable,
 )
 from shardkv.shardctrler.codec import encode_change
-from shardkv.shardctrler.feature_levels import LevelUpgrader
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.shardctrler.shard_map import Change, describe_change
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands, reassignment
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State

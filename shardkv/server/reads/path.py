@@ -21,7 +21,7 @@ from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.writes.admission import Admission, not_served
 from shardkv.server.writes.group_commit import resolve_future
 from shardkv.server.writes.reservations import Waiters
-from shardkv.shardctrler.feature_levels import LevelUpgrader
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import Code, busy_text, ok_reply, reject
 from shardkv.wire.kv import frames

@@ -24,7 +24,7 @@ from shardkv.server.snapshots.budget import BarrierBudget
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS, SnapshotOptions
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.transaction_recovery import ParticipantKey, TransactionResolver
-from shardkv.shardctrler.feature_levels import LevelUpgrader
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import PREPARED

@@ -28,7 +28,7 @@ from shardkv.server.writes.group_commit import GroupCommit, OnResult, resolve_fu
 from shardkv.server.writes.large_writes import LARGE_FRAME_BYTES, LargeWrites, first_write_of
 from shardkv.server.writes.reservations import Waiters, as_votes
 from shardkv.server.writes.turns import Turns
-from shardkv.shardctrler.feature_levels import LevelUpgrader
+from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.calls import busy_text, ok_reply

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 from shardkv.raft.errors import RaftError
 from shardkv.raft.protocol.membership import has_quorum
 from shardkv.raft.replica import Replica, all_addresses
-from shardkv.shardctrler.oldest_member import OldestMember
+from shardkv.shardctrler.upgrades.oldest_member import OldestMember
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.status import fetch_status
 from shardkv.wire.upgrades import UPGRADE_FIRST
