@@ -18,7 +18,6 @@ from random import Random
 from typing import Any
 from weakref import WeakSet
 
-from shardkv.client import forks
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.coordination.watches import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
@@ -47,6 +46,7 @@ from shardkv.client.operations import (
     TransactionOperation,
 )
 from shardkv.client.queues.clock import JobClock
+from shardkv.client.runtime import forks
 from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
 from shardkv.client.snapshots.client import SnapshotClient
 from shardkv.client.transport.direct import DirectPath

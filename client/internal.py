@@ -15,9 +15,9 @@ from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.core import ClerkCore
 from shardkv.client.pipelining import execute_batch
 from shardkv.client.requests import Request, Write
+from shardkv.client.runtime.waiting import LoopCall
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.snapshots.handle import SnapshotHandle
-from shardkv.client.waiting import LoopCall
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
 

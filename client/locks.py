@@ -41,7 +41,7 @@ from shardkv.client.coordination.leases import make_lock_request as make_lock_re
 from shardkv.client.coordination.reentry import CallSite, calling_exit_stack
 from shardkv.client.errors import ClerkClosed, ForkedClerk, LockLost, LockTimeout
 from shardkv.client.requests import check_seconds, check_value, quoted
-from shardkv.client.waiting import Event, LoopCall
+from shardkv.client.runtime.waiting import Event, LoopCall
 from shardkv.wire.util.tasks import running_loop
 
 

@@ -265,7 +265,7 @@ class ThrowawayCluster:
         Raises ValueError if there is no such group, and ClusterFailed if it elects no leader.
         """
         from shardkv.client._sync.driver import background_loop
-        from shardkv.client.waiting import LoopCall
+        from shardkv.client.runtime.waiting import LoopCall
 
         if gid and gid not in self.cluster().gids():
             raise ValueError(f"the cluster has no group {gid!r}")

@@ -17,12 +17,12 @@ from sys import is_finalizing
 from threading import get_ident
 from weakref import WeakSet, ref
 
-from shardkv.client import forks
 from shardkv.client.core import ClerkCore
 from shardkv.client.errors import ClerkClosed, ForkedClerk
 from shardkv.client.limits import LimitLearner, limits_for_tasks
+from shardkv.client.runtime import forks
+from shardkv.client.runtime.waiting import LoopCall
 from shardkv.client.txn.buffer import ContentionLocks
-from shardkv.client.waiting import LoopCall
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.dialer import TcpDialer
 

@@ -1,6 +1,6 @@
 """The blocking driver: connects an application's threads to a clerk's core, which runs on a background thread.
 
-A caller puts its operation into a queue and waits (`client/waiting.py`). The background thread is woken once
+A caller puts its operation into a queue and waits (`client/runtime/waiting.py`). The background thread is woken once
 for everything that has queued up meanwhile, so the calls of many threads share frames.
 `client/_async/driver.py` is the driver for asyncio.
 
@@ -32,19 +32,19 @@ from threading import get_ident
 from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, ref
 
-from shardkv.client import forks
 from shardkv.client.core import CLOSE_SECONDS, ClerkCore
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
 from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
+from shardkv.client.runtime import forks
+from shardkv.client.runtime.waiting import LoopCall, Wakeup
 from shardkv.client.transport.direct import NOT_SENT, DirectPath, Reply
 from shardkv.client.transport.dispatcher import BATCHER_OPTIONS
 from shardkv.client.transport.lanes import OperationMaker, bulk_maker, is_large_call
 from shardkv.client.transport.options import DirectOptions
 from shardkv.client.txn.buffer import ContentionLocks
-from shardkv.client.waiting import LoopCall, Wakeup
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.dialer import TcpDialer

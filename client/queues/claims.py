@@ -44,13 +44,13 @@ from random import Random
 from typing import Any
 from weakref import ref
 
-from shardkv.client import forks
 from shardkv.client.coordination.leases import OPTIONS as LEASES
 from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.keys import claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, QueueOptions
 from shardkv.client.queues.store import Store
 from shardkv.client.requests import quoted
+from shardkv.client.runtime import forks
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.wire.kv.entries import WireEntry
 from shardkv.wire.util import platform

@@ -20,8 +20,8 @@ from shardkv.client.entries import EntryPager
 from shardkv.client.errors import PermissionDenied, ShardKVError, SnapshotExpired, Unavailable, error_for_status
 from shardkv.client.fan_out import OPTIONS as FAN_OUT
 from shardkv.client.fan_out import next_width
-from shardkv.client.finalizers import call_when_collected
 from shardkv.client.requests import CountPager, Request
+from shardkv.client.runtime.finalizers import call_when_collected
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions, SnapshotsUnsupported
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator, close_snapshot
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart

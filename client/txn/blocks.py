@@ -21,8 +21,8 @@ from types import FrameType
 from typing import Any, TypeVar, cast
 from weakref import ref
 
-from shardkv.client import forks
 from shardkv.client.coordination.reentry import CallSite
+from shardkv.client.runtime import forks
 
 F = TypeVar("F", bound=Callable[..., Any])
 

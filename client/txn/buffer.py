@@ -22,7 +22,6 @@ from types import FrameType
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
-from shardkv.client import forks
 from shardkv.client.errors import (
     Claim,
     ForkedClerk,
@@ -48,6 +47,7 @@ from shardkv.client.requests import (
     quoted,
     with_ttl,
 )
+from shardkv.client.runtime import forks
 from shardkv.client.txn.blocks import Block, current_owner
 from shardkv.client.txn.participants import split_to_fit
 from shardkv.shardctrler.shard_map import inside

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from shardkv.client.errors import ShardKVError
-from shardkv.client.finalizers import call_when_collected
+from shardkv.client.runtime.finalizers import call_when_collected
 from shardkv.client.txn.reservations import Reservation
 
 

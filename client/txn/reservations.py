@@ -27,9 +27,9 @@ from random import Random
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from shardkv.client import forks
 from shardkv.client.errors import ShardKVError
 from shardkv.client.operations import Operation, last_unfinished
+from shardkv.client.runtime import forks
 from shardkv.client.transport.router import Router
 from shardkv.client.txn.covers import pack_footprint
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid

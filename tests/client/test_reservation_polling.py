@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from shardkv.client import forks
 from shardkv.client.operations import DETACHED, Operation
+from shardkv.client.runtime import forks
 from shardkv.client.txn import reservations
 from shardkv.client.txn.interruptions import WaitGuard
 from shardkv.client.txn.reservations import BACKOFF_SECONDS, MAX_KEYS, Reservation, call_on_loop, footprint_of

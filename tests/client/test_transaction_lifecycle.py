@@ -7,7 +7,6 @@ from contextlib import suppress
 
 import pytest
 
-from shardkv.client import forks
 from shardkv.client.errors import (
     DeadlineExceeded,
     ForkedClerk,
@@ -17,6 +16,7 @@ from shardkv.client.errors import (
     TransactionTooLarge,
 )
 from shardkv.client.limits import limits_for_tasks
+from shardkv.client.runtime import forks
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES, AtomicBuilder, add_write, check_body
 from shardkv.client.txn.buffer import put_keeping_ttl
 from shardkv.client.txn.idempotent import transact

@@ -13,7 +13,7 @@ import time
 from math import inf
 from unittest import mock
 
-from shardkv.client.waiting import Wakeup
+from shardkv.client.runtime.waiting import Wakeup
 from shardkv.raft.membership.reconfigure import transfer_leadership
 from shardkv.server.migration import tasks
 from shardkv.wire.kv.features import Feature
@@ -87,7 +87,7 @@ class SimulatedCluster(Cluster):
             return function(*arguments, **options)
 
         replacements = {
-            "shardkv.client.waiting.Wakeup.block": block,
+            "shardkv.client.runtime.waiting.Wakeup.block": block,
             "shardkv.client._sync.driver._background": self._loop,
             "shardkv.client._sync.driver.TcpDialer": dialer,
             "shardkv.cli.session.TcpDialer": dialer,

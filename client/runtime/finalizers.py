@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from weakref import finalize
 
-from shardkv.client import forks
+from shardkv.client.runtime import forks
 
 
 def call_when_collected(
