@@ -24,8 +24,8 @@ from weakref import WeakSet
 from shardkv.client._sync.driver import Driver
 from shardkv.client.entries import Entry, EntryPager
 from shardkv.client.errors import ShardKVError, SnapshotExpired
-from shardkv.client.fan_out import probe_count
-from shardkv.client.listing import ListPager
+from shardkv.client.ranges.fan_out import probe_count
+from shardkv.client.ranges.listing import ListPager
 from shardkv.client.requests import (
     ByKey,
     K,
@@ -321,7 +321,7 @@ class Snapshot:
                     yield key
 
     def _pieces_to_read(self, walk: _Walk, timeout: float | None) -> Iterator[tuple[Span, SnapshotPart]]:
-        """Yield the pieces in turn, but skip long runs of empty ones, as in `client/empty_shards.py`."""
+        """Yield the pieces in turn, but skip long runs of empty ones, as in `client/ranges/empty_shards.py`."""
         while walk.pieces:
             ahead = list(islice(walk.pieces, probe_count(walk.empty_pieces)))
             if ahead:

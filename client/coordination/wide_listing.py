@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from shardkv.client.fan_out import pieces_of
+from shardkv.client.ranges.fan_out import pieces_of
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.kv.watches import Span, WatchSegment, WatchUpdate
 

@@ -22,8 +22,8 @@ from shardkv.client._async.driver import AsyncDriver
 from shardkv.client._async.opening import Opening
 from shardkv.client.entries import Entry, EntryPager
 from shardkv.client.errors import ShardKVError, SnapshotExpired
-from shardkv.client.fan_out import probe_count
-from shardkv.client.listing import ListPager
+from shardkv.client.ranges.fan_out import probe_count
+from shardkv.client.ranges.listing import ListPager
 from shardkv.client.requests import (
     ByKey,
     K,
@@ -327,7 +327,7 @@ class AsyncSnapshot:
     async def _pieces_to_read(
         self, walk: _Walk, timeout: float | None
     ) -> AsyncIterator[tuple[Span, SnapshotPart]]:
-        """Yield the pieces in turn, but skip long runs of empty ones, as in `client/empty_shards.py`."""
+        """Yield the pieces in turn, but skip long runs of empty ones, as in `client/ranges/empty_shards.py`."""
         while walk.pieces:
             ahead = list(islice(walk.pieces, probe_count(walk.empty_pieces)))
             if ahead:

@@ -14,12 +14,12 @@ from math import inf
 from random import Random
 from weakref import ref
 
-from shardkv.client.counting import GroupCount
-from shardkv.client.empty_shards import probe_for, proves_empty
 from shardkv.client.entries import EntryPager
 from shardkv.client.errors import PermissionDenied, ShardKVError, SnapshotExpired, Unavailable, error_for_status
-from shardkv.client.fan_out import OPTIONS as FAN_OUT
-from shardkv.client.fan_out import next_width
+from shardkv.client.ranges.counting import GroupCount
+from shardkv.client.ranges.empty_shards import probe_for, proves_empty
+from shardkv.client.ranges.fan_out import OPTIONS as FAN_OUT
+from shardkv.client.ranges.fan_out import next_width
 from shardkv.client.requests import CountPager, Request
 from shardkv.client.runtime.finalizers import call_when_collected
 from shardkv.client.snapshots.calls import GroupCalls, Retriable, SnapshotOptions, SnapshotsUnsupported

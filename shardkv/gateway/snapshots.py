@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
 from shardkv.client.internal import ClerkInternals
-from shardkv.client.listing import ListPager
+from shardkv.client.ranges.listing import ListPager
 from shardkv.client.snapshots.handle import SnapshotHandle, ranges_of_bounds
 from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode

@@ -6,8 +6,8 @@ import pytest
 
 from shardkv.client import Busy
 from shardkv.client.coordination.wide_listing import CutSegment
-from shardkv.client.counting import WideCount
-from shardkv.client.fan_out import OPTIONS, pieces_of, probe_count
+from shardkv.client.ranges.counting import WideCount
+from shardkv.client.ranges.fan_out import OPTIONS, pieces_of, probe_count
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.kv.frames import pack_tally
 from shardkv.wire.kv.watches import WatchCursor, WatchSegment, WatchUpdate

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv import TransactionConflict
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.listing import KEYS_PER_RESULT, ListPager
+from shardkv.client.ranges.listing import KEYS_PER_RESULT, ListPager
 from shardkv.wire.kv import frames
 from tests.cluster.grpc_world import Context, follower, service_at
 from tests.server.four_shards import against_one_group

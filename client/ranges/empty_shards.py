@@ -14,8 +14,8 @@ from itertools import islice
 from typing import Protocol
 
 from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
-from shardkv.client.fan_out import OPTIONS, pieces_of, probe_count
 from shardkv.client.operations import Operation
+from shardkv.client.ranges.fan_out import OPTIONS, pieces_of, probe_count
 from shardkv.client.requests import Request
 from shardkv.shardctrler.shard_map import Gid, Shard
 from shardkv.wire.kv import frames
