@@ -67,6 +67,7 @@ from shardkv.client._sync.namespaces import Namespace, NamespaceAtomic, Namespac
 from shardkv.client._sync.queues import Queue
 from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
+from shardkv.client.change_history.pager import PastChange
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.codecs import BYTES, JSON, TEXT, Codec
 from shardkv.client.coordination.watches import Change, Reset, Synced
@@ -107,7 +108,6 @@ from shardkv.client.errors import (
     UndoConflict,
     ValueTooLarge,
 )
-from shardkv.client.history import PastChange
 from shardkv.client.keys import AsyncBatch
 from shardkv.client.locks import AsyncLock, Holder, Lock
 from shardkv.client.mirror import AsyncMirror, Mirror

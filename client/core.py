@@ -18,6 +18,7 @@ from random import Random
 from typing import Any
 from weakref import WeakSet
 
+from shardkv.client.change_history.pager import HistoryPager, PastChange
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.coordination.watches import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
@@ -34,7 +35,6 @@ from shardkv.client.errors import (
     with_certificate_reason,
     with_reason,
 )
-from shardkv.client.history import HistoryPager, PastChange
 from shardkv.client.limits import LimitLearner
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import (

@@ -85,6 +85,9 @@ MOVED = {
     "client.fan_out": "client.ranges.fan_out",
     "client.finalizers": "client.runtime.finalizers",
     "client.forks": "client.runtime.forks",
+    "client.history": "client.change_history.pager",
+    "client.history_plan": "client.change_history.plan",
+    "client.history_survey": "client.change_history.survey",
     "client.listing": "client.ranges.listing",
     "client.transport.shard_search": "shardctrler.locating.shard_search",
     "client.waiting": "client.runtime.waiting",
@@ -223,6 +226,7 @@ PICKLED_UNDER_FORMER_PATH = {
     "client._async.keys",
     "client._async.namespaces",
     "client._async.queues",
+    "client.history",
 }
 
 # The hook serves only the packages that have called `forward_former_paths`.

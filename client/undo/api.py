@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta
 
+from shardkv.client.change_history.pager import to_absolute
 from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost
-from shardkv.client.history import to_absolute
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.requests import Key, check_seconds, watch_range
 from shardkv.client.transactions import AsyncTransactions

@@ -1,6 +1,6 @@
 """Lists the history for `undo`, with the lifetimes of previous values and the cluster's time.
 
-An undo reverts the changes of a *period*, from `since` to `until`. `client/history.py` reads them from the
+An undo reverts the changes of a *period*, from `since` to `until`. `client/change_history/pager.py` reads them from the
 groups' change logs, and `plan.py` collects them.
 
 The change log is dated by the leaders' clocks. So the end of the period and the ages of TTLs come from those
@@ -14,7 +14,13 @@ import time
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from shardkv.client.history import MAX_SKEW_SECONDS, HistoryPager, PastChange, to_datetime, to_wall_ms
+from shardkv.client.change_history.pager import (
+    MAX_SKEW_SECONDS,
+    HistoryPager,
+    PastChange,
+    to_datetime,
+    to_wall_ms,
+)
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv.history import HistoryPage, LoggedChange, PreviousTtl
 from shardkv.wire.kv.watches import Span

@@ -11,7 +11,7 @@ import click
 
 from shardkv.cli.common import parse_seconds
 from shardkv.cli.output import warn
-from shardkv.client.history import MAX_SKEW_SECONDS, describe_future, to_wall_ms
+from shardkv.client.change_history.pager import MAX_SKEW_SECONDS, describe_future, to_wall_ms
 from shardkv.wire.util.text import EPOCH
 
 TIME_HELP = "A duration before now, such as 15m, or a time such as 2026-11-25T12:34:56Z (UTC by default)."

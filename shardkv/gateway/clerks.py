@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from random import Random
 
+from shardkv.client.change_history.pager import PastChange
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.errors import (
@@ -33,7 +34,6 @@ from shardkv.client.errors import (
     ValueTooLarge,
     reason_of,
 )
-from shardkv.client.history import PastChange
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.txn.idempotent import transact
 from shardkv.client.txn.reservations import Reservation

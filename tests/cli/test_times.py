@@ -15,7 +15,7 @@ from shardkv.cli.commands.history import history
 from shardkv.cli.commands.restore import restore
 from shardkv.cli.commands.undo import undo
 from shardkv.cli.times import TimeOption
-from shardkv.client.history import to_wall_ms
+from shardkv.client.change_history.pager import to_wall_ms
 from shardkv.observe.exporting.log_output import TEXT_FORMAT, JsonFormatter, TextFormatter
 from shardkv.observe.symptoms.replica_problems import replica_notes
 from shardkv.wire.status import LogCut, ReplicaStatus
@@ -95,4 +95,6 @@ def test_no_source_file_formats_a_local_time():
         for path in (ROOT / package).rglob("*")
         if path.suffix in (".py", ".js") and local.search(path.read_text())
     ]
-    assert found == ["client/history.py", "shardkv/cli/times.py"], "only the warnings about a missing zone may"
+    assert found == ["client/change_history/pager.py", "shardkv/cli/times.py"], (
+        "only the warnings about a missing zone may"
+    )

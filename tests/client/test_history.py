@@ -10,8 +10,8 @@ from random import Random
 import pytest
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.change_history.pager import LAST_ENTRY, to_wall_ms
 from shardkv.client.errors import ChangesLost, ClerkClosed, DeadlineExceeded, PermissionDenied, Unavailable
-from shardkv.client.history import LAST_ENTRY, to_wall_ms
 from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange

@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client import history_plan
+from shardkv.client.change_history import plan as history_plan
+from shardkv.client.change_history.plan import SNAPSHOT_SECONDS, HistoryPlanner
+from shardkv.client.change_history.survey import NoSummary, Trail
 from shardkv.client.errors import OutOfSpace
-from shardkv.client.history_plan import SNAPSHOT_SECONDS, HistoryPlanner
-from shardkv.client.history_survey import NoSummary, Trail
 from shardkv.client.snapshots.calls import Retriable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.kv.history import HistoryRequest

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from shardkv.client.history import to_absolute
+from shardkv.client.change_history.pager import to_absolute
 from tests.server.retained_changes import retain
 from tests.sim.world import in_world
 

@@ -241,7 +241,9 @@ async def test_a_timedelta_means_that_long_ago(world):
     await clerk.put("a", "bad")
     await asyncio.sleep(50)
     await clerk.put("b", "new")
-    with mock.patch("shardkv.client.history.time", mock.Mock(time=mock.Mock(return_value=await now(world)))):
+    with mock.patch(
+        "shardkv.client.change_history.pager.time", mock.Mock(time=mock.Mock(return_value=await now(world)))
+    ):
         for reader in (clerk, clerk.namespace(b"")):
             for seconds, values in ((0, []), (45, [b"new"]), (55, [b"bad", b"new"])):
                 assert [

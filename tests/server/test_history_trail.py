@@ -9,7 +9,8 @@ from unittest import mock
 import pytest
 
 from shardkv import ChangesLost, DeadlineExceeded
-from shardkv.client import history_plan, history_survey
+from shardkv.client.change_history import plan as history_plan
+from shardkv.client.change_history import survey as history_survey
 from shardkv.client.errors import OutOfSpace
 from shardkv.state import commands
 from shardkv.wire.kv.log_summary import LogSummary

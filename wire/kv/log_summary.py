@@ -1,7 +1,7 @@
 """The wire format of a Raft group's summary of its change log. This module is pure.
 
 `server/history.py` builds it. From these summaries, a client chooses the logs that `history` reads
-(`client/history_survey.py`). An *entry* is a Raft log index, and a *configuration* is the number of a version
+(`client/change_history/survey.py`). An *entry* is a Raft log index, and a *configuration* is the number of a version
 of the shard map. The *period* lasts from the request's `since_ms` until now.
 """
 

@@ -22,6 +22,8 @@ from datetime import UTC, datetime, timedelta
 from math import isfinite
 from typing import Any, Generic, TypeVar
 
+from shardkv.client.change_history.plan import HistoryPlanner, Plan
+from shardkv.client.change_history.survey import NOT_READ, read_page
 from shardkv.client.coordination.watches import OPTIONS as WATCH_OPTIONS
 from shardkv.client.errors import (
     ChangesLost,
@@ -32,8 +34,6 @@ from shardkv.client.errors import (
     with_reason,
 )
 from shardkv.client.generics import KeyT, ValueT
-from shardkv.client.history_plan import HistoryPlanner, Plan
-from shardkv.client.history_survey import NOT_READ, read_page
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.locating.shard_search import ask_groups

@@ -33,8 +33,8 @@ from __future__ import annotations
 from contextlib import closing
 from typing import NamedTuple
 
+from shardkv.client.change_history.survey import NoSummary, Survey, Trail
 from shardkv.client.errors import ShardKVError
-from shardkv.client.history_survey import NoSummary, Survey, Trail
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
 from shardkv.client.snapshots.coordinator import MIGRATING, SnapshotCoordinator, close_snapshot
 from shardkv.shardctrler.shard_map import Config, Gid

@@ -1,0 +1,6 @@
+"""The clerk's `history`, which lists past changes from the groups' change logs. Begin with `pager.py`.
+
+survey.py   finds the groups whose logs are needed
+plan.py     chooses the part of each log
+pager.py    merges those parts by version, and returns them in pages
+"""
