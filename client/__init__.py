@@ -69,7 +69,6 @@ from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.codecs import BYTES, JSON, TEXT, Codec
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
 from shardkv.client.errors import (
@@ -111,19 +110,20 @@ from shardkv.client.errors import (
 from shardkv.client.keys import AsyncBatch
 from shardkv.client.locks import AsyncLock, Holder, Lock
 from shardkv.client.mirror import AsyncMirror, Mirror
-from shardkv.client.namespace_api import (
+from shardkv.client.namespace.api import (
     AsyncNamespace,
     AsyncNamespaceAtomic,
     AsyncNamespaceSnapshot,
     AsyncNamespaceTransaction,
 )
-from shardkv.client.namespaces import NamespaceBatch
+from shardkv.client.namespace.codecs import BYTES, JSON, TEXT, Codec
+from shardkv.client.namespace.translation import NamespaceBatch
+from shardkv.client.namespace.typed_json import TypedJson
 from shardkv.client.queues.api import AsyncQueue
 from shardkv.client.queues.inventory import QueueStats
 from shardkv.client.queues.jobs import BuriedJob, Job
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
-from shardkv.client.typed_json import TypedJson
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.client.watching import AsyncWatch, Watch
 from shardkv.wire.kv.frames import Limits

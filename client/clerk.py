@@ -20,7 +20,7 @@ from __future__ import annotations
 from shardkv.client._async.driver import AsyncDriver
 from shardkv.client.keys import *  # noqa: F403  This only keeps old imports, such as `AsyncBatch`, working.
 from shardkv.client.keys import AsyncKeys
-from shardkv.client.namespace_api import AsyncNamespaces
+from shardkv.client.namespace.api import AsyncNamespaces
 from shardkv.client.queues.api import AsyncQueues
 from shardkv.client.snapshots.api import AsyncSnapshots
 from shardkv.client.transactions import AsyncTransactions

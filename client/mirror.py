@@ -23,7 +23,7 @@ from shardkv.client.coordination.own_writes import OwnWrite
 from shardkv.client.entries import Entry
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, Stale
 from shardkv.client.generics import KeyT, ValueT
-from shardkv.client.namespaces import Translator
+from shardkv.client.namespace.translation import Translator
 from shardkv.client.requests import Key, Ttl, quoted, seconds_to_wait, to_bytes, value_to_bytes
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform

@@ -23,7 +23,7 @@ from shardkv.client.coordination.watches import Reset as Reset
 from shardkv.client.coordination.watches import ResumePoint, TokenSource, WatchBuffer, decode_token
 from shardkv.client.coordination.watches import Synced as Synced
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
-from shardkv.client.namespaces import Translator
+from shardkv.client.namespace.translation import Translator
 from shardkv.client.requests import seconds_to_wait
 from shardkv.wire.util import platform
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 MADE = {
-    "client/namespace_api.py": "client/_sync/namespaces.py",
+    "client/namespace/api.py": "client/_sync/namespaces.py",
     "client/keys.py": "client/_sync/keys.py",
     "client/queues/api.py": "client/_sync/queues.py",
     "client/clerk.py": "client/_sync/clerk.py",

@@ -16,12 +16,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
-from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict
 from shardkv.client.generics import ValueT
 from shardkv.client.keys import AsyncKeys
-from shardkv.client.namespaces import Translator, Writer, WriterView, writer_behind
+from shardkv.client.namespace.codecs import BYTES, Codec
+from shardkv.client.namespace.translation import Translator, Writer, WriterView, writer_behind
 from shardkv.client.queues import claims, inventory
 from shardkv.client.queues.claims import ClaimWrites, JobClaim
 from shardkv.client.queues.clock import JobClock

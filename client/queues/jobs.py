@@ -9,7 +9,7 @@ from weakref import ref
 
 from shardkv.client.errors import ClaimLost, ForkedClerk
 from shardkv.client.generics import ValueT
-from shardkv.client.namespaces import Translator
+from shardkv.client.namespace.translation import Translator
 from shardkv.client.queues.claims import JobClaim
 from shardkv.client.queues.keys import JobRange, id_of
 from shardkv.client.queues.worker import TakenJob, Worker

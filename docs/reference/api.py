@@ -15,7 +15,7 @@ from types import ModuleType
 
 import shardkv
 from shardkv import testing
-from shardkv.client import codecs
+from shardkv.client.namespace import codecs
 from shardkv.process import local_cluster
 
 from .markdown import WIDTH, fenced, inline, link, prose, table

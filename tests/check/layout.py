@@ -233,8 +233,8 @@ ALLOWED_IMPORTERS = {
         "shardkv/proxy/monitoring.py",
     ),
     "psutil": ("wire/util/platform.py", "bench/vs_sharded/"),
-    "pydantic": ("client/typed_json.py",),
-    "pydantic_core": ("client/type_schema.py",),
+    "pydantic": ("client/namespace/typed_json.py",),
+    "pydantic_core": ("client/namespace/type_schema.py",),
     "pymongo": ("bench/vs_sharded/mongodb.py",),
     "pytest": ("shardkv/testing.py",),
     "redis": ("shardkv/interchange/from_redis.py", "bench/vs_sharded/valkey.py"),
@@ -261,7 +261,7 @@ DYNAMIC = {"shardkv/__init__.py", "shardkv/cli/common.py", FORMER_PATHS}
 # These files format errors for people, so they may use class names. Between processes, an error is a code.
 MAY_NAME_CLASSES = (
     "client/txn/functions.py",  # It finds the class in which a method was defined.
-    *("client/codecs.py", "client/namespaces.py", "client/typed_json.py"),
+    *("client/namespace/codecs.py", "client/namespace/translation.py", "client/namespace/typed_json.py"),
     *("client/clerk.py", "client/_sync/clerk.py", "client/endpoint.py"),
     *("client/errors.py", "client/requests.py"),
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),

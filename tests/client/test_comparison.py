@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 from pydantic import BaseModel
 
-from shardkv.client.comparison import find_difference
+from shardkv.client.namespace.comparison import find_difference
 from tests.server.four_shards import against_one_group
 
 

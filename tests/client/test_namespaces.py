@@ -24,7 +24,7 @@ from shardkv import (
     Synced,
     TransactionConflict,
 )
-from shardkv.client.namespaces import Translator
+from shardkv.client.namespace.translation import Translator
 from tests.server.four_shards import against_one_group
 from tests.sim.world import World, in_world
 

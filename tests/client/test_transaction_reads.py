@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.client import NotANumber, ShardClerk, TransactionConflict
 from shardkv.client._sync import driver
-from shardkv.client.codecs import JSON
+from shardkv.client.namespace.codecs import JSON
 from shardkv.client.txn import buffer
 from shardkv.shardctrler.shard_map import inside
 from tests.client.one_group import OneGroup

@@ -27,7 +27,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from shardkv import BatchError, TypedJson
-from shardkv.client import type_schema
+from shardkv.client.namespace import type_schema
 from tests.client.both_clerks import both_clerks, done
 from tests.client.lane_world import now, simulate
 from tests.server.four_shards import against_one_group

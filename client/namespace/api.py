@@ -3,7 +3,7 @@
     users = clerk.namespace("users/", codec=JSON)
     await users.put("ada", {"born": 1815})
 
-`client/namespaces.py` translates the keys and values. This module forwards the calls to the clerk, or to one of
+`client/namespace/translation.py` translates the keys and values. This module forwards the calls to the clerk, or to one of
 its transactions, batches or snapshots.
 """
 
@@ -17,7 +17,6 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 
 from shardkv.client._async.opening import Opening
 from shardkv.client.change_history.pager import PastChange
-from shardkv.client.codecs import BYTES, Codec
 from shardkv.client.coordination.leases import DEFAULT_TTL
 from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
@@ -26,7 +25,14 @@ from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.keys import pop_and_convert
 from shardkv.client.locks import LockBase
 from shardkv.client.mirror import AsyncMirror, translate_mirror
-from shardkv.client.namespaces import AsyncTransactionViewBase, NamespaceBatch, Translator, Writer, WriterView
+from shardkv.client.namespace.codecs import BYTES, Codec
+from shardkv.client.namespace.translation import (
+    AsyncTransactionViewBase,
+    NamespaceBatch,
+    Translator,
+    Writer,
+    WriterView,
+)
 from shardkv.client.operations import Consistency
 from shardkv.client.queues.api import AsyncQueue, AsyncQueues
 from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS

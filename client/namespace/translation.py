@@ -1,4 +1,4 @@
-"""The translation of keys and values behind namespaces. Their API is in `client/namespace_api.py`.
+"""The translation of keys and values behind namespaces. Their API is in `client/namespace/api.py`.
 
 A namespace is a typed view of one key prefix, like etcd's namespace package or FoundationDB's subspaces. It
 exists only in the client. It translates each call into one with full keys and encoded values, so it has the
@@ -16,12 +16,12 @@ from sys import maxunicode
 from typing import Any, Generic, TypeVar
 
 from shardkv.client.change_history.pager import PastChange
-from shardkv.client.codecs import BYTES, TEXT, Codec
-from shardkv.client.comparison import claims_equality, differences, find_difference
 from shardkv.client.coordination.watches import Change, Reset
 from shardkv.client.entries import Entry
 from shardkv.client.errors import DecodeError, KeyTooLarge
 from shardkv.client.generics import KeyT, ValueT
+from shardkv.client.namespace.codecs import BYTES, TEXT, Codec
+from shardkv.client.namespace.comparison import claims_equality, differences, find_difference
 from shardkv.client.requests import (
     BatchBuilder,
     K,

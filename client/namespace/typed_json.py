@@ -11,8 +11,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from shardkv.client.comparison import claims_equality, differences
-from shardkv.client.type_schema import TypeSchema
+from shardkv.client.namespace.comparison import claims_equality, differences
+from shardkv.client.namespace.type_schema import TypeSchema
 from shardkv.wire.util.extras import install_advice
 
 if TYPE_CHECKING:
