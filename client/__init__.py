@@ -123,7 +123,7 @@ from shardkv.client.queues.api import AsyncQueue
 from shardkv.client.queues.inventory import QueueStats
 from shardkv.client.queues.jobs import BuriedJob, Job
 from shardkv.client.snapshots.api import AsyncSnapshot
-from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
+from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from shardkv.client.undo.results import UndoOutcome, UndoResult
 from shardkv.client.watching import AsyncWatch, Watch
 from shardkv.wire.kv.frames import Limits

@@ -23,7 +23,7 @@ from shardkv.client.keys import AsyncKeys
 from shardkv.client.namespace.api import AsyncNamespaces
 from shardkv.client.queues.api import AsyncQueues
 from shardkv.client.snapshots.api import AsyncSnapshots
-from shardkv.client.transactions import AsyncTransactions
+from shardkv.client.txn.api import AsyncTransactions
 from shardkv.client.undo.api import AsyncUndo
 
 

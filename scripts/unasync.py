@@ -21,7 +21,7 @@ MADE = {
     "client/queues/api.py": "client/_sync/queues.py",
     "client/clerk.py": "client/_sync/clerk.py",
     "client/snapshots/api.py": "client/_sync/snapshots.py",
-    "client/transactions.py": "client/_sync/transactions.py",
+    "client/txn/api.py": "client/_sync/transactions.py",
     "client/undo/api.py": "client/_sync/undo.py",
 }
 

@@ -38,7 +38,7 @@ from shardkv.client.queues.api import AsyncQueue, AsyncQueues
 from shardkv.client.queues.options import DEFAULT_MAX_ATTEMPTS
 from shardkv.client.requests import BatchBuilder, K, Key, OnProgress, Ttl
 from shardkv.client.snapshots.api import AsyncSnapshot
-from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
+from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from shardkv.client.txn.atomic import EXPECTED_NONE, add_alternative
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 from shardkv.client.txn.functions import SelfT, call_with_transaction

@@ -50,7 +50,7 @@ from shardkv.client.queues.store import Store
 from shardkv.client.queues.worker import TakenJob, log_burial
 from shardkv.client.queues.workers import Workers
 from shardkv.client.requests import Key, Ttl, check_key, check_seconds, quoted
-from shardkv.client.transactions import AsyncAtomic, fetch_limits_for
+from shardkv.client.txn.api import AsyncAtomic, fetch_limits_for
 from shardkv.wire.upgrades import NO_VERSIONS_REASON
 
 T = TypeVar("T")

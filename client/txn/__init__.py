@@ -1,7 +1,8 @@
-"""The client side of transactions: the write buffer and the coordinator of two-phase commit.
+"""The client side of transactions: their API, the write buffer and the coordinator of two-phase commit.
 
-Begin with `buffer.py`. An interactive transaction passes these files in order:
+Begin with `api.py`. An interactive transaction passes these files in order:
 
+    api.py              begins it, and runs it again after a conflict
     functions.py        passes it to the caller's function, and `blocks.py` detects a nested one
     buffer.py           records its reads and writes; `atomic.py` builds a one-shot transaction instead
     coordinator.py      commits it across groups, in the parts that `participants.py` makes

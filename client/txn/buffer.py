@@ -5,7 +5,7 @@ The commit applies all writes if everything that was read is unchanged. Otherwis
 TransactionConflict. A block that raises an exception sends no writes.
 
 Any thread or task may use a transaction until its block ends. The blocking and the async clerk share this
-module. The calls that contact servers are in `client/transactions.py`.
+module. The calls that contact servers are in `client/txn/api.py`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost
 from shardkv.client.operations import WRITE_TRAFFIC
 from shardkv.client.requests import Key, check_seconds, watch_range
-from shardkv.client.transactions import AsyncTransactions
+from shardkv.client.txn.api import AsyncTransactions
 from shardkv.client.undo.checks import (
     added_ttl_warning,
     check_complete,

@@ -28,7 +28,7 @@ from shardkv.client import AsyncShardClerk, ShardClerk, ShardKVError
 from shardkv.client._sync.transactions import Transaction
 from shardkv.client.errors import reason_of
 from shardkv.client.operations import Consistency
-from shardkv.client.transactions import AsyncTransaction
+from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import AtomicBuilderT
 from shardkv.load.results import INTERVAL_SECONDS, Interval
 from shardkv.load.work import Work, total_work, work_functions

@@ -26,7 +26,7 @@ from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, InSeveralGrou
 from shardkv.client.requests import Request, check_key, check_value
 from shardkv.client.snapshots.calls import SnapshotsUnsupported
 from shardkv.client.snapshots.handle import ranges_of_keys
-from shardkv.client.transactions import OPTIMISTIC_READS, AsyncTransaction
+from shardkv.client.txn.api import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.resp.commands.keyspace import RangeWork

@@ -12,7 +12,7 @@ from typing import assert_never
 
 from shardkv.client.errors import TransactionTooLarge, ValueTooLarge, error_for_status
 from shardkv.client.requests import check_key
-from shardkv.client.transactions import AsyncTransaction
+from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.client.txn.buffer import add_write, put_keeping_ttl
 from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError, Reply

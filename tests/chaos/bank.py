@@ -23,7 +23,7 @@ from shardkv.client.errors import (
     TransactionTooLarge,
     Unavailable,
 )
-from shardkv.client.transactions import AsyncTransaction
+from shardkv.client.txn.api import AsyncTransaction
 
 ACCOUNTS = 1000
 CIRCLES = 100

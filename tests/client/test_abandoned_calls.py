@@ -12,7 +12,7 @@ import pytest
 from shardkv.client import AsyncShardClerk, Login, ShardClerk
 from shardkv.client._sync import driver
 from shardkv.client.errors import OutcomeUnknown, TransactionClosed, TransactionConflict, TransactionMisused
-from shardkv.client.transactions import AsyncTurn
+from shardkv.client.txn.api import AsyncTurn
 from shardkv.client.txn.buffer import ContentionLocks
 from shardkv.wire.calls import Code, ok_reply
 from shardkv.wire.kv import reservations

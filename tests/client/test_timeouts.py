@@ -11,7 +11,7 @@ import pytest
 from shardkv.client import AsyncShardClerk, ShardClerk, requests
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.keys import AsyncBatch
-from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
+from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from tests.client.timed_calls import (
     CALLS,
     HIGH,

@@ -41,7 +41,7 @@ from shardkv.client import (
 from shardkv.client._sync import driver as blocking_clerk
 from shardkv.client.errors import BadRequest, Claim
 from shardkv.client.keys import AsyncBatch
-from shardkv.client.transactions import AsyncAtomic, AsyncTransaction
+from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer
 from shardkv.gateway.service import KVService
