@@ -79,6 +79,7 @@ MOVED = {
     "client.blocking_transactions": "client._sync.transactions",
     "client.codecs": "client.namespace.codecs",
     "client.comparison": "client.namespace.comparison",
+    "client.coordination.certificate_rejections": "client.transport.certificate_rejections",
     "client.coordination.locks": "client.locks",
     "client.coordination.mirror": "client.mirror",
     "client.coordination.watch_iterators": "client.watching",

@@ -26,7 +26,6 @@ from random import Random
 from typing import Protocol
 
 from shardkv.client import legacy
-from shardkv.client.coordination.certificate_rejections import CertificateSuspected, unless_rejected
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.coordination.renewals import RenewalScheduler
@@ -44,6 +43,7 @@ from shardkv.client.errors import (
 )
 from shardkv.client.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC, LeaseSession, Operation
 from shardkv.client.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
+from shardkv.client.transport.certificate_rejections import CertificateSuspected, unless_rejected
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.calls import StartCall

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from random import Random
 
-from shardkv.client.coordination.certificate_rejections import CertificateRejections
 from shardkv.client.errors import (
     BadRequest,
     Busy,
@@ -24,6 +23,7 @@ from shardkv.client.errors import (
     with_certificate_reason,
 )
 from shardkv.client.requests import quoted
+from shardkv.client.transport.certificate_rejections import CertificateRejections
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code, Reason, Rejection, StartCall, Unreachable

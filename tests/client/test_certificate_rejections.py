@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from shardkv import DeadlineExceeded
-from shardkv.client.coordination.certificate_rejections import (
+from shardkv.client.operations import Operation
+from shardkv.client.transport.certificate_rejections import (
     CertificateRejections,
     CertificateSuspected,
     unless_rejected,
 )
-from shardkv.client.operations import Operation
 from shardkv.wire.calls import (
     CertificateRejected,
     Code,
