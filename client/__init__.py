@@ -69,7 +69,6 @@ from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
 from shardkv.client.errors import (
     BadRequest,
@@ -125,7 +124,8 @@ from shardkv.client.queues.jobs import BuriedJob, Job
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from shardkv.client.undo.results import UndoOutcome, UndoResult
-from shardkv.client.watching import AsyncWatch, Watch
+from shardkv.client.watches.api import AsyncWatch, Watch
+from shardkv.client.watches.manager import Change, Reset, Synced
 from shardkv.wire.kv.frames import Limits
 from shardkv.wire.kv.versions import ANY_VERSION
 from shardkv.wire.security.auth import Login, Operator

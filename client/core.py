@@ -21,7 +21,6 @@ from weakref import WeakSet
 from shardkv.client.change_history.pager import HistoryPager, PastChange
 from shardkv.client.coordination.leases import LeaseKeepAlive
 from shardkv.client.coordination.renewals import RenewalScheduler
-from shardkv.client.coordination.watches import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
 from shardkv.client.deadlines import DeadlineSweeper
 from shardkv.client.errors import (
     Busy,
@@ -55,6 +54,7 @@ from shardkv.client.transport.overflow import Overflow
 from shardkv.client.transport.router import Router
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import ReservationClient
+from shardkv.client.watches.manager import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard

@@ -17,7 +17,6 @@ from math import inf
 from time import monotonic
 from typing import Any, Self, cast
 
-from shardkv.client.coordination.feeds import CHECK_SECONDS, WatchRequest
 from shardkv.client.coordination.mirror_feed import PairFeed
 from shardkv.client.coordination.own_writes import OwnWrite
 from shardkv.client.entries import Entry
@@ -25,6 +24,7 @@ from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ShardKVError, S
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.namespace.translation import Translator
 from shardkv.client.requests import Key, Ttl, quoted, seconds_to_wait, to_bytes, value_to_bytes
+from shardkv.client.watches.feeds import CHECK_SECONDS, WatchRequest
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.util import platform
 from shardkv.wire.util.tasks import running_loop

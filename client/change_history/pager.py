@@ -24,7 +24,6 @@ from typing import Any, Generic, TypeVar
 
 from shardkv.client.change_history.plan import HistoryPlanner, Plan
 from shardkv.client.change_history.survey import NOT_READ, read_page
-from shardkv.client.coordination.watches import OPTIONS as WATCH_OPTIONS
 from shardkv.client.errors import (
     ChangesLost,
     DeadlineExceeded,
@@ -35,6 +34,7 @@ from shardkv.client.errors import (
 )
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.snapshots.calls import GroupCalls, Retriable
+from shardkv.client.watches.manager import OPTIONS as WATCH_OPTIONS
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.locating.shard_search import ask_groups
 from shardkv.shardctrler.shard_map import Config, Gid, Group, Retention

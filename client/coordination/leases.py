@@ -29,7 +29,6 @@ from shardkv.client import legacy
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.coordination.renewals import RenewalScheduler
-from shardkv.client.coordination.watches import Reset, WatchBuffer
 from shardkv.client.errors import (
     BadRequest,
     Busy,
@@ -45,6 +44,7 @@ from shardkv.client.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC
 from shardkv.client.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
 from shardkv.client.transport.certificate_rejections import CertificateSuspected, unless_rejected
 from shardkv.client.transport.router import Router
+from shardkv.client.watches.manager import Reset, WatchBuffer
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.calls import StartCall
 from shardkv.wire.kv.entries import FOR_TRANSACTION, fencing_token_in, is_entry, unpack_entry

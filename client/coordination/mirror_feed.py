@@ -20,11 +20,11 @@ from typing import Self
 
 from sortedcontainers import SortedList
 
-from shardkv.client.coordination.feeds import Feed, WatchRequest
 from shardkv.client.coordination.own_writes import OwnWrite, OwnWrites
-from shardkv.client.coordination.watches import OPTIONS, Reset, WatchBuffer
 from shardkv.client.errors import ShardKVError
 from shardkv.client.operations import READ_TRAFFIC, Operation
+from shardkv.client.watches.feeds import Feed, WatchRequest
+from shardkv.client.watches.manager import OPTIONS, Reset, WatchBuffer
 from shardkv.wire.kv.frames import TTL, Status
 from shardkv.wire.util.tasks import running_loop
 

@@ -25,7 +25,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Self
 
-from shardkv.client.coordination.watches import Event, Reset
+from shardkv.client.watches.manager import Event, Reset
 from shardkv.shardctrler.shard_map import inside
 from shardkv.wire.kv.versions import ANY_VERSION
 

@@ -18,7 +18,6 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 from shardkv.client._async.opening import Opening
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.coordination.leases import DEFAULT_TTL
-from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
@@ -44,7 +43,8 @@ from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, check_function
 from shardkv.client.txn.functions import SelfT, call_with_transaction
 from shardkv.client.undo.api import AsyncUndo
 from shardkv.client.undo.results import UndoOutcome, UndoResult
-from shardkv.client.watching import AsyncWatch, translate_watch
+from shardkv.client.watches.api import AsyncWatch, translate_watch
+from shardkv.client.watches.manager import Change, Reset, Synced
 
 P = ParamSpec("P")
 T = TypeVar("T")

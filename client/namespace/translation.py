@@ -16,7 +16,6 @@ from sys import maxunicode
 from typing import Any, Generic, TypeVar
 
 from shardkv.client.change_history.pager import PastChange
-from shardkv.client.coordination.watches import Change, Reset
 from shardkv.client.entries import Entry
 from shardkv.client.errors import DecodeError, KeyTooLarge
 from shardkv.client.generics import KeyT, ValueT
@@ -37,6 +36,7 @@ from shardkv.client.requests import (
 )
 from shardkv.client.txn.atomic import AtomicBuilder
 from shardkv.client.txn.buffer import AsyncTransactionBase
+from shardkv.client.watches.manager import Change, Reset
 from shardkv.wire.kv.frames import FIRST_KEY, after_prefix
 
 T = TypeVar("T")

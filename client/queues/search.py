@@ -31,13 +31,13 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from math import inf
 
-from shardkv.client.coordination.watches import Change, Event, WatchMode
 from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.clock import NS_PER_SECOND
 from shardkv.client.queues.keys import JobRange, Part, due_ns_of
 from shardkv.client.queues.options import SEARCH
 from shardkv.client.queues.store import JobScan, ListedJob, Store
 from shardkv.client.queues.turns import Turns
+from shardkv.client.watches.manager import Change, Event, WatchMode
 from shardkv.wire.util.tasks import cancel, resolve
 
 KEYS_PER_CLAIMED_JOB = len(Part)

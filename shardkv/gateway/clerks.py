@@ -16,7 +16,6 @@ from random import Random
 
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.coordination.watches import Change, Reset, Synced
 from shardkv.client.errors import (
     BeingRestored,
     Busy,
@@ -37,7 +36,8 @@ from shardkv.client.errors import (
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.txn.idempotent import transact
 from shardkv.client.txn.reservations import Reservation
-from shardkv.client.watching import AsyncWatch
+from shardkv.client.watches.api import AsyncWatch
+from shardkv.client.watches.manager import Change, Reset, Synced
 from shardkv.gateway.dispatch import WriteIdentity
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.forwarding import Forwarder

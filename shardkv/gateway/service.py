@@ -14,8 +14,8 @@ from shardkv import shardkv_pb2 as pb
 from shardkv import shardkv_pb2_grpc as pb_grpc
 from shardkv.access.unary import has_identity
 from shardkv.client.change_history.pager import PastChange
-from shardkv.client.coordination.watches import Change
 from shardkv.client.ranges.listing import ListPager
+from shardkv.client.watches.manager import Change
 from shardkv.gateway.batch import MAX_OPERATIONS, METHODS, Method, number_in, run_batch
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.dispatch import Call, Dispatcher, KeyOperation, WriteIdentity

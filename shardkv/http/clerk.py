@@ -16,7 +16,7 @@ from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
 from shardkv.client.requests import check_key, check_value
-from shardkv.client.watching import AsyncWatch, meter_watch
+from shardkv.client.watches.api import AsyncWatch, meter_watch
 from shardkv.gateway.clerks import SNAPSHOT_ERROR_CODES, BorrowedDialer, Gateway, as_call_failed
 from shardkv.gateway.dispatch import OPTIONS, Call, KeyOperation
 from shardkv.gateway.errors import CallFailed

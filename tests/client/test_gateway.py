@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.coordination.watches import Change, Reset
+from shardkv.client.watches.manager import Change, Reset
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.local_dialer import CertificateLogin, LocalDialer

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv import ANY_VERSION, JSON, AsyncMirror, ClerkClosed, Entry, Mirror, OutcomeUnknown, Stale
-from shardkv.client.coordination.watches import WatchManager
+from shardkv.client.watches.manager import WatchManager
 from shardkv.wire.kv.watches import unpack_updates
 from tests.sim.world import World, in_world
 

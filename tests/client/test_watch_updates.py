@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv import Change, ChangesLost, Reset, Synced
-from shardkv.client.coordination import watches
+from shardkv.client.watches import manager as watches
 from shardkv.shardctrler import shard_map
 from shardkv.state import commands
 from shardkv.wire.calls import ok_reply, parse_reply

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv import ChangesLost, Reset
-from shardkv.client.coordination.watches import OPTIONS, decode_token
+from shardkv.client.watches.manager import OPTIONS, decode_token
 from shardkv.wire.kv.watches import pack_token
 from tests.client.one_clerk import against_one_group
 from tests.server.retained_changes import synced_token

@@ -94,7 +94,7 @@ class SimulatedCluster(Cluster):
             "shardkv.client.coordination.leases.boot_time": self._loop.time,
             "shardkv.wire.util.platform.boot_time": self._loop.time,
             "shardkv.cli.commands.init.secrets": mock.Mock(token_hex=lambda _: CLUSTER),
-            "shardkv.client.coordination.feeds.Feed.is_orphaned": False,  # The loop stops between two waits.
+            "shardkv.client.watches.feeds.Feed.is_orphaned": False,  # The loop stops between two waits.
             "asyncio.to_thread": without_thread,
             "time.monotonic": self._loop.time,
             "time.time": lambda: START_MS / 1000 + self._loop.time(),

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from shardkv.client.coordination.watches import TokenSource
 from shardkv.client.txn.atomic import AtomicBuilder
+from shardkv.client.watches.manager import TokenSource
 from shardkv.state import writes
 from shardkv.state.change_buffer import ChangesGone
 from shardkv.state.change_log_reader import ChangeLogReader

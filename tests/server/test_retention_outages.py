@@ -10,7 +10,7 @@ from shardkv import ChangesLost
 from shardkv.admin.levels import raise_levels
 from shardkv.admin.retention import describe_change_logs
 from shardkv.admin.session import Session
-from shardkv.client.coordination.watches import OPTIONS
+from shardkv.client.watches.manager import OPTIONS
 from tests.server.feature_levels import supporting
 from tests.server.retained_changes import machines, restart_without_buffers, retain, synced_token
 from tests.sim.world import World, in_world

@@ -14,7 +14,7 @@ from typing import ClassVar
 import pytest
 
 from shardkv.client import AsyncShardClerk, BadRequest, ClerkClosed
-from shardkv.client.coordination.watches import Change, Reset
+from shardkv.client.watches.manager import Change, Reset
 from shardkv.wire.calls import Code, ok_reply, parse_reply, reject
 from shardkv.wire.kv.frames import DELETE, PUT
 from shardkv.wire.kv.watches import (

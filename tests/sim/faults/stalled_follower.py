@@ -10,9 +10,9 @@ import asyncio
 from random import Random
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.coordination.watches import Change
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace, SessionExpired
 from shardkv.client.operations import Consistency
+from shardkv.client.watches.manager import Change
 from shardkv.raft.protocol.space import Space
 from tests.sim.faults.replacement import replace
 from tests.sim.loop import world_time

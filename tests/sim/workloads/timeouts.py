@@ -27,7 +27,7 @@ from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import LOAD_LANE, LoadWrite
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
-from shardkv.client.watching import AsyncWatch
+from shardkv.client.watches.api import AsyncWatch
 from shardkv.wire.kv.frames import Status
 from tests.cluster.grpc_world import FrontEnd
 

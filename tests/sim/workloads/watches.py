@@ -14,8 +14,8 @@ from random import Random
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.coordination.watches import Change, Reset
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, Unavailable
+from shardkv.client.watches.manager import Change, Reset
 from shardkv.shardctrler.client import AdminRefused
 from shardkv.state import change_buffer
 from tests.sim.loop import Host

@@ -16,15 +16,15 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, cast
 
-from shardkv.client.coordination.feeds import CHECK_SECONDS, Feed, WatchRequest
-from shardkv.client.coordination.watches import *  # noqa: F403  Programs import the events from this module.
-from shardkv.client.coordination.watches import Change as Change
-from shardkv.client.coordination.watches import Reset as Reset
-from shardkv.client.coordination.watches import ResumePoint, TokenSource, WatchBuffer, decode_token
-from shardkv.client.coordination.watches import Synced as Synced
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, DecodeError, ShardKVError
 from shardkv.client.namespace.translation import Translator
 from shardkv.client.requests import seconds_to_wait
+from shardkv.client.watches.feeds import CHECK_SECONDS, Feed, WatchRequest
+from shardkv.client.watches.manager import *  # noqa: F403  Programs import the events from this module.
+from shardkv.client.watches.manager import Change as Change
+from shardkv.client.watches.manager import Reset as Reset
+from shardkv.client.watches.manager import ResumePoint, TokenSource, WatchBuffer, decode_token
+from shardkv.client.watches.manager import Synced as Synced
 from shardkv.wire.util import platform
 
 if TYPE_CHECKING:

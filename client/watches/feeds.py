@@ -16,19 +16,19 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Self
 
-from shardkv.client.coordination.watches import (
-    DEFAULT_MODE,
-    LONG_POLL_SECONDS,
-    ResumePoint,
-    WatchBuffer,
-    WatchMode,
-)
 from shardkv.client.core import ClerkCore
 from shardkv.client.errors import Busy, ClerkClosed, DeadlineExceeded, ShardKVError, Stale, Unavailable
 from shardkv.client.operations import READ_TRAFFIC, Operation
 from shardkv.client.requests import Ttl
 from shardkv.client.runtime import forks
 from shardkv.client.runtime.waiting import Wakeup
+from shardkv.client.watches.manager import (
+    DEFAULT_MODE,
+    LONG_POLL_SECONDS,
+    ResumePoint,
+    WatchBuffer,
+    WatchMode,
+)
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, pack_range
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util import platform

@@ -27,8 +27,6 @@ from math import inf
 from random import Random
 from typing import Generic, NamedTuple
 
-from shardkv.client.coordination.watch_outages import WatchOutage
-from shardkv.client.coordination.wide_listing import CutSegment
 from shardkv.client.errors import (
     BadRequest,
     ChangesLost,
@@ -42,6 +40,8 @@ from shardkv.client.ranges.fan_out import next_width, pieces_of
 from shardkv.client.requests import check_token, quoted
 from shardkv.client.transport.certificate_rejections import CertificateRejections
 from shardkv.client.transport.router import Router
+from shardkv.client.watches.outages import WatchOutage
+from shardkv.client.watches.wide_listing import CutSegment
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid, ShardId
 from shardkv.wire.calls import Code, Dialer, Reason, Rejection, Unreachable, WatchStalled
 from shardkv.wire.kv.frames import MalformedFrame
