@@ -108,7 +108,7 @@ from shardkv.client.errors import (
 )
 from shardkv.client.keys import AsyncBatch
 from shardkv.client.locks import AsyncLock, Holder, Lock
-from shardkv.client.mirror import AsyncMirror, Mirror
+from shardkv.client.mirrors.api import AsyncMirror, Mirror
 from shardkv.client.namespace.api import (
     AsyncNamespace,
     AsyncNamespaceAtomic,

@@ -1,4 +1,4 @@
-"""The protocols behind `client/locks.py`, `client/watches/api.py` and `client/mirror.py`: leases and feeds.
+"""The protocols behind `client/locks.py`, `client/watches/api.py` and `client/mirrors/api.py`: leases and feeds.
 
 They run on the event loop of the clerk's core. Begin with `leases.py` for locks, or `watches.py` for watches.
 

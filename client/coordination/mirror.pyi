@@ -1,3 +1,3 @@
 # This module has moved. The stub is for type checkers: see `shardkv/_former_paths.py`.
 
-from shardkv.client.mirror import *  # noqa: F403
+from shardkv.client.mirrors.api import *  # noqa: F403

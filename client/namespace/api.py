@@ -23,7 +23,7 @@ from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.keys import pop_and_convert
 from shardkv.client.locks import LockBase
-from shardkv.client.mirror import AsyncMirror, translate_mirror
+from shardkv.client.mirrors.api import AsyncMirror, translate_mirror
 from shardkv.client.namespace.codecs import BYTES, Codec
 from shardkv.client.namespace.translation import (
     AsyncTransactionViewBase,

@@ -241,7 +241,7 @@ ALLOWED_IMPORTERS = {
     "rich": ("shardkv/cli/",),
     "rocksdict": ("shardkv/storage/", "bench/acceptance.py"),
     "sortedcontainers": (
-        "client/coordination/mirror_feed.py",
+        "client/mirrors/feed.py",
         "shardkv/storage/memory.py",
     ),
     "typing_extensions": ("client/",),  # Only type checkers import it.

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from shardkv import Change, ClerkClosed, DeadlineExceeded, Reset, Stale, Synced, Unavailable
-from shardkv.client.coordination.mirror_feed import PairFeed
+from shardkv.client.mirrors.feed import PairFeed
 from shardkv.client.watches import manager as watches
 from shardkv.shardctrler.shard_map import inside
 from tests.sim.world import World, in_world

@@ -59,7 +59,7 @@ def test_a_mirror_keeps_its_clerk_alive(shardkv_cluster: ThrowawayCluster, shard
 def test_a_copy_of_a_mirror_has_whole_transactions(
     shardkv_clerk: ShardClerk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardkv.client.mirror.NORMAL_LAG_SECONDS", 60)  # The machine may stall.
+    monkeypatch.setattr("shardkv.client.mirrors.api.NORMAL_LAG_SECONDS", 60)  # The machine may stall.
 
     def write() -> None:
         for n in range(30):

@@ -1,6 +1,6 @@
 """The store of a mirror: a feed that applies its watch's events, and the mirror's own writes, to a dict.
 
-A *mirror* (`client/mirror.py`) is a local cache of a key range. A *feed* (`feeds.py`) receives the events of a
+A *mirror* (`client/mirrors/api.py`) is a local cache of a key range. A *feed* (`feeds.py`) receives the events of a
 watch on that range. The watch sometimes sends a *listing* instead of changes: a `Reset` for a range, followed
 by all its current pairs. An *own write* is one that the program has made through the mirror. It is *ahead*
 while the mirror shows it and the watch has not delivered it yet. `own_writes.py` has the rules for those.
@@ -20,8 +20,8 @@ from typing import Self
 
 from sortedcontainers import SortedList
 
-from shardkv.client.coordination.own_writes import OwnWrite, OwnWrites
 from shardkv.client.errors import ShardKVError
+from shardkv.client.mirrors.own_writes import OwnWrite, OwnWrites
 from shardkv.client.operations import READ_TRAFFIC, Operation
 from shardkv.client.watches.feeds import Feed, WatchRequest
 from shardkv.client.watches.manager import OPTIONS, Reset, WatchBuffer
