@@ -69,6 +69,7 @@ from shardkv.client._sync.snapshots import Snapshot
 from shardkv.client._sync.transactions import Atomic, Transaction
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.clerk import AsyncShardClerk
+from shardkv.client.coordination.locks import AsyncLock, Holder, Lock
 from shardkv.client.entries import Entry
 from shardkv.client.errors import (
     BadRequest,
@@ -107,7 +108,6 @@ from shardkv.client.errors import (
     ValueTooLarge,
 )
 from shardkv.client.keys import AsyncBatch
-from shardkv.client.locks import AsyncLock, Holder, Lock
 from shardkv.client.mirrors.api import AsyncMirror, Mirror
 from shardkv.client.namespace.api import (
     AsyncNamespace,

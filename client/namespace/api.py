@@ -18,11 +18,11 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 from shardkv.client._async.opening import Opening
 from shardkv.client.change_history.pager import PastChange
 from shardkv.client.coordination.leases import DEFAULT_TTL
+from shardkv.client.coordination.locks import LockBase
 from shardkv.client.entries import Entry
 from shardkv.client.errors import PartlyDeleted, ShardKVError
 from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.keys import pop_and_convert
-from shardkv.client.locks import LockBase
 from shardkv.client.mirrors.api import AsyncMirror, translate_mirror
 from shardkv.client.namespace.codecs import BYTES, Codec
 from shardkv.client.namespace.translation import (

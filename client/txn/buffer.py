@@ -22,6 +22,7 @@ from types import FrameType
 from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
+from shardkv.client.coordination.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.errors import (
     Claim,
     ForkedClerk,
@@ -33,7 +34,6 @@ from shardkv.client.errors import (
     error_for_status,
 )
 from shardkv.client.limits import for_builders, rechecked_limits
-from shardkv.client.locks import LockBase, required_lock_lost, required_pair
 from shardkv.client.requests import (
     SCAN_PAGE_PAIRS,
     Key,

@@ -10,7 +10,7 @@ from contextvars import copy_context
 import pytest
 
 from shardkv import LockLost
-from shardkv.client import locks
+from shardkv.client.coordination import locks
 from tests.client.one_clerk import against_one_group
 from tests.helpers.waiting import until
 

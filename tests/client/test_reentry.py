@@ -12,7 +12,7 @@ from weakref import ref
 import pytest
 
 from shardkv.client._sync.driver import background_loop
-from shardkv.client.locks import AsyncLock, Lock, make_lock_request
+from shardkv.client.coordination.locks import AsyncLock, Lock, make_lock_request
 from shardkv.wire.kv.frames import Limits
 
 pytestmark = pytest.mark.versions

@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack, suppress
 from random import Random
 
 from shardkv.client import AsyncShardClerk, ClerkClosed
-from shardkv.client.locks import AsyncLock
+from shardkv.client.coordination.locks import AsyncLock
 from shardkv.shardctrler.client import AdminRefused
 from tests.sim import loop
 from tests.sim.loop import world_time

@@ -11,8 +11,8 @@ import contextvars
 from random import Random
 
 from shardkv.client import AsyncShardClerk, LockLost
+from shardkv.client.coordination.locks import AsyncLock
 from shardkv.client.errors import ShardKVError
-from shardkv.client.locks import AsyncLock
 from tests.sim.loop import Host
 from tests.sim.workloads.legacy_locks import with_legacy_locks
 

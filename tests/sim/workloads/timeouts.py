@@ -21,8 +21,8 @@ from math import inf
 from unittest import mock
 
 from shardkv.client import AsyncShardClerk
+from shardkv.client.coordination.locks import AsyncLock
 from shardkv.client.core import ClerkCore
-from shardkv.client.locks import AsyncLock
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import LOAD_LANE, LoadWrite
 from shardkv.client.snapshots.api import AsyncSnapshot
