@@ -1,30 +1,10 @@
 """The client library: `ShardClerk`, `AsyncShardClerk`, and their errors.
 
 Applications use `from shardkv import ShardClerk`. In a checkout, `from client import ShardClerk` gives the same
-class.
+class. Begin with `keys.py`. A `put` passes these files in order:
 
-The API. Begin with `keys.py`, and follow its `put` through the layers below:
-
-    clerk.py            `AsyncShardClerk`, with its parts: `keys.py` to `namespace_api.py`, and the driver
+    clerk.py            `AsyncShardClerk`, which combines the calls of `keys.py` with those of the features
     keys.py             get, put, scan and the other calls on keys and ranges
-    transactions.py     transactions
-    snapshots/api.py    read snapshots
-    queues/api.py       work queues
-    undo/api.py         undo
-    namespace_api.py    typed views of a key prefix; `comparison.py` compares their values
-    locks.py            the objects that `lock`, `semaphore` and `register` return
-    watching.py         the iterators that `watch` returns
-    mirror.py           the local cache that `mirror` returns
-    codecs.py           the codecs of namespaces; `typed_json.py` has the one for models and dataclasses
-    type_schema.py      the aliases and excluded fields of such a type
-    errors.py           the exceptions
-    generics.py         the type variables of keys and values
-
-`scripts/unasync.py` generates the blocking API in `_sync/` from `clerk.py` and its parts, so `ShardClerk` is in
-`_sync/clerk.py`. Each generated file names the file to edit instead. `_sync/driver.py` is written by hand.
-
-The layers below the API, in the order in which a call passes them:
-
     requests.py         checks the arguments, and builds operations
     operations.py       defines an operation, and the sessions by which servers recognize a retried write
     _async/driver.py    passes an operation to the core, and waits for it; `_sync/driver.py` does so for threads
@@ -33,27 +13,32 @@ The layers below the API, in the order in which a call passes them:
     transport/          routes it, sends it in a frame with others, handles the reply, and retries it
     deadlines.py        times it out
 
-The protocols of transactions are in `txn/`, and those of locks and watches in `coordination/`. Other calls
-have their logic in these files:
+Each feature has a folder, and is built on that path:
 
-    entries.py          reads a value together with its TTL
-    pipelining.py       executes a batch of writes with one waiter
-    namespaces.py       translates the keys and values of a namespace
-    fan_out.py          cuts a range read into pieces along the shards; `counting.py` counts keys in rounds
-    empty_shards.py     lets a scan or a deletion skip a long run of empty shards
-    listing.py          lists one level of a key hierarchy
-    history.py          merges the groups' change logs
-    history_survey.py   finds the groups whose logs are needed; `history_plan.py` chooses the part of each log
+    txn/                transactions
+    ranges/             scans, counts and listings across shards
+    coordination/       locks, semaphores and registrations
+    watches/            streams of changes
+    mirrors/            local caches that a watch keeps current
+    queues/             work queues
+    snapshots/          read snapshots
+    change_history/     lists of past changes
+    undo/               reverts past changes
+    namespace/          typed views of a key prefix, and their codecs
 
 These support the clerk as a whole:
 
+    errors.py           the exceptions
+    entries.py          a value together with its TTL; `generics.py` has the type variables of keys and values
+    pipelining.py       executes a batch of writes with one waiter
     endpoint.py         reads the connection settings from arguments, a URL or the environment
     limits.py           learns the servers' size limits
     legacy.py           has the fallbacks for older servers
-    waiting.py          lets a blocking call wait for the background thread
-    finalizers.py       frees what an interrupted caller has left behind
-    forks.py            detects a fork
     internal.py         is what the gateway, the proxies and the commands use beyond the public API
+    runtime/            deals with threads, interruptions and forks
+
+`scripts/unasync.py` generates the blocking API in `_sync/` from `clerk.py` and its parts, so `ShardClerk` is in
+`_sync/clerk.py`. Each generated file names the file to edit instead. `_sync/driver.py` is written by hand.
 
 The `.pyi` files have no code. They show type checkers the former paths of modules (`shardkv/_former_paths.py`).
 """

@@ -29,11 +29,11 @@ from shardkv.client.undo.api import AsyncUndo
 
 # Each part inherits from the parts that it calls, so it must stand before them here.
 class AsyncShardClerk(
-    AsyncNamespaces,  # `namespace_api.py`: namespace, a typed view of all the calls below.
+    AsyncNamespaces,  # `namespace/api.py`: namespace, a typed view of all the calls below.
     AsyncQueues,  # `queues/api.py`: queue.
     AsyncKeys,  # `keys.py`: get, put, delete, cas, scan, batch, watch, lock and all other calls on keys.
     AsyncUndo,  # `undo/api.py`: undo.
-    AsyncTransactions,  # `transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
+    AsyncTransactions,  # `txn/api.py`: atomic, transaction, transact, transactional, read_atomic, settle.
     AsyncSnapshots,  # `snapshots/api.py`: snapshot.
     AsyncDriver,  # `_async/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):

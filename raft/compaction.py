@@ -1,10 +1,10 @@
 """Log compaction (§7): flushes the state machine in the background, and then drops the log up to there.
 
 That happens when the log has grown to between half of `compact_bytes` and all of it. A log that grows slowly is
-also bounded by the number of its entries (`log_aging.py`).
+also bounded by the number of its entries (`quiet_groups/log_aging.py`).
 
 A follower that is a little behind gets its entries from memory. For one that is further behind, or that is
-unreachable, the entries go to the backlog on disk (`backlog.py`).
+unreachable, the entries go to the backlog on disk (`catch_up/backlog.py`).
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ class LogCompactor:
         self._last_at_age_check = self._log.last_index
 
     async def _age_log(self) -> None:
-        """Flush the state and drop old entries, if `log_aging.py` calls for that."""
+        """Flush the state and drop old entries, if `quiet_groups/log_aging.py` calls for that."""
         aged_index = last_aged_index(self._log, self._last_at_age_check, self._aging)
         self._schedule_age_check()
         await self.shorten_replay()

@@ -3,10 +3,10 @@
 A state machine is deterministic: the same entries produce the same state and the same replies on every replica.
 It reads no clock. Instead, each command in the log is prefixed with a timestamp.
 
-An `InMemoryMachine` is saved as one file (`checked_file.py`): index u64, term u64, then the state's bytes. A
-lagging replica receives the same bytes as its snapshot. `apply` changes only memory, so after a crash the state
-is rebuilt from the last state file and the log. The checksum covers index and term too, because a replica's
-acknowledgements and votes depend on them.
+An `InMemoryMachine` is saved as one file (`integrity/checked_file.py`): index u64, term u64, then the state's
+bytes. A lagging replica receives the same bytes as its snapshot. `apply` changes only memory, so after a crash
+the state is rebuilt from the last state file and the log. The checksum covers index and term too, because a
+replica's acknowledgements and votes depend on them.
 """
 
 from __future__ import annotations

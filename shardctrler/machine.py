@@ -57,7 +57,8 @@ from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_o
 EXPORT_FORMAT = 1
 MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of a stream record.
 
-# The controllers' feature levels (`feature_levels.py`). They are stored in the log, so none of them may change.
+# The controllers' feature levels (`upgrades/feature_levels.py`). They are stored in the log, so none of them
+# may change.
 HISTORY_LEVEL = 1  # Each change of the map records its time and its user.
 DRAIN_LEVEL = 2  # The balancer's state records which moves drained a slow group.
 REBUILD_LEVEL = 3  # The map can be rebuilt from the groups.

@@ -2,8 +2,8 @@
 
 Joins, leaves and `rebalance` give all groups the same number of shards with as few moves as possible, like the
 shard controller of MIT 6.824 (`even_shares.py`), unless the leader has chosen their moves
-(`redistribution.py`). Planning is deterministic, so every controller plans the same change. All functions raise
-AdminRejection if the request is invalid.
+(`locating/redistribution.py`). Planning is deterministic, so every controller plans the same change. All
+functions raise AdminRejection if the request is invalid.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class RejectionCode(StrEnum):
     IN_DOUBT = "InDoubt"
     KEY_OUTSIDE_SHARD = "KeyOutsideShard"
     LAST_GROUP = "LastGroup"
-    MOVING = "Moving"  # The client gives this code when it stops waiting for `split_merge_gate.py`.
+    MOVING = "Moving"  # The client gives this code when it stops waiting for `locating/split_merge_gate.py`.
     NO_ADMIN = "NoAdmin"
     NO_NEIGHBOUR = "NoNeighbour"
     OTHER_INCARNATION = "OtherIncarnation"

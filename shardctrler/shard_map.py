@@ -82,7 +82,7 @@ def successor_key(key: bytes, max_bytes: int) -> bytes:
 def quote_key(key: bytes) -> str:
     """Format a key for a message: in quotes, with unprintable bytes escaped, and truncated if it is long.
 
-    `visibility.py` finds the keys in a message by these quotes.
+    `queries/visibility.py` finds the keys in a message by these quotes.
     """
     start = key[:MAX_QUOTED_BYTES]
     try:
@@ -187,7 +187,8 @@ class Retention:
         """Say which changes are retained."""
         if self.prefixes:
             return f"the changes of {', '.join(map(quote_key, self.prefixes))} are retained"
-        # A rule has limits without prefixes only if they are all hidden from the user (`visibility.py`).
+        # A rule has limits without prefixes only if they are all hidden from the user
+        # (`queries/visibility.py`).
         return "no changes of your keys are retained" if self.minutes else "no changes are retained"
 
 
@@ -391,7 +392,8 @@ class Config:
 
 MAX_LISTED = 8  # A line lists at most this many shards, or pairs of groups. A large rebalancing has more.
 NO_GROUP_NAME = "no group"
-# The reason of a change with which an admin's request cancels a move (`redirects.py`). The history stores it.
+# The reason of a change with which an admin's request cancels a move (`locating/redirects.py`). The history
+# stores it.
 RETURN_REASON = "the unfinished move is cancelled, so that the next one can begin at its source"
 
 

@@ -31,11 +31,11 @@ from shardkv.client._sync.undo import Undo
 
 # Each part inherits from the parts that it calls, so it must stand before them here.
 class ShardClerk(
-    Namespaces,  # `namespace_api.py`: namespace, a typed view of all the calls below.
+    Namespaces,  # `namespace/api.py`: namespace, a typed view of all the calls below.
     Queues,  # `queues/api.py`: queue.
     Keys,  # `keys.py`: get, put, delete, cas, scan, batch, watch, lock and all other calls on keys.
     Undo,  # `undo/api.py`: undo.
-    Transactions,  # `transactions.py`: atomic, transaction, transact, transactional, read_atomic, settle.
+    Transactions,  # `txn/api.py`: atomic, transaction, transact, transactional, read_atomic, settle.
     Snapshots,  # `snapshots/api.py`: snapshot.
     Driver,  # `_sync/driver.py`: the constructor, close, limits. `endpoint.py`: from_url, from_env.
 ):

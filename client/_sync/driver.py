@@ -1,7 +1,7 @@
 """The blocking driver: connects an application's threads to a clerk's core, which runs on a background thread.
 
-A caller puts its operation into a queue and waits (`client/runtime/waiting.py`). The background thread is woken once
-for everything that has queued up meanwhile, so the calls of many threads share frames.
+A caller puts its operation into a queue and waits (`client/runtime/waiting.py`). The background thread is woken
+once for everything that has queued up meanwhile, so the calls of many threads share frames.
 `client/_async/driver.py` is the driver for asyncio.
 
 A lone caller skips that hand-off: it sends its frame and waits for the reply on its own thread

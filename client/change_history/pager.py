@@ -6,7 +6,7 @@ which a log may lack changes. It raises ChangesLost, unless the caller allows ga
 fields of requests and pages, and `shardkv/server/history.py` serves them.
 
 A change stays in the log of the group that made it, so each group that held the keys during the period is read
-(`history_plan.py`). Versions ascend within each log, and those of one key ascend across migrations. The merge
+(`plan.py`). Versions ascend within each log, and those of one key ascend across migrations. The merge
 therefore yields each key's changes in order, while it holds only one page per group.
 """
 

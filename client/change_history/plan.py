@@ -1,6 +1,6 @@
 """Chooses the part of each group's log that `history` lists, so that the parts end at a consistent cut.
 
-`history` (`history.py`) merges the change logs of the Raft groups that held some keys. `history_survey.py`
+`history` (`pager.py`) merges the change logs of the Raft groups that held some keys. `survey.py`
 finds those groups, and defines *trail*, *gap* and *arrival*. A *cut* is one last entry for each log. It is
 consistent if it includes all or none of each transaction's writes.
 

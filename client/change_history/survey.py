@@ -2,7 +2,7 @@
 
 The client's call `history` lists the changes of a key range in a *period*: from the wall time `since_ms` until
 now. A *shard* (a range of keys) can migrate from one Raft group, its *source*, to another, its *target*. But
-each change stays in the change log of the group that made it. So `history_plan.py` runs a `Survey` to learn
+each change stays in the change log of the group that made it. So `plan.py` runs a `Survey` to learn
 which logs to read. The replies are defined in `wire/kv/log_summary.py` and `wire/kv/history.py`.
 
 Every group is asked for a summary of its log, but only those on the *trail* are awaited. The trail begins at

@@ -346,7 +346,8 @@ class LeaseKeepAlive:
 
         Unreachable servers cause an error only until it is known that others hold the lock. After that, the
         caller has to wait anyway, so transient errors are retried. A rejected certificate then ends a read or
-        a write early, because only the queue's polls can confirm the rejection (`certificate_rejections.py`).
+        a write early, because only the queue's polls can confirm the rejection
+        (`transport/certificate_rejections.py`).
         """
         deadline = inf if request.wait is None else self.loop.time() + request.wait
         action = Action.TRY if request.wait == 0 else Action.WAIT

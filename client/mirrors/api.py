@@ -1,7 +1,7 @@
 """A local cache of a key range that a watch keeps current, like a Kubernetes informer's store.
 
 Unlike an informer's store, it shows the conditional writes that are made through it at once
-(`coordination/own_writes.py`). A program's code runs only on the program's own thread or task, and never under
+(`own_writes.py`). A program's code runs only on the program's own thread or task, and never under
 a lock.
 """
 

@@ -1,9 +1,10 @@
 """The store of a mirror: a feed that applies its watch's events, and the mirror's own writes, to a dict.
 
-A *mirror* (`client/mirrors/api.py`) is a local cache of a key range. A *feed* (`feeds.py`) receives the events of a
-watch on that range. The watch sometimes sends a *listing* instead of changes: a `Reset` for a range, followed
-by all its current pairs. An *own write* is one that the program has made through the mirror. It is *ahead*
-while the mirror shows it and the watch has not delivered it yet. `own_writes.py` has the rules for those.
+A *mirror* (`client/mirrors/api.py`) is a local cache of a key range. A *feed* (`watches/feeds.py`) receives the
+events of a watch on that range. The watch sometimes sends a *listing* instead of changes: a `Reset` for a
+range, followed by all its current pairs. An *own write* is one that the program has made through the mirror. It
+is *ahead* while the mirror shows it and the watch has not delivered it yet. `own_writes.py` has the rules for
+those.
 
 Between two updates, `pairs` has no None, and `_keys` has exactly its keys.
 

@@ -1,6 +1,6 @@
 """Read-your-writes for a mirror: which of its own writes are ahead of its watch. This module does no I/O.
 
-A *mirror* is a local cache of a key range that a watch keeps current, and its *feed* (`mirror_feed.py`) applies
+A *mirror* is a local cache of a key range that a watch keeps current, and its *feed* (`feed.py`) applies
 the events. A *listing* is a `Reset` event for a range, followed by all its current pairs. A watch sends one at
 the start, and whenever it has lost its place in the changes.
 

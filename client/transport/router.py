@@ -5,9 +5,9 @@ it redirects the clerk to the group that may. The redirect overrides the cached 
 until that group is unreachable.
 
 A group without a leader gives no redirect. If it stays unavailable, the clerk searches for other groups that
-serve its shards (`shardctrler/locating/shard_search.py`). The redirects that a search finds outlast brief failures and
-unrelated changes of the map, because each return to the unavailable group would cost the callers seconds. A
-search may also find that a group has other shard boundaries than the map (`reported_shards.py`).
+serve its shards (`shardctrler/locating/shard_search.py`). The redirects that a search finds outlast brief
+failures and unrelated changes of the map, because each return to the unavailable group would cost the callers
+seconds. A search may also find that a group has other shard boundaries than the map (`reported_shards.py`).
 
 Each attempt at a group that hangs takes seconds to fail. So a search also runs in parallel with an attempt that
 has no reply, like a hedged request. It only reads statuses: no operation is resent before its attempt ends.

@@ -1,7 +1,7 @@
 """Lists the history for `undo`, with the lifetimes of previous values and the cluster's time.
 
-An undo reverts the changes of a *period*, from `since` to `until`. `client/change_history/pager.py` reads them from the
-groups' change logs, and `plan.py` collects them.
+An undo reverts the changes of a *period*, from `since` to `until`. `client/change_history/pager.py` reads them
+from the groups' change logs, and `plan.py` collects them.
 
 The change log is dated by the leaders' clocks. So the end of the period and the ages of TTLs come from those
 too, and a wrong clock on the caller's machine neither misses a recent mistake nor expires a key.

@@ -2,8 +2,8 @@
 
     low on space        Its disk is LOW or FULL (`space.py`). It can serve, but may soon have to stop.
     full                Its disk is FULL, so it may log nothing. Followers that are only LOW can go on.
-    closed to clients   Its certificate has expired, or is about to (`raft/leadership/certificate_monitor.py`). Connections
-                        that are open still work, so it may go on replicating, but no client can make a new one.
+    closed to clients   Its certificate has expired, or is about to (`leadership/certificate_monitor.py`).
+                        Open connections still work, so it may go on replicating, but no client can make one.
 
 Each follower reports its handicaps in its replies. Leadership moves only to a strictly fitter replica, so it
 stays where it is if all have the same handicaps. A handicap never prevents a replica from voting or from

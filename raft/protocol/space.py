@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 FULL_RESERVE_DIVISOR = 4  # A disk is FULL when less than the reserve divided by this is free.
 # A FULL replica leaves this much space, for the WAL's preallocation and for the votes of later elections.
 MIN_FREE_BYTES = 4 << 20
-# This limits the log of a replica whose state machine is lost, since it cannot compact (`repair.py`).
+# This limits the log of a replica whose state machine is lost, since it cannot compact (`integrity/repair.py`).
 MAX_LOST_LOG_BYTES = 256 << 20
 
 

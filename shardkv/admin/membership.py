@@ -1,8 +1,9 @@
 """The client side of Raft membership changes: add, promote, remove and replace replicas.
 
-The group's leader does the work (`raft/membership/reconfigure.py`): new replicas first catch up as learners, and then all
-voters change at once by joint consensus (Raft paper, section 6). A request states the desired members, not a
-difference, so an interrupted change can be repeated. It also names the members from which it was computed.
+The group's leader does the work (`raft/membership/reconfigure.py`): new replicas first catch up as learners,
+and then all voters change at once by joint consensus (Raft paper, section 6). A request states the desired
+members, not a difference, so an interrupted change can be repeated. It also names the members from which it was
+computed.
 """
 
 from __future__ import annotations

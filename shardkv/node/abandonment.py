@@ -2,8 +2,8 @@
 
 This is node fencing, done by the old machine itself. A recovery continues a group without its other replicas,
 which may be a majority. If their machines return, they would form a second cluster. The controllers' orders
-and Raft's own notification (`raft/membership/incarnations.py`) both need a login, which an old machine may have lost. So
-these two calls need none (`notice_port.py`):
+and Raft's own notification (`raft/membership/incarnations.py`) both need a login, which an old machine may have
+lost. So these two calls need none (`notice_port.py`):
 
     node.abandoned   A node names its replicas, and gets a *notice* for each that the callee knows as abandoned.
     node.ask_me      A node that knows abandoned replicas invites another one to make the first call.

@@ -1,4 +1,4 @@
-"""Keeps the aging of a group's log (`raft/quiet_groups/log_aging.py`) from dropping entries that an archiver has not copied.
+"""Keeps the aging of a group's log (`log_aging.py`) from dropping entries that an archiver has not copied.
 
 A retention lease cannot do that: it ends with a restart, and between two runs of `archive --once`. So a replica
 records in a file that its group is archived. From then on, it drops old entries only up to the positions that

@@ -1,6 +1,7 @@
 """Serves `kv.history`: pages of this group's change log (`state/change_log.py`), and what the log covers.
 
-`wire/kv/history.py` has the messages, and `client/change_history/pager.py` sends them. There are three kinds of request:
+`wire/kv/history.py` has the messages, and `client/change_history/pager.py` sends them. There are three kinds of
+request:
 
     `through` is 0             The first page. This group chooses the log entries for the period.
     `after` is `LAST_ENTRY`    No changes, but a summary, from which the client chooses the entries itself.

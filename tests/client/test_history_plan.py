@@ -1,4 +1,4 @@
-"""The invariants in the docstring of `history_plan.py`, against a model of groups that commit in two phases."""
+"""The invariants in the docstring of `change_history/plan.py`, against a model of two-phase commit."""
 
 from __future__ import annotations
 

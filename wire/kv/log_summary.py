@@ -1,8 +1,8 @@
 """The wire format of a Raft group's summary of its change log. This module is pure.
 
 `server/history.py` builds it. From these summaries, a client chooses the logs that `history` reads
-(`client/change_history/survey.py`). An *entry* is a Raft log index, and a *configuration* is the number of a version
-of the shard map. The *period* lasts from the request's `since_ms` until now.
+(`client/change_history/survey.py`). An *entry* is a Raft log index, and a *configuration* is the number of a
+version of the shard map. The *period* lasts from the request's `since_ms` until now.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Service discovery for the controllers: keeps a process's list of their addresses up to date, and caches it on
 disk for the next start.
 
-The file `controllers` is a checksummed file (`raft/integrity/checked_file.py`) with JSON: "addresses" is the last known
-list, and "configured" is the value of `--controllers` at that time. The file is only a cache. If it is missing
-or corrupt, the replica starts with `--controllers`, and queries the other replicas of its group if that fails.
-If `--controllers` has changed since the file was written, the replica tries the option's addresses first.
+The file `controllers` is a checksummed file (`raft/integrity/checked_file.py`) with JSON: "addresses" is the
+last known list, and "configured" is the value of `--controllers` at that time. The file is only a cache. If it
+is missing or corrupt, the replica starts with `--controllers`, and queries the other replicas of its group if
+that fails. If `--controllers` has changed since the file was written, the replica tries the option's addresses
+first.
 
 A clerk that missed a change of the addresses also gets the new ones from a group's replicas. A removed
 controller redirects its callers for as long as it runs.

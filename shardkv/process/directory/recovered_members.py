@@ -2,7 +2,8 @@
 
 A node does not read its replicas' logs, but it must know which replicas `shardkv recover` has abandoned
 (`node/abandonment.py`). So a replica whose membership lists any keeps a copy of that membership in a
-checksummed file (`raft/integrity/checked_file.py`). The command writes the first copy, and the replica all later ones.
+checksummed file (`raft/integrity/checked_file.py`). The command writes the first copy, and the replica all
+later ones.
 
 The file is written after the log, so it may lag, but never names a replica that was not abandoned.
 """

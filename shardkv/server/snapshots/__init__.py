@@ -1,1 +1,1 @@
-"""A replica's side of read snapshots, the consistent views for clients. Raft's are in `raft/catch_up/snapshot.py`."""
+"""A replica's side of read snapshots, the consistent views for clients. Raft's are in `raft/catch_up/`."""

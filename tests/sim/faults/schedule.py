@@ -415,8 +415,8 @@ class Faults:
     def _is_known(self, process: Process) -> bool:
         """Return whether the logs of all other replicas record this one's incarnation.
 
-        A replica whose log lacks it would mistake the new disk for the old one. `raft/membership/incarnations.py`
-        describes this window.
+        A replica whose log lacks it would mistake the new disk for the old one.
+        `raft/membership/incarnations.py` describes this window.
         """
         others = [other for other in self.world.of(process.gid) if other is not process]
         return all(

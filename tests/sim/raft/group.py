@@ -163,10 +163,10 @@ class RaftWorld:
             await self._end(node).stop()
 
     async def recover(self, survivor: int) -> None:
-        """All replicas are down, and an operator makes one the only voter (`raft/membership/recover.py`), and starts it.
+        """All replicas are down, and an operator makes one the only voter (`membership/recover.py`).
 
-        From here on there may be two groups: the survivor's, and that of the others. So the checks across the
-        group end.
+        The operator then starts it. From here on there may be two groups: the survivor's, and that of the
+        others. So the checks across the group end.
         """
         await self.crash(list(self.replicas))
         self.check = self.applied = lambda _: None  # type: ignore[method-assign,assignment]
