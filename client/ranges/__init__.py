@@ -1,4 +1,6 @@
-"""Calls on a range of keys, which may span many shards. Their API is in `keys.py`. Begin with `fan_out.py`.
+"""Calls on a range of keys, which may span many shards. Their API is in `client/keys.py`.
+
+Begin with `fan_out.py`:
 
 fan_out.py          cuts a range read into pieces along the shards
 counting.py         counts keys in rounds
