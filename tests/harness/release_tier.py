@@ -9,7 +9,7 @@ import re
 PATTERNS = (
     # The releases between the oldest one and the latest ones.
     r"compat/test_upgrades.py::test_old_clients_and_old_replicas_work_with_new_ones\[0\.([3-9]|1[0-2])",
-    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.([78]|1[12])",
+    r"compat/test_node_upgrade.py::test_nodes_are_upgraded_and_rolled_back_under_load\[0\.(8|1[12])",
     r"compat/test_stored.py::\w+\[(5ca526b|4a9a316e|c269794b|cb076a02|cf24db20|f1bc35a4|3329b5ff|b30707a8)\]",
     r"compat/test_import_paths.py::test_every_released_module_still_imports\w+\[0\.1[12]\]",
     # Further variants of a procedure with real processes.
@@ -20,7 +20,7 @@ PATTERNS = (
     r"node/test_lost_majority.py::test_a_schedule_with_keep_1_holds_the_backup",
     r"celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",
     # Further seeds and loads.
-    r"majority/test_table.py::test_each_cell_holds\[nodes-(slow_dns|narrow)\]",
+    r"majority/test_table.py::test_each_cell_holds\[nodes-narrow\]",
     r"majority/liveness/test_liveness.py::test_a_seed\[[3-7]\]",
     r"observe/test_check.py::test_replicas_agree_while_shards_move\w+\[[1-3]\]",
     r"cluster/test_sharded_kv.py::test_concurrent_clients_through_every_change\[2\]",
