@@ -206,6 +206,17 @@ def test_merging_across_groups_is_rejected() -> None:
         planner.merge(config, 1)
 
 
+@pytest.mark.parametrize("moved", [1, 2], ids=["left", "right"])
+def test_a_merged_shard_has_the_later_epoch_of_its_halves(moved: int) -> None:
+    """The group chooses that epoch too, and `status` counts a shard as served only if the two agree."""
+    config = config_with([1, 2], shards=2)
+    config.apply(planner.move(config, moved, config.by_id[3 - moved].gid))
+    later_epoch = config.by_id[moved].epoch
+    assert later_epoch > config.by_id[3 - moved].epoch
+    config.apply(planner.merge(config, 1))
+    assert config.by_id[1].epoch == later_epoch
+
+
 def test_a_rejected_split_reports_the_key_range_of_the_shard() -> None:
     config = config_with([1], shards=1)
     config.apply(planner.split(config, 1, b"m", 2))
