@@ -13,7 +13,8 @@ The third property has three exceptions:
 - A cancelled move deletes its partial copy at once (`CANCELLATIONS`).
 - A task acts on a delayed reply, and a complete copy existed when that was sent (`DelayedReply.copied_keys`).
 - A second disaster follows `leave --data-is-lost`. A recovered group that waits for the lost one may then
-  delete partial copies without asking (`KeyWrites.has_lost_group`).
+  delete partial copies without asking. The search excuses every group and every key then, until that key is
+  served again (`KeyWrites.has_lost_group`).
 
 A write is protected from its acknowledgement on. That ends in only two ways:
 
