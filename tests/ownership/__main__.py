@@ -13,7 +13,7 @@ SETS = {"ci": CI, "release": RELEASE}
 
 def parse_arguments(argv):
     """The options, and the scopes to search. A bound that is given replaces that of each named scope."""
-    listing = [f"  {name:24}{scope}" for name, scope in SCOPES.items()]
+    listing = [f"  {name:25} {scope}" for name, scope in SCOPES.items()]
     parser = argparse.ArgumentParser(
         prog="python -m tests.ownership",
         description=__doc__,

@@ -83,6 +83,7 @@ QUICK = {"smallest": Scope(groups=2, changes=1)}
 CI = {
     # No disaster.
     "three-changes": Scope(groups=2, changes=3, disasters=0, operations=ALL_OPERATIONS),
+    "two-watched-changes": Scope(groups=2, disasters=0, operations=ALL_OPERATIONS, watched=True),
     "round-trip": scripted("move 1 2,move 1 3,move 1 2,move 1 1"),
     "forced-leave": scripted("leave 2,leave 1 --force", groups=2, stops=1, watched=True),
     "undone-moves": Scope(

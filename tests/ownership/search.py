@@ -20,6 +20,7 @@ from tests.sim.loop import logging_disabled
 
 CRASH = "the code raises an exception"
 SKIPPED_CONFIGS = 10  # A rebuild need only skip more configurations than a scope can have.
+OPERATOR_BOUNDS = ("changes", "undos", "stops")  # A refusal or a reworded message can leave these unused.
 MAX_STATES = 20_000_000  # So many fill about 10 GB.
 
 
@@ -40,6 +41,7 @@ class Result:
     cpu_seconds: float = 0.0
     is_exhausted: bool = False
     violations: list[Violation] = field(default_factory=list)
+    unreached: list[str] = field(default_factory=list)  # The bounds of the operator that no state has used up.
 
     @property
     def has_passed(self):
@@ -87,6 +89,9 @@ class Search:
             self._expand(self._queue.popleft())
             result.states += 1
         result.is_exhausted = not self._queue
+        result.unreached = [
+            bound for bound in OPERATOR_BOUNDS if all(getattr(state.budget, bound) for state in self._origins)
+        ]
         stuck = self._progress.stuck_vertices()
         for state in self._origins:
             if vertex_of(state) in stuck and self._wants_more:

@@ -205,6 +205,13 @@ def test_the_command_prints_the_shortest_trace_and_fails(monkeypatch, capsys):
     ]
 
 
+def test_the_search_notices_a_refused_script_and_advice_that_never_comes(monkeypatch):
+    assert search(scripted("move 1 2,merge 1", groups=2)).unreached == ["changes"]
+    assert not search(replace(ONE_MOVE, undos=1)).unreached
+    monkeypatch.setattr("tests.ownership.moves.advised_undos", lambda cluster, down: [])
+    assert search(replace(ONE_MOVE, undos=1)).unreached == ["undos"]
+
+
 def test_a_scope_that_is_not_exhausted_fails(capsys):
     assert main(["--groups", "2", "--disasters", "0"]) == 0
     assert main(["--groups", "2", "--disasters", "0", "--seconds", "-1"]) == 1

@@ -12,3 +12,4 @@ CASES = [*QUICK, *(pytest.param(name, marks=pytest.mark.costly) for name in CI)]
 def test_no_state_of_the_scope_violates_a_property(name):
     result = search((QUICK | CI)[name])
     assert result.has_passed, str(result)
+    assert not result.unreached, "the scope checks less than it says"
