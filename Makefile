@@ -208,7 +208,8 @@ bench: venv
 ROUNDS ?= 3
 ## Compare shardkv with etcd, ZooKeeper, NATS and Redis, in ROUNDS rounds.
 # Each store is called with its own client. As root, it installs missing stores from Debian's packages. It skips
-# and names any store that it cannot install.
+# and names any store that it cannot install. It uses the first `etcd` on the PATH. Debian 12 has only etcd 3.4,
+# so unpack Debian 13's `etcd-server` with `dpkg -x PACKAGE DIR`, and put `DIR/usr/bin` first.
 bench-vs-etcd: venv
 	@missing=$$($(BIN)/python -m bench.vs_etcd --missing); \
 	if test -n "$$missing" && command -v apt-get >/dev/null && test "$$(id -u)" = 0; then \

@@ -11,6 +11,7 @@ Most folders test the package of the same name:
     client/, cli/               the clerks and the command line
     backup/, observe/           backups and monitoring
     resp/, http/, celery/       the Redis proxy, the HTTP proxy, and Celery's broker and result backend
+    proxy/                      what the two proxies share
 
 The others span several packages:
 

@@ -21,6 +21,4 @@ These files go beyond the thesis:
 - `fitness.py` moves the leadership away from a replica with a full disk or an expired certificate, and
   `pace.py` from a slow one, by the measurements of `replica_waits.py`.
 - `clock.py` is the group's replicated clock.
-
-Do not compile the package with mypyc: it saves little CPU, and rejects a set that is annotated as a frozenset.
 """

@@ -16,7 +16,7 @@ def steps_of(heading: str) -> dict[str, str]:
     return dict(re.findall(r"^\| `(.+?)` \| (.+) \|$", section, re.MULTILINE))
 
 
-@pytest.mark.parametrize("heading", ["A write", "A read", "Both"])
+@pytest.mark.parametrize("heading", ["In the clerk", "A write", "A read", "Both"])
 def test_each_step_of_the_route_names_a_file_and_what_it_contains(heading: str) -> None:
     steps = steps_of(heading)
     assert steps

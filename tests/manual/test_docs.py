@@ -194,6 +194,22 @@ def test_every_page_is_listed_under_its_title(listing: str, folder: str) -> None
         assert f"[{title}]({folder}{page.name})" in text
 
 
+def test_the_readme_and_the_index_group_the_pages_alike() -> None:
+    table = (ROOT / "README.md").read_text().split("## Documentation")[1]
+    sections = re.split(r"(?m)^## (.+)$", (ROOT / "docs/index.md").read_text())[1:]
+    index = dict(zip(sections[::2], sections[1::2], strict=True))
+    rows = re.findall(r"(?m)^\| (.+?) \| (\[.+) \|$", table)
+    assert [topic for topic, _ in rows] == list(index)
+    for topic, links in rows:
+        assert all(f"[{title}]" in index[topic] for title in re.findall(r"\[(.+?)\]", links))
+
+
+def test_the_readme_has_the_picture_of_the_architecture() -> None:
+    architecture = (ROOT / "docs/architecture.md").read_text()
+    picture = re.match(r"# Architecture\n\n(```mermaid.+?```)", architecture, re.DOTALL)
+    assert picture and picture[1] in (ROOT / "README.md").read_text()
+
+
 def manual() -> dict[str, str]:
     """The hand-written pages about the current release."""
     pages = {doc.name: doc.read_text() for doc in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]}
