@@ -155,7 +155,7 @@ sim-soak: $(VENV)/.quick
 	$(BIN)/python -m tests.sim.balance_soak --first $(FIRST_SEED) --seeds $(SEEDS)
 
 ## Explore every order of moves and recoveries in the larger scopes.
-# A violation prints its shortest trace. The search takes about four minutes.
+# A violation prints its shortest trace. The search takes about eight minutes.
 ownership-search: $(VENV)/.quick
 	$(BIN)/python -m tests.ownership release
 

@@ -37,11 +37,17 @@ FORMER_PATHS = {
     "client.blocking": "Batch ShardClerk",
     "client.blocking_transactions": "Atomic Transaction",
     "client.clerk": "AsyncBatch AsyncShardClerk",
+    "client.codecs": "BYTES JSON TEXT Codec",
+    "client.coordination.watches": "Change Reset Synced",
     "client.entries": "Entry",
     "client.errors": "Claim Overloaded ShardKVError",
+    "client.history": "PastChange",
     "client.locks": "AsyncLock Holder Lock",
     "client.mirror": "Mirror",
+    "client.namespace_api": "AsyncNamespace AsyncNamespaceSnapshot",
+    "client.namespaces": "NamespaceBatch",
     "client.transactions": "AsyncAtomic AsyncTransaction",
+    "client.typed_json": "TypedJson",
     "client.watching": "Change Event Reset Watch",
     "wire.auth": "Login Operator",
     "wire.frames": "Limits",
@@ -228,9 +234,22 @@ def test_a_pickle_names_no_module_that_earlier_releases_lack():
     namespace = clerk.namespace("a/")
     views = [namespace, namespace.atomic(), clerk.queue("q"), clerk.batch()]
     pickled = pickle.dumps(views)
-    for new_module in ("keys", "namespace_api", "queues.api"):
+    for new_module in ("keys", "namespace.", "txn.api", "queues.api"):
         assert f"shardkv.client.{new_module}".encode() not in pickled
     assert [type(view) for view in pickle.loads(pickled)] == [type(view) for view in views]
+
+
+@pytest.mark.processes
+def test_0_13_reads_a_pickle_of_every_public_type_and_of_typed_views(tmp_path_factory):
+    clerk = shardkv.AsyncShardClerk(["c:1"])
+    codec = shardkv.TypedJson(dict[str, int])
+    assert codec.decode(codec.encode({"a": 1})) == {"a": 1}  # This fills its caches.
+    namespace = clerk.namespace("a/", codec=codec)
+    views = [namespace, namespace.atomic(), clerk.atomic()]
+    public = [getattr(shardkv, name) for name in shardkv.__all__]
+    command = [sys.executable, "-P", "-c", f"import pickle; pickle.loads({pickle.dumps([views, public])!r})"]
+    ran = run_with(code_of("0.13", tmp_path_factory), command)
+    assert ran.returncode == 0, ran.stderr
 
 
 @pytest.mark.processes
