@@ -61,5 +61,6 @@ def seconds_until_eta(envelope: Envelope) -> float:
         return 0.0
     if eta.tzinfo is None:
         # Only the worker knows which zone is meant. In no zone does that time come sooner than in this one.
+        # So a worker may claim the task up to 26 hours early, but still starts it on time.
         eta = eta.replace(tzinfo=EARLIEST_ZONE)
     return min(max(eta.timestamp() - time.time(), 0.0), MAX_DELAY_SECONDS)

@@ -206,6 +206,8 @@ async def share_lock(shared, capacity, callers):
         await call(shared.acquire)
     assert await callers.each(lambda _: shared.acquire(blocking=False)) == [False] * 3
     assert isinstance(await callers.one(partial(shared.acquire, timeout=0.01)), LockTimeout)
+    if capacity == 1 and not callers.changes_loop:
+        assert await callers.one(lambda: shared.held) is True  # It describes the lock, not the caller.
     for _ in range(capacity):
         error = await callers.one(shared.release)
         if callers.changes_loop:

@@ -23,6 +23,7 @@ from pydantic import (
     Json,
     PrivateAttr,
     SecretStr,
+    WrapValidator,
     computed_field,
     create_model,
     field_serializer,
@@ -380,3 +381,16 @@ def test_a_missing_or_old_pydantic_names_the_extra(monkeypatch: pytest.MonkeyPat
     monkeypatch.setitem(sys.modules, "pydantic", None)
     with pytest.raises(ModuleNotFoundError, match=r"needs the package pydantic: .*\[pydantic\]"):
         TypedJson(Item)
+
+
+def test_a_model_that_validates_by_name_is_stored_inside_a_deque_or_a_wrap_validator() -> None:
+    """Before pydantic 2.14, these two ignore the codec's `by_name`, so docs/client.md advises this setting."""
+
+    class Note(BaseModel, validate_by_name=True):
+        made_on: int = Field(alias="madeOn")
+
+    note = Note(made_on=1)
+    wrapped = Annotated[Note, WrapValidator(lambda value, handler: handler(value))]
+    for value_type, value in [(deque[Note], deque([note])), (wrapped, note)]:
+        codec = TypedJson(value_type)
+        assert codec.decode(codec.encode(value)) == value

@@ -333,3 +333,19 @@ def test_a_del_that_fails_after_its_first_piece_does_not_claim_that_nothing_was_
         assert await client("EXISTS", "z", "y") == 0
 
     scenario()
+
+
+def test_the_consecutive_writes_of_a_pipeline_fail_together_if_one_group_is_down():
+    @in_world(shards=1, controllers=1, replicas=1)
+    async def scenario(world):
+        await spread(world)
+        client = SimulatedProxy(world).connect()
+        await client.pipeline([["SET", "a", 1], ["SET", "z", 1]])
+        await asyncio.sleep(1)
+        await world.crash(await world.leader(1))
+        assert await client.pipeline([["SET", "z", 2]]) == ["+OK"]
+        replies = await client.pipeline([["SET", "z", 3], ["SET", "a", 3]])
+        assert [reply.split()[0] for reply in replies] in (["-UNKNOWN"] * 2, ["-UNAVAILABLE"] * 2)
+        await world.start_all()
+
+    scenario()
