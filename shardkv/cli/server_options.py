@@ -17,6 +17,8 @@ from shardkv.wire.util.text_files import UnreadableText, read_text
 
 CACHE_MB = click.IntRange(1, 1 << 24)  # `serve` and `node` have different defaults for `--cache-mb`.
 
+CONFIG_PATH = "shardkv.config"  # The key of the --config file in the `meta` of click's context.
+
 
 def _read_config(context: click.Context, parameter: click.Parameter, path: Path | None) -> None:
     """Use the TOML file's values as this command's defaults. An unknown name is an error."""
@@ -35,6 +37,7 @@ def _read_config(context: click.Context, parameter: click.Parameter, path: Path 
         with_hints = [name + _hint(name, settings[name], names) for name in unknown]
         raise click.BadParameter(f"{path}: no such option: {', '.join(with_hints)}")
     by_name = {param.name: param for param in context.command.params}
+    context.meta[CONFIG_PATH] = path
     context.default_map = {
         str(names[name]): _config_value(path, name, by_name[names[name]], value)
         for name, value in settings.items()

@@ -56,21 +56,32 @@ class Service:
         return str(self.credentials / name)
 
     def install(
-        self, data: Path | None, settings: Mapping[str, object], environment: Mapping[str, str] | None = None
+        self,
+        data: Path | None,
+        settings: Mapping[str, object],
+        environment: Mapping[str, str] | None = None,
+        *,
+        is_renewal: bool = False,
     ) -> None:
         """Install and start the service with these options. It is restarted only if something has changed.
 
         It may write to the directory `data`. Only root can read `environment`. Raises CannotStart, OSError.
+        A renewal replaces only the credentials, and keeps the unit and the options, which may have been edited.
         """
         data = data or self.credentials
         settings = self._with_copied_credentials(settings)
         user = _ensure_user(home=data)
         self._create_directories(data, user)
         has_new_credentials = self._write_credentials(user)
-        has_new_configuration = self._write_configuration(data, settings, environment)
+        has_new_configuration = False
+        if not is_renewal or not self._unit_file().exists():
+            has_new_configuration = self._write_configuration(data, settings, environment)
         _run("systemctl", "daemon-reload")
         _run("systemctl", "enable", self.name)
         _run("systemctl", "restart" if has_new_credentials or has_new_configuration else "start", self.name)
+
+    def _unit_file(self) -> Path:
+        return UNITS / f"{self.name}.service"
 
     def _with_copied_credentials(self, settings: Mapping[str, object]) -> dict[str, object]:
         """Read the credentials that the settings name. Returns settings that name the service's copies."""
@@ -133,7 +144,7 @@ class Service:
         if environment is not None:
             files.append((Path(f"{self.credentials}-s3.env"), _format_environment(environment), 0o600))
         files.append((self.config, config, 0o644))
-        files.append((UNITS / f"{self.name}.service", unit, 0o644))
+        files.append((self._unit_file(), unit, 0o644))
         has_changed = False
         for path, text, mode in files:
             has_changed |= _differs(path, text.encode())

@@ -50,8 +50,12 @@ def test_the_timer_installs_only_good_files_and_neither_restarts_nor_starts_the_
         assert "does not allow clientAuth" in machines.type(0, f"! (\n{renew}\n)")
         assert installed.read_bytes() == first
 
+        edited = [home / "etc/shardkv/node.toml", home / "etc/systemd/system/shardkv-node.service"]
+        for file in edited:
+            file.write_text(file.read_text() + "# An edit\n")
         second = issue().cert.read_bytes()
         machines.type(0, renew)
+        assert all(file.read_text().endswith("# An edit\n") for file in edited)
         assert installed.read_bytes() == second
         until(has_reloaded)
         assert machines.services() == services

@@ -141,7 +141,9 @@ def node(install: bool, output: str, **given: Any) -> None:
 
     --install creates the user shardkv, copies the TLS files and the secret to /etc/shardkv/node/, and writes
     the options to /etc/shardkv/node.toml. Repeat it to change options, or to renew the certificate, also after
-    it has expired. It changes nothing if peers or clients would reject the TLS files.
+    it has expired. It changes nothing if peers or clients would reject the TLS files. If you give only
+    --config /etc/shardkv/node.toml and new files for its --tls-… options, it keeps that file and the unit as
+    they are, and does not restart the node.
 
     A running node and its replicas load changed TLS files only if the certificate is valid now, is not revoked,
     allows serverAuth and clientAuth, suits gRPC, and names the cluster and --address. A restart is needed for
@@ -197,7 +199,8 @@ def node(install: bool, output: str, **given: Any) -> None:
             warning = asyncio.run(systemd.check_installation(options))
             if warning:
                 warn(f"shardkv: {warning}")
-            systemd.NODE.install(options.data, settings | {f"tls-{name}": path for name, path in files.items()})
+            tls_settings = {f"tls-{name}": path for name, path in files.items()}
+            systemd.NODE.install(options.data, settings | tls_settings, is_renewal=_is_renewal(settings))
             ports = ports_of(options.describe(None))
             line = f"the service {systemd.NODE.name} runs, and uses the ports {ports[0]} to {ports[-1]}"
             print_result(output, {"ok": True, "first_port": ports[0], "last_port": ports[-1]}, line)
@@ -222,6 +225,28 @@ def _settings(given: Mapping[str, Any]) -> dict[str, object]:
         option = parameter.opts[0].removeprefix("--")
         settings[option] = str(value.absolute()) if isinstance(value, Path) else value
     return settings
+
+
+def _is_renewal(settings: Mapping[str, object]) -> bool:
+    """Whether the command line only replaces TLS files whose copies the installed options name already."""
+    context = click.get_current_context()
+    config = context.meta.get(server.CONFIG_PATH)
+    if config is None or config.resolve() != systemd.NODE.config.resolve():
+        return False
+    has_new_files = False
+    for parameter in context.command.params:
+        name, option = str(parameter.name), parameter.opts[0].removeprefix("--")
+        source = context.get_parameter_source(name)
+        if source not in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT):
+            continue
+        if option in settings:
+            return False
+        if option.startswith("tls-"):
+            if context.lookup_default(name) != str(systemd.NODE.credentials / systemd.COPIES[option]):
+                return False
+            # The variables alone show no intent to renew, because an upgrade may run in a shell that has them.
+            has_new_files |= source is ParameterSource.COMMANDLINE
+    return has_new_files
 
 
 def _arguments(settings: Mapping[str, object], names: tuple[str, ...]) -> tuple[str, ...]:
