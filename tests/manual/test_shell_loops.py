@@ -3,6 +3,7 @@
 The loops run in bash, where every program is a stub.
 """
 
+import os
 import re
 import shutil
 import subprocess
@@ -22,6 +23,7 @@ stub() {
 }
 for name in shardkv kv kubectl secret scp ssh install sed; do eval "$name() { stub $name \\"\\$@\\"; }"; done
 sleep() { :; }
+timeout() { shift 2; "$@"; }
 date() { :; }
 exec 3>&1 >/dev/null
 """
@@ -56,3 +58,21 @@ def test_a_loop_fails_if_any_of_its_steps_fails(page, tmp_path):
         assert status == 0 and commands, script
         for command in commands:
             assert run(script, tmp_path, failing=command)[0] == 1, f"`{command}` fails in\n{script}"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("program", ["scp", "ssh"])
+@pytest.mark.parametrize("failure", ["exit 255", "exec sleep 20"])
+def test_a_renewal_goes_on_after_a_host_that_fails_or_hangs_and_names_it(program, failure, tmp_path):
+    for name in ("scp", "ssh", "shardkv"):
+        fault = f'[[ "$*" != *root@10.0.0.1* ]] || {failure}' if name == program else ""
+        (tmp_path / name).write_text(f'#!/bin/bash\n{fault}\necho {name} "$@"\n')
+        (tmp_path / name).chmod(0o700)
+    (block,) = (each.text for each in shell_blocks("docs/security.md") if each.heading == "Renew")
+    script = "sleep() { :; }\n" + block.replace("--foreground 60", "--foreground 2")
+    environment = {"PATH": f"{tmp_path}:{os.defpath}"}
+    done = subprocess.run(["bash", "-c", script], env=environment, capture_output=True, text=True, timeout=15)
+    assert re.findall(r"(?m)^ssh root@(\S+)", done.stdout) == ["10.0.0.2", "10.0.0.3"]
+    *_, archiver, report = done.stdout.splitlines()
+    assert archiver.startswith("shardkv backup archive --install")
+    assert (done.returncode, report) == (1, "failed: 10.0.0.1")

@@ -5,7 +5,7 @@ import re
 import shutil
 import signal
 import subprocess
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 from shardkv import __version__
 from tests.harness import nursery
@@ -18,7 +18,10 @@ RUN_NURSERY, RUN_SHARDKV = nursery.machine_scripts()
 PROGRAMS = {
     "shardkv": RUN_SHARDKV,
     "pipx": 'wheel=${*: -1}; ls "${wheel%[*}" > installed',
-    "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to/://}"',
+    "scp": """
+        to=${*: -1}; to=${to#*@}
+        [ ! -e "$HOME/../${to%%:*}/is-down" ] && cp "${@:1:$#-1}" "$HOME/../${to/://}"
+    """,
     "ssh": f"""
         cd "$HOME/../${{1#*@}}"; unset "${{!SHARDKV_@}}"
         HOME=$PWD exec ip netns exec "$(<namespace)" unshare --mount bash -c "{MOUNTS}${{*:2}}"
@@ -103,6 +106,16 @@ class Machines:
             pid = int((self.homes[host] / "node.pid").read_text())
             (self.homes[host] / "node.pid").unlink()
             os.kill(pid, signal.SIGKILL)
+
+    @contextmanager
+    def powered_off(self, host):
+        """The machine drops all packets, and `scp` to it fails. Afterwards its node is still stopped."""
+        self._hosts.unplug(host)
+        self.kill(host)
+        (self.homes[host] / "is-down").touch()
+        yield
+        (self.homes[host] / "is-down").unlink()
+        self._hosts.plug_in(host)
 
     def services(self):
         """The process ids of the running services, in the order of their hosts."""

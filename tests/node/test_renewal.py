@@ -143,7 +143,7 @@ def work_around_a_dns_outage(cluster):
 
 
 def shut_down_until_all_certificates_have_expired(cluster):
-    """This is the worst case of an expiry: no connection is left open, and the CA has expired too."""
+    """This is the worst case of an expiry: no connection is open, the CA has expired, and a machine is down."""
     stop, start, resume = blocks("Shut everything down", "failures")
     (renew_app,) = blocks("A certificate has expired", "failures")
     pki = cluster.home / "pki"
@@ -157,7 +157,13 @@ def shut_down_until_all_certificates_have_expired(cluster):
     cluster.admin(start)
     assert "expired" in cluster.admin("! shardkv status --timeout 1").lower()
 
-    assert "the expired CA is renewed" in cluster.admin(cluster.renewal)
+    with cluster.machines.powered_off(0):
+        shown = cluster.admin(f"{cluster.renewal.rstrip()} || echo status $?")
+        assert "the expired CA is renewed" in shown
+        assert shown.endswith("failed: 10.0.0.1\nstatus 1\n"), shown
+        assert cluster.admin("shardkv get watched/1") == "x"
+    cluster.machines.type(0, "systemctl start shardkv-node")
+    cluster.admin(cluster.renewal.splitlines()[-1])
     until(lambda: cluster.accepts("pki", "pki/ca.pem"))
     cluster.admin(resume + renew_app)
     assert cluster.admin("shardkv get watched/1 --tls-cert pki/app.pem --tls-key pki/app.key") == "x"
