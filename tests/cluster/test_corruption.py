@@ -4,6 +4,8 @@ automatically.
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 import time
 from pathlib import Path
 
@@ -23,6 +25,7 @@ from tests.cluster.corrupted_replicas import (
 )
 from tests.helpers import bad_sectors
 from tests.helpers.bad_sectors import BadSectors
+from tests.node.manual import steps
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -96,6 +99,34 @@ def test_corrupt_tables_are_repaired_under_load_and_nothing_is_lost() -> None:
         appenders.verify()
         verify(clerk)
         live.run(*procedure.arguments(step=4))  # Exit code 0 means that all replicas are equal.
+
+
+def test_a_copy_of_one_database_repairs_a_group_whose_databases_are_all_corrupt(tmp_path: Path) -> None:
+    with LiveCluster(groups=1, controllers=1, replicas=2, shards=2) as live, live.clerk() as clerk:
+        fill(clerk)
+        replicas = [of_group(live, 1, index) for index in range(2)]
+        for replica in replicas:
+            until_compacted(replica)
+        stop(live, *replicas)
+        copy = shutil.copytree(Path(replicas[0].data) / "rocks", tmp_path / "copy")
+        live.up()
+        clerk.put("later", "than the copy")
+        stop(live, *replicas)
+        cluster = live.cluster()
+        for replica in replicas:
+            corrupt_table(replica)
+            cluster.start(next(each for each in cluster.processes if each.address == replica.address))
+        until_found(live, *replicas)
+
+        stop(live, replicas[0])  # A node does this when it sees the lock (tests/node/test_recover.py).
+        (put_back,) = steps("Corrupt files")
+        subprocess.run(
+            ["bash", "-ec", f"dir={replicas[0].data} copy={copy}\n{put_back}"], check=True, timeout=60
+        )
+        live.up()
+        until_repaired(live, *replicas)
+        verify(clerk)
+        assert clerk.get("later") == b"than the copy"
 
 
 def test_a_flipped_bit_in_controller_state_and_a_bad_database_sector_are_repaired(

@@ -20,7 +20,7 @@ REJOIN = re.compile(r"^  (.+ --join (\S+) .+)\n  (shardkv admin member add .+)\n
 def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
     procedure, log = Procedure(HEADING), tmp_path / "up.log"
     blocks = [each for each in shell_blocks("docs/failures.md") if each.heading == HEADING]
-    recover, rebuild_map, add, empty_drained_group = blocks
+    recover, rebuild_map, add = blocks
 
     def command(step):
         return shlex.join(["shardkv", *procedure.arguments(step)])
@@ -56,7 +56,8 @@ def test_the_cluster_regains_its_keys_and_all_of_its_replicas(tmp_path):
         addresses = ",".join(Cluster.load(tmp_path / "work/data").addresses("group", 2))
         join = f"shardkv admin join 2 {addresses} --wait"
         shell.type(f"! {join} 2>refusal && grep 'follows another map' refusal")
-        shell.run(empty_drained_group)
+        # The refusal and docs/groups.md ask for empty directories.
+        shell.type("mkdir drained && shardkv down && mv data/group-2-* drained/ && shardkv up --detach")
         shell.type(join)
         shell.type("shardkv get greeting", ["hello"])
 

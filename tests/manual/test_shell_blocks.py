@@ -17,7 +17,6 @@ from tests.check.sources import ROOT
 PAGES = sorted(str(path.relative_to(ROOT)) for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
 THREE_MACHINES = "tests/cluster/test_three_machines.py runs it in network namespaces."
 GUIDE = "tests/node/test_guide.py runs it in network namespaces."
-REPEATED = "^A machine is dead"
 # The blocks that do not run here: a pattern for the page, one for the block's heading or text, and the reason.
 NOT_RUN = [
     ("README.md", "", "tests/cli/test_tour.py runs the tour."),
@@ -29,16 +28,12 @@ NOT_RUN = [
     ("docs/deploy.md", "^(?!One machine|Run proxies)", GUIDE),
     ("docs/backups.md", "^Schedule backups|^Restore drill", GUIDE),
     ("docs/failures.md", "^All controllers lost|^Rebuild the map|^The whole cluster is lost", GUIDE),
-    ("docs/failures.md", REPEATED, "It repeats commands of other pages, which tests/node/test_guide.py runs."),
     ("docs/failures.md", "^A disk is lost", "tests/node/test_failures.py runs it."),
     ("docs/failures.md", "^Recover nodes", "tests/node/test_lost_majority.py runs it."),
     ("docs/failures.md", "^Recover a local cluster", "tests/manual/test_recovery.py runs it."),
     ("docs/failures.md", "^All addresses have changed", "tests/node/test_renumbering.py runs it."),
-    (
-        "docs/failures.md",
-        "^A certificate has expired|^The name server|^Shut everything down",
-        "tests/node/test_renewal.py runs it.",
-    ),
+    ("docs/failures.md", "^The name server|^Shut everything down", "tests/node/test_renewal.py runs it."),
+    ("docs/failures.md", "^Corrupt files", "tests/cluster/test_corruption.py runs it."),
     ("docs/security.md", "^Renew", GUIDE),
     ("docs/security.md", "^Automate the renewal", "tests/node/test_renewal_timer.py runs it."),
     (
@@ -83,9 +78,10 @@ SITUATIONS = {
     """,
     ("docs/security.md", "Users"): "shardkv admin user add root --role admin && shardkv admin access enable",
 }
-# What must hold after all blocks of a page.
+# What must hold after all blocks of a page, and after the steps that it then describes in words.
 OUTCOMES = {
     "docs/failures.md": """
+        shardkv backup put-back ./backups --key-file backup.key --prefix orders/ --at "$before"
         [ "$(shardkv get A) $(shardkv get orders/1)" = "lost deleted" ]
         [ "$(jq -j .value earlier.jsonl)" = loststalekept ]
     """
@@ -122,14 +118,6 @@ def test_the_blocks_of_a_page_run_as_printed(page: str, tmp_path: Path) -> None:
             shell.run(Block(block.heading, block.text.replace("/var/lib/shardkv-backups", store)))
         assert not situations, "these headings have no block"
         shell.type(OUTCOMES.get(page, "true"))
-
-
-def test_the_procedures_repeat_the_commands_of_the_guide_exactly() -> None:
-    """The page on failures has copies of these commands, and only the guide's are run."""
-    guide = "".join(block.text for block in shell_blocks("docs/deploy.md"))
-    copies = [block.text for block in shell_blocks("docs/failures.md") if matches(REPEATED, block)]
-    lines = "".join(copies).splitlines()
-    assert lines and set(lines) <= set(guide.splitlines())
 
 
 def test_outputs_may_differ_only_in_numbers_and_at_an_ellipsis() -> None:

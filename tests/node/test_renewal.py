@@ -145,7 +145,7 @@ def work_around_a_dns_outage(cluster):
 def shut_down_until_all_certificates_have_expired(cluster):
     """This is the worst case of an expiry: no connection is open, the CA has expired, and a machine is down."""
     stop, start, resume = blocks("Shut everything down", "failures")
-    (renew_app,) = blocks("A certificate has expired", "failures")
+    renew_app = blocks("Connect an application")[0].splitlines()[-1]
     pki = cluster.home / "pki"
     cluster.admin(stop)
     for host in (0, 1, 2, ADMIN):
