@@ -33,8 +33,10 @@ class ReadBarriers:
         self.newest = self.requested[self._last_number] = self._loop.create_future()
         self.ready_count = ready_count
 
-    def release(self, applied: Index) -> None:
-        """Complete the barriers whose read index is applied."""
+    def release(self, applied: Index, confirmed: Iterable[tuple[int, Index]] = ()) -> None:
+        """Complete the barriers whose read index is applied. `confirmed` has new read indexes, by number."""
+        for number, index in confirmed:
+            self.unapplied.append((index, self.requested.pop(number)))
         if self.unapplied:
             for index, future in self.unapplied:
                 if index <= applied and not future.done():
@@ -50,6 +52,11 @@ class ReadBarriers:
         _fail(self.requested.values(), error)
         _fail([future for _, future in self.unapplied], error)
         self.unapplied.clear()
+
+    def stop(self, error: Exception) -> None:
+        """Fail and forget all barriers, because the core has stopped."""
+        self.fail_all(error)
+        self.requested.clear()
 
 
 def _fail(barriers: Iterable[asyncio.Future[None]], error: Exception) -> None:
