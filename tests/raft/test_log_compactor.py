@@ -8,17 +8,21 @@ from unittest import mock
 import pytest
 
 from shardkv.raft.compaction import LogCompactor
-from shardkv.raft.protocol.log import Log
+from shardkv.raft.node import Node
 from shardkv.raft.protocol.messages import Entry, EntryKind, SnapshotMeta
+from shardkv.raft.protocol.space import Space
 from shardkv.raft.quiet_groups.log_aging import AgingOptions
+from tests.doubles import disk_space, double_of
+from tests.raft.bare import Core
 from tests.sim.environment.virtual_time import in_virtual_time
 
 
-async def compact(compact_bytes: int, flush: mock.AsyncMock) -> SimpleNamespace:
+async def compact(compact_bytes: int, flush: mock.AsyncMock, space=Space.ENOUGH) -> SimpleNamespace:
     """Report two applied runs to the compactor of a log with 10 entries of 100 bytes, and return its node."""
-    log = Log(0, 0, [Entry(index, 1, EntryKind.COMMAND, bytes(100)) for index in range(1, 11)])
-    node = SimpleNamespace(core=SimpleNamespace(log=log, role=None), stopped=False, fail=mock.Mock())
-    node.compact, node.disk_space = log.compact, SimpleNamespace(has_room_for=lambda size: True)
+    core = Core(entries=[Entry(index, 1, EntryKind.COMMAND, bytes(100)) for index in range(1, 11)], term=1)
+    node = double_of(
+        Node, core=core, disk_space=disk_space(space), stopped=False, compact=core.log.compact, fail=None
+    )
     machine = SimpleNamespace(applied=SnapshotMeta(0, 0), flush=flush)
     backlog = SimpleNamespace(retain=mock.AsyncMock(side_effect=lambda index: index))
     compactor = LogCompactor(node, machine, backlog, Random(1), compact_bytes, AgingOptions())
@@ -42,3 +46,10 @@ async def test_a_failed_flush_drops_nothing_and_stops_the_node():
     node = await compact(900, mock.AsyncMock(side_effect=error))
     node.fail.assert_called_once_with(error)
     assert node.core.log.base_index == 0
+
+
+@in_virtual_time
+async def test_no_flush_starts_on_a_disk_that_has_no_room_for_it():
+    flush = mock.AsyncMock(return_value=7)
+    await compact(900, flush, Space.FULL)
+    flush.assert_not_called()
