@@ -1,10 +1,12 @@
-"""Tests the sender and the receiver of a snapshot separately, chunk by chunk, in virtual time."""
+"""Tests the sender and the receiver of a snapshot chunk by chunk, in virtual time and without a node."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 from dataclasses import replace
+from random import Random
+from unittest import mock
 
 import google_crc32c
 import pytest
@@ -19,10 +21,14 @@ from shardkv.raft.catch_up.snapshot import (
     BytesSource,
     SnapshotReceiver,
     SnapshotSender,
+    SnapshotStreams,
     StreamOptions,
     next_chunk_size,
 )
-from shardkv.raft.protocol.messages import InstallSnapshot, InstallSnapshotReply, SnapshotMeta
+from shardkv.raft.protocol.messages import Envelope, InstallSnapshot, InstallSnapshotReply, SnapshotMeta
+from shardkv.raft.protocol.ready import EMPTY_READY
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.raft import roles
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 
@@ -349,3 +355,53 @@ async def test_a_snapshot_needs_space_only_for_what_is_not_kept(kept_bytes, next
     follower = Follower(lacks_space=lambda size: "no space" if size > 10 else "")
     assert await follower.receive(chunk(0), TERM) == reply(0, next_offset)
     assert follower.rejection_reason == reason
+
+
+# ---- The streams of one replica
+
+
+class BareStreams(SnapshotStreams):
+    """The streams of a bare core. They record what they send and what they report to the core."""
+
+    def __init__(self, core):
+        self.sent, self.events, self.tasks = [], [], []
+        super().__init__(
+            core,
+            call_core=lambda event, *arguments: self.events.append((event.__name__, *arguments)),
+            spawn=lambda work: self.tasks.append(asyncio.create_task(work)),
+            send=self.sent.extend,
+            open_snapshot=mock.AsyncMock(return_value=BytesSource(META, DATA)),
+            receiver=SnapshotReceiver(core.needs_snapshot, lambda meta: BytesSink(len), mock.Mock()),
+            base_is_durable=asyncio.Event(),
+            options=OPTIONS,
+            rng=Random(1),
+        )
+
+    async def handle(self, **work):
+        self.process(replace(EMPTY_READY, **work))
+        await asyncio.sleep(0.01)
+
+
+@in_virtual_time
+async def test_a_peer_gets_one_stream_whose_beginning_and_end_are_reported_to_the_core():
+    streams = BareStreams(roles.leader())
+    for _ in range(2):
+        await streams.handle(snapshots_needed=[2])
+    [envelope] = streams.sent
+    assert (envelope.to, streams.progress(2)) == (2, (0, len(DATA)))
+    done = reply(0, len(DATA), done=True, stream=envelope.message.stream)
+    await streams.handle(snapshot_messages=[Envelope(2, 1, envelope.term, done)])
+    assert streams.events == [("snapshot_opened", 2, META.index), ("report_snapshot", 2, META.index)]
+    assert streams.progress(2) is None
+
+
+@in_virtual_time
+async def test_the_last_chunk_is_acknowledged_only_when_the_new_base_is_durable():
+    streams = BareStreams(roles.follower(entries=roles.commands(*META.index * [1])))
+    streams.spawn(streams.receive_forever())
+    await streams.handle(snapshot_messages=[Envelope(2, 1, TERM, chunk(offset)) for offset in (0, 4, 8)])
+    assert [event[-1] for event in streams.events] == [reply(0, 4), reply(4, 8)]
+    streams.base_is_durable.set()
+    await streams.handle()
+    assert streams.events[2:] == [("reply_to_chunk", 2, TERM, reply(8, len(DATA), done=True))]
+    await cancel_and_wait(*streams.tasks)
