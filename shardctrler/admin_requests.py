@@ -118,7 +118,8 @@ class AdminRequests:
             if request.HasField("set_move_rate") and self._machine.level < MOVE_RATE_LEVEL:
                 if not request.set_move_rate.bytes_per_second:  # There is no limit yet, so the level can stay.
                     return self._unchanged_reply()
-                await self._allow_move_rate(request.set_move_rate.bytes_per_second)
+                BalancerState().set_move_rate(request.set_move_rate.bytes_per_second)  # This validates it.
+                await self.require_level(MOVE_RATE_LEVEL, "this limit")
         except AdminRejection as rejected:
             return rejection_reply(rejected.kind, str(rejected))
         if self._machine.accounts.revokes_admin(request):
@@ -161,11 +162,6 @@ class AdminRequests:
         except AdminRejection as rejected:
             return rejection_reply(rejected.kind, str(rejected))
         return await self._redistributor.propose(request, self._gate.propose)
-
-    async def _allow_move_rate(self, bytes_per_second: int) -> None:
-        """Raise the feature level for the first valid limit. Raises AdminRejection, RaftError."""
-        BalancerState().set_move_rate(bytes_per_second)  # This only validates the limit.
-        await self.require_level(MOVE_RATE_LEVEL, "this limit")
 
     async def _allow_relocation(self, request: pb.AdminRequest) -> bool:
         """Return whether to record a departed group's new addresses. Raises AdminRejection, RaftError.

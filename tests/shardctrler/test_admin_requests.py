@@ -10,7 +10,7 @@ from shardkv.shardctrler.admin_requests import AdminRequests
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.split_merge_gate import SplitMergeGate
-from shardkv.shardctrler.machine import POLICY_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import MOVE_RATE_LEVEL, POLICY_LEVEL, ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from tests.doubles import double_of, replica_double
@@ -71,6 +71,15 @@ async def test_removing_a_limit_that_was_never_set_does_not_raise_the_level():
     leader = Leader()
     reply = await leader.execute(set_move_rate={"bytes_per_second": 0})
     assert not reply.refusal and not leader.proposals
+
+
+@pytest.mark.parametrize(("bytes_per_second", "levels"), [(1, []), (100 << 20, [MOVE_RATE_LEVEL, 0])])
+@in_virtual_time
+async def test_only_a_valid_limit_raises_the_level_before_it_is_proposed(bytes_per_second, levels):
+    leader = Leader()
+    reply = await leader.execute(set_move_rate={"bytes_per_second": bytes_per_second})
+    assert [proposal.level for proposal in leader.proposals] == levels
+    assert bool(reply.refusal) == (not levels)
 
 
 @in_virtual_time
