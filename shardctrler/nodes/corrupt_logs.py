@@ -1,8 +1,7 @@
 """Recognises a replica whose Raft log is corrupt, and finds such replicas in the planner's history. Pure.
 
 Such a replica gives its node a `LogCorruption` as it exits (`shardkv/process/exit_report.py`). Heartbeats and
-the list of nodes pass that on, so no message needs a certain wording. Releases before 0.12 send only their
-messages, which the `_legacy` functions read.
+the list of nodes pass that on, so no message needs a certain wording.
 
 An event of the history is replicated state, in which a new field would make older controllers diverge. So the
 event's reason is a *record* in the fixed format that all releases store. Only this module writes and reads it.
@@ -15,12 +14,11 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
 from shardkv.shardctrler import nodes_pb2 as pb
+from shardkv.shardctrler.nodes import legacy
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.shardctrler.shard_map import Gid
 
 HAS_CORRUPT_LOG = "has a corrupt log"
-# The first sentence of an older replica's error. A node may have truncated it.
-_LEGACY_FAILURE = re.compile(r"(?P<file>wal-\S+\.log): (?P<reason>corrupt at byte \d+: .*?)(?=\. |$)")
 _RECORD = re.compile(
     r"replica (?P<replica>\d+) of (?:group (?P<gid>\d+)|the controller group) at (?P<address>\S+) "
     r"has a corrupt log: (?P<file>\S+): (?P<reason>.*)"
@@ -43,7 +41,7 @@ def corruption_of(local: pb.LocalReplica | None) -> pb.LogCorruption | None:
     """What a node reports about a replica's log, or None if the log is not to blame."""
     if local is None:
         return None
-    return local.corrupt_log if local.HasField("corrupt_log") else _legacy_corruption(local.failure)
+    return local.corrupt_log if local.HasField("corrupt_log") else legacy.log_corruption(local.failure)
 
 
 def describe_corrupt_log(local: pb.LocalReplica | None) -> str:
@@ -57,7 +55,9 @@ def find_corrupt_logs(listed: pb.NodeList, history: Iterable[pb.NodeEvent]) -> l
     running = {each.replica for node in listed.nodes for each in node.replicas if each.state in RUNNING}
     findings = _read_records(history, running)
     for node in listed.nodes:
-        reported = _reported_findings(node) or _legacy_findings(node, running)
+        # Controllers up to 0.11 report only a node's problems, which they word like records.
+        problems = (pb.NodeEvent(reason=text) for text in node.problems)
+        reported = _reported_findings(node) or _read_records(problems, running)
         for number, finding in reported.items():
             findings.setdefault(number, finding)
     return list(findings.values())
@@ -101,16 +101,3 @@ def _read_records(events: Iterable[pb.NodeEvent], running: Collection[int]) -> d
         )
         findings.setdefault(number, finding)
     return findings
-
-
-# ---- Releases before 0.12
-
-
-def _legacy_corruption(failure: str) -> pb.LogCorruption | None:
-    found = _LEGACY_FAILURE.search(failure)
-    return pb.LogCorruption(file=found["file"], reason=found["reason"]) if found else None
-
-
-def _legacy_findings(node: pb.NodeStatus, running: Collection[int]) -> dict[int, CorruptLogFinding]:
-    """Older controllers word a node's problem like a record."""
-    return _read_records([pb.NodeEvent(reason=text) for text in node.problems], running)

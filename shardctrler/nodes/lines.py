@@ -2,18 +2,15 @@
 
 A line is a text for people, with typed fields for programs. A `NodeList` has the texts in `doing` and `waits`,
 where released commands expect them, and the fields in two lists of the same lengths.
-
-Controllers before 0.9 send only the texts. `parse_legacy_line` is the only code that looks into those.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from typing import Self
 
 from shardkv.shardctrler import nodes_pb2 as pb
-from shardkv.shardctrler.nodes.options import CONTROLLERS
+from shardkv.shardctrler.nodes import legacy
 from shardkv.shardctrler.shard_map import Gid
 
 LineKind = pb.LineFields.Kind
@@ -68,22 +65,5 @@ def _decode(texts: Sequence[str], all_fields: Sequence[pb.LineFields]) -> list[P
     ]
 
 
-# ---- The fallback for controllers before 0.9
-
-_GROUP = re.compile(r"group (\d+)\b")
-# The number of voters begins a reason to wait, and ends the line of a replica that is being added.
-_VOTER_COUNT = re.compile(r"^[\w ]+ has only \d+ voters?, but |: [\w ]+ has only \d+ voters?$")
-
-
 def parse_legacy_line(text: str) -> PlannerLine:
-    """Derive the fields from a text of an older release."""
-    gids = [int(number) for number in _GROUP.findall(text)]
-    if "the controller group" in text:
-        gids.append(CONTROLLERS)
-    if text.startswith("adding "):
-        kind = pb.LineFields.ADDING
-    elif text.startswith("decommissioning "):
-        kind = pb.LineFields.DECOMMISSIONING
-    else:
-        kind = pb.LineFields.OTHER
-    return PlannerLine(text, gids, kind, short_text=_VOTER_COUNT.sub("", text))
+    return PlannerLine(text, *legacy.line_fields(text))
