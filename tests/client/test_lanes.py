@@ -385,6 +385,16 @@ def test_a_write_never_follows_a_commit_into_the_guarded_lane():
     assert write.lane_bits == BULK_LANE
 
 
+@pytest.mark.parametrize("prefix", [b"a", b"b", b"c"])
+def test_the_lane_that_a_transaction_inherits_does_not_depend_on_the_hashes_of_its_keys(prefix):
+    earlier = {key: Operation(PUT, key, b"", 0.0, DETACHED) for key in [prefix + b"%d" % n for n in range(50)]}
+    earlier[prefix + b"49"].lane_bits = BULK_LANE
+    commit = TransactionOperation(body_of(list(earlier)), 0.0, DETACHED)
+    commit.link(dict(earlier))
+    update_lane(commit)
+    assert commit.lane_bits & BULK_LANE
+
+
 @pytest.mark.parametrize(("finished", "unfinished"), [(b"a", b"b"), (b"b", b"a")])
 def test_explaining_the_wait_of_a_transaction_keeps_it_in_order(finished, unfinished):
     earlier = {key: Operation(PUT, key, b"", 0.0, DETACHED) for key in (b"a", b"b")}

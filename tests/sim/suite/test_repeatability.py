@@ -15,13 +15,14 @@ from tests.check.sources import ROOT
 from tests.sim import loop, trace_hashes
 from tests.sim.environment.network import SimNetwork
 
-# These seeds need little CPU. That of `disaster` also runs an archiver and `put-back`.
+# These seeds need little CPU. That of `disaster` also runs an archiver and `put-back`. In that of `lane`,
+# a transaction waits for several writes in different lanes.
 SEEDS = {
     "main": 18,
     "backup": 0,
     "balance": 0,
     "disaster": 7007,
-    "lane": 2,
+    "lane": 0,
     "liveness": 1,
     "node": 0,
     "queue": 0,
