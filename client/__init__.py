@@ -13,7 +13,7 @@ class. Begin with `keys.py`. A `put` passes these files in order:
     transport/          routes it, sends it in a frame with others, handles the reply, and retries it
     deadlines.py        times it out
 
-Each feature has a folder, and is built on that path:
+Each feature has a folder, and is built on that path. `extended_core.py` creates and closes their state:
 
     txn/                transactions
     ranges/             scans, counts and listings across shards

@@ -1,4 +1,4 @@
-"""The core of a clerk: it admits operations, loads the shard map, and creates and closes the clerk's parts.
+"""The core of a clerk: it admits operations, and loads the shard map. It knows no feature but transactions.
 
 `submit` passes an operation to three parts, which all run on one event loop:
 
@@ -6,7 +6,7 @@
     `Dispatcher`        routes it to the batcher that sends it, and does so again after each failed attempt
     `DeadlineSweeper`   times it out
 
-As admission control, more than `max_outstanding` operations at a time raise `Busy` (but see `Overflow`).
+As admission control, more than `MAX_OUTSTANDING` operations at a time raise `Busy` (but see `Overflow`).
 """
 
 from __future__ import annotations
@@ -16,11 +16,7 @@ import time
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
-from weakref import WeakSet
 
-from shardkv.client.change_history.pager import HistoryPager, PastChange
-from shardkv.client.coordination.leases import LeaseKeepAlive
-from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.deadlines import DeadlineSweeper
 from shardkv.client.errors import (
     Busy,
@@ -44,47 +40,38 @@ from shardkv.client.operations import (
     Operation,
     TransactionOperation,
 )
-from shardkv.client.queues.clock import JobClock
 from shardkv.client.runtime import forks
-from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
-from shardkv.client.snapshots.client import SnapshotClient
 from shardkv.client.transport.direct import DirectPath
 from shardkv.client.transport.dispatcher import Dispatcher
 from shardkv.client.transport.overflow import Overflow
 from shardkv.client.transport.router import Router
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import ReservationClient
-from shardkv.client.watches.manager import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
 from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
 from shardkv.wire.calls import Dialer
-from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc.dialer import TcpDialer, start_call_of
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 # An attempt to load the shard map lasts as long as any caller waits, but at least this long.
 LOAD_SECONDS = 8.0
-# The default limit on a clerk's outstanding operations.
+# The limit on a clerk's outstanding operations.
 MAX_OUTSTANDING = 200_000
 # How long `close` may spend on releasing leases, and again on resolving transactions. After that, leases expire
 # and the shards resolve transactions themselves.
 CLOSE_SECONDS = 1.0
 
 DETACHED_ERROR = DeadlineExceeded("no caller waits for the transaction")
+AfterCallers = Callable[[Callable[[], None]], object]
 
 
 class ClerkCore:
     """The state and logic that the blocking and the async clerk share. It runs on one event loop."""
 
     def __init__(
-        self,
-        controllers: Sequence[str],
-        dialer: Dialer,
-        rng: Random,
-        max_outstanding: int = MAX_OUTSTANDING,
-        after_callers: Callable[[Callable[[], None]], object] | None = None,
+        self, controllers: Sequence[str], dialer: Dialer, rng: Random, after_callers: AfterCallers | None = None
     ) -> None:
         """`after_callers` defers a flush until callers that just got results have submitted again.
 
@@ -98,17 +85,16 @@ class ClerkCore:
         self.locate = self._router.locate
         self._router.on_prune = self._prune
         self.limits = LimitLearner(dialer, self._shard_map)
-        clerk_id = rng.randbytes(16)
+        clerk_id = self._clerk_id = rng.randbytes(16)
         self.operations = OperationTable(clerk_id, self.loop.time, lambda each: self.dispatcher.route_all(each))
         self.clocks = GroupClocks(self.loop.time)
         self._overflow = Overflow(
-            max_outstanding, self.operations.outstanding, self.locate, self.clocks.unreachable
+            MAX_OUTSTANDING, self.operations.outstanding, self.locate, self.clocks.unreachable
         )
         if isinstance(dialer, TcpDialer):  # A simulated network has a time of its own.
             self.clocks.wall_clock = time.time
-        send_request = start_call_of(dialer)
         self.reservations = ReservationClient(
-            send_request, self._router, rng, self._wait_for_map, self.operations.last_writes
+            start_call_of(dialer), self._router, rng, self._wait_for_map, self.operations.last_writes
         )
         self._coordinator = Coordinator(self, self._router, rng)
         self.dispatcher = Dispatcher(
@@ -124,19 +110,12 @@ class ClerkCore:
         )
         self._router.on_found = self.dispatcher.reroute_queued
         self.deadlines = DeadlineSweeper(self.dispatcher, self._controller, dialer, rng, self._before_sweep)
-        self._watches = WatchManager(dialer, self._router, rng)
-        self._queued_watches = WeakSet[WatchManager]()
-        self.renewals = RenewalScheduler()
-        self.keep_alive = LeaseKeepAlive(self, clerk_id, rng, send_request, self._router, self.renewals)
-        self.job_clock = JobClock(rng)
-        self.snapshots = SnapshotClient(dialer, self._router, rng, self._wait_for_map)
-        self._history_calls = GroupCalls(dialer, self._router, rng, SnapshotOptions())
         self._loading: asyncio.Task[None] | None = None
         self.direct: DirectPath[Any] | None = None  # The blocking driver sets this.
         self._closing: asyncio.Task[None] | None = None
         self._forks = forks.generation
         self._closed = False
-        self._is_giving_up = False  # Whether `close` has begun, and is not done with the leases and the claims.
+        self._is_giving_up = False  # Whether `close` has begun, and `_give_up_holdings` has not ended.
 
     # ---- For the drivers
 
@@ -203,29 +182,6 @@ class ClerkCore:
                 "this began before a fork, and belongs to the parent: begin it again in the child"
             )
 
-    async def watch(
-        self, span: Span, resume_point: ResumePoint | None, mode: WatchMode = DEFAULT_MODE
-    ) -> WatchBuffer:
-        """Start a watch. The clerk must have read something before, so that the shard map is loaded."""
-        if self._closed:
-            raise ClerkClosed("the clerk is closed")
-        return self._watches.begin(self._controller.cluster, span, resume_point, mode)
-
-    async def read_history(self, pager: HistoryPager, timeout: float) -> list[PastChange]:
-        """Return the next changes of a listing. Raises ShardKVError."""
-        self._history_calls.check_open()
-        deadline = self.loop.time() + timeout
-        await self._wait_for_map(timeout)
-        return await pager.next_page(self._controller, self._history_calls, deadline - self.loop.time())
-
-    async def queued_watch(self, span: Span) -> WatchBuffer:
-        """Start a queued watch, whose watchers are notified one at a time. The shard map must be loaded."""
-        if self._closed:
-            raise ClerkClosed("the clerk is closed")
-        manager = WatchManager(self._dialer, self._router, self.rng, is_queued=True)
-        self._queued_watches.add(manager)
-        return manager.begin(self._controller.cluster, span, None)
-
     async def close(self) -> None:
         """End the outstanding operations, then close the connections."""
         if self._closed or forks.generation != self._forks:  # A parent's connections stay open.
@@ -238,13 +194,14 @@ class ClerkCore:
     async def _close(self) -> None:
         if self.direct is not None:
             await self.direct.close()
-        for manager in (self._watches, *self._queued_watches):
-            await manager.close()
+        await self._end_streams()
         self.reservations.close()
-        await self.snapshots.close()
-        await self._history_calls.close()
+        await self._end_calls()
         await self.limits.close()
-        await self._give_up_leases_and_claims()
+        try:
+            await self._give_up_holdings()
+        finally:
+            self._is_giving_up = False
         await self._coordinator.close(CLOSE_SECONDS)
         cancel(self.deadlines.timer)
         for operation in list(self.operations.outstanding):
@@ -262,18 +219,21 @@ class ClerkCore:
         await self._router.close()
         await self._dialer.close()
 
-    async def _give_up_leases_and_claims(self) -> None:
-        # The keep-alive may have waiters and releases under way, even if it holds no lease.
-        holders = dict.fromkeys([self.keep_alive, *self.renewals.stop()])
-        try:
-            await asyncio.gather(*[holder.close(CLOSE_SECONDS) for holder in holders])
-        finally:
-            self._is_giving_up = False
+    # ---- The steps of `close` that features fill in (`extended_core.py`)
 
-    # ---- For the coordinator, the lease keep-alive and the queues
+    async def _end_streams(self) -> None:
+        """End what callers may wait on without a deadline."""
+
+    async def _end_calls(self) -> None:
+        """End the calls to servers that are not operations."""
+
+    async def _give_up_holdings(self) -> None:
+        """Give up the keys that the clerk holds. `submit_upkeep` and `submit_internal` still work."""
+
+    # ---- For the coordinator and the features
 
     def submit_upkeep(self, transaction: TransactionOperation) -> None:
-        """Like `submit`, for a transaction that renews or ends claims on jobs. `close` may still send one."""
+        """Like `submit`, for a transaction that renews or gives up held keys. `close` may still send one."""
         if self._is_giving_up and self._router.config is not None:
             self.operations.add(transaction, WRITE_TRAFFIC)
             self.deadlines.start()

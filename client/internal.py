@@ -12,7 +12,7 @@ from typing import Any
 
 from shardkv.client._sync.clerk import ShardClerk
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.core import ClerkCore
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.pipelining import execute_batch
 from shardkv.client.requests import Request, Write
 from shardkv.client.runtime.waiting import LoopCall
@@ -58,7 +58,7 @@ class ClerkInternals:
         self.take_snapshot, self.snapshot_from_token = clerk._take_snapshot, clerk._snapshot_from_token
 
     @property
-    def clerk_core(self) -> ClerkCore:
+    def clerk_core(self) -> ExtendedCore:
         """The clerk's core on the running event loop."""
         return self._clerk._core
 

@@ -17,8 +17,8 @@ from sys import is_finalizing
 from threading import get_ident
 from weakref import WeakSet, ref
 
-from shardkv.client.core import ClerkCore
 from shardkv.client.errors import ClerkClosed, ForkedClerk
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import LimitLearner, limits_for_tasks
 from shardkv.client.runtime import forks
 from shardkv.client.runtime.waiting import LoopCall
@@ -37,7 +37,7 @@ class Binding:
 
     def __init__(self, controllers: Sequence[str], dialer: Dialer, rng: Random) -> None:
         self.loop, self.thread, self.rng = asyncio.get_running_loop(), get_ident(), rng
-        self.clerk_core, self._dialer = ClerkCore(controllers, dialer, rng), dialer
+        self.clerk_core, self._dialer = ExtendedCore(controllers, dialer, rng), dialer
         self.contention_locks = ContentionLocks(asyncio.Lock)
         self._shutdown_hook: AsyncGenerator[None, None] | None = None
         self._closing: list[asyncio.Task[None]] = []

@@ -15,9 +15,9 @@ from random import Random
 from typing import Any, Self, TypeVar
 
 from shardkv.client._async.bindings import Bindings
-from shardkv.client.core import ClerkCore
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import OutcomeUnknown, ShardKVError
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
@@ -102,7 +102,7 @@ class AsyncDriver(ClerkBase):
     # ---- Primitives for the API
 
     @property
-    def _core(self) -> ClerkCore:
+    def _core(self) -> ExtendedCore:
         """The core on the running event loop. It and the next three properties raise like `_check_caller`."""
         return self._bindings.current().clerk_core
 

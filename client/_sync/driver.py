@@ -32,9 +32,10 @@ from threading import get_ident
 from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, ref
 
-from shardkv.client.core import CLOSE_SECONDS, ClerkCore
+from shardkv.client.core import CLOSE_SECONDS
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import LearnedLimits
 from shardkv.client.operations import WRITE_TRAFFIC, Operation, OperationFactory
 from shardkv.client.requests import DEFAULT_TIMEOUT, Request, check_seconds
@@ -102,7 +103,7 @@ class Driver(ClerkBase):
         if self._is_connected:
             return
         dialer = TcpDialer(tls=self._tls, login=self._login) if self._dialer is None else self._dialer.clone()
-        core = ClerkCore(
+        core = ExtendedCore(
             self._controllers,
             dialer,
             Random(random.SystemRandom().getrandbits(128)),
@@ -127,7 +128,7 @@ class Driver(ClerkBase):
         self._is_connected = True
 
     @property
-    def _core(self) -> ClerkCore:
+    def _core(self) -> ExtendedCore:
         """The core of this process. After a fork it is a new one, unless the clerk is closed."""
         forks.detect()
         if not self._is_connected and not self._closed:
@@ -451,7 +452,7 @@ _is_stopped = False
 _starting = threading.RLock()
 _drivers = WeakValueDictionary[int, Driver]()  # The blocking clerks of this process, by their `id`.
 # Their cores, and those of dropped clerks that are still closing. Only the background thread adds to it.
-_cores = WeakSet[ClerkCore]()
+_cores = WeakSet[ExtendedCore]()
 
 
 def _reset_after_fork() -> None:

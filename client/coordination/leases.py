@@ -265,7 +265,7 @@ ReplyFuture = asyncio.Future[tuple[int, bytes]]
 
 
 class KeepAliveOwner(Protocol):
-    """What the keep-alive needs from its clerk (`ClerkCore`)."""
+    """What the keep-alive needs from its clerk (`ExtendedCore`)."""
 
     def submit(self, operation: Operation, traffic_class: int) -> None: ...
 

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from shardkv.client.core import ClerkCore
 from shardkv.client.entries import EntryReader
 from shardkv.client.errors import BadRequest
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import HIGHEST_LIMITS
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, ClaimRenewal, Operation, TransactionOperation
 from shardkv.client.queues.keys import JobRange, Part
@@ -31,7 +31,7 @@ PAGE_GROWTH = 4  # Each page of a scan is this many times as large as the one be
 class Store:
     """Sends the requests of a queue. Each raises the errors of the clerk's calls."""
 
-    def __init__(self, clerk_core: ClerkCore, limits: Limits) -> None:
+    def __init__(self, clerk_core: ExtendedCore, limits: Limits) -> None:
         self.clerk_core = clerk_core
         self.loop = clerk_core.loop
         self._limits = limits
@@ -61,7 +61,7 @@ class Store:
 class StoreTransaction(AtomicBuilder):
     """A one-shot transaction that is committed on the core's event loop."""
 
-    def __init__(self, clerk_core: ClerkCore, max_operation_bytes: int) -> None:
+    def __init__(self, clerk_core: ExtendedCore, max_operation_bytes: int) -> None:
         # The builder must not ask the servers for their limits, because that would block the loop. Its keys and
         # payloads have passed those limits when the job was put.
         super().__init__(HIGHEST_LIMITS)

@@ -1,6 +1,6 @@
 """The workers behind one `Queue` object: one for each process and event loop that takes jobs with it.
 
-A worker (`worker.py`) belongs to one `ClerkCore`, the part of a client that runs on one event loop. It is of no
+A worker (`worker.py`) belongs to one *core*, the part of a client that runs on one event loop. It is of no
 use in a forked child, or after that loop has ended, so the next call creates another one.
 """
 
@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 from weakref import finalize
 
-from shardkv.client.core import ClerkCore
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.queues.keys import QueueKeys
 from shardkv.client.queues.options import QueueOptions
 from shardkv.client.queues.store import Store
@@ -24,7 +24,7 @@ class Workers:
 
     def __init__(self, keys: QueueKeys, options: QueueOptions) -> None:
         self._keys, self._options = keys, options
-        self._by_core: dict[ClerkCore, Worker] = {}
+        self._by_core: dict[ExtendedCore, Worker] = {}
         self._is_closed = False
         # Jobs refer to their queue, so the program has none left when this object is collected.
         finalize(self, _stop_watching, self._by_core).atexit = False
@@ -62,18 +62,18 @@ class Workers:
             await own.close(counts_attempts, timeout)
 
 
-def _stop_watching(by_core: dict[ClerkCore, Worker]) -> None:
+def _stop_watching(by_core: dict[ExtendedCore, Worker]) -> None:
     for worker in _usable(by_core):
         with suppress(RuntimeError):  # The loop has just been closed.
             worker.loop.call_soon_threadsafe(worker.stop_watching)
 
 
-def _usable(by_core: dict[ClerkCore, Worker]) -> list[Worker]:
+def _usable(by_core: dict[ExtendedCore, Worker]) -> list[Worker]:
     _drop_unusable(by_core)
     return list(by_core.values())
 
 
-def _drop_unusable(by_core: dict[ClerkCore, Worker]) -> None:
+def _drop_unusable(by_core: dict[ExtendedCore, Worker]) -> None:
     """Remove the workers of the parent process, and those whose event loops have ended."""
     for clerk_core, worker in list(by_core.items()):
         if worker.is_inherited:

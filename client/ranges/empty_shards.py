@@ -11,27 +11,17 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Protocol
 
+from shardkv.client.core import ClerkCore
 from shardkv.client.errors import BadRequest, PermissionDenied, ShardKVError
 from shardkv.client.operations import Operation
 from shardkv.client.ranges.fan_out import OPTIONS, pieces_of, probe_count
 from shardkv.client.requests import Request
-from shardkv.shardctrler.shard_map import Gid, Shard
+from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import KEYS_ONLY, RANGE, RANGE_BACK, SCAN_OP, TTLS
 from shardkv.wire.kv.watches import Span
 from shardkv.wire.util.tasks import cancel_and_wait
-
-
-class Core(Protocol):
-    """What the probes need of `ClerkCore`."""
-
-    loop: asyncio.AbstractEventLoop
-
-    def submit(self, operation: Operation, traffic_class: int) -> None: ...
-
-    async def cached_shards(self) -> Sequence[Shard]: ...
 
 
 def probe_for(span: Span, flags: int = KEYS_ONLY) -> Request:
@@ -72,7 +62,7 @@ class EmptyRun:
     def on_page(self, is_empty: bool) -> None:
         self._length = self._length + 1 if is_empty else 0
 
-    async def skip(self, core: Core, request: Request, timeout: float) -> Request:
+    async def skip(self, core: ClerkCore, request: Request, timeout: float) -> Request:
         """Move a request past the empty shards at which it begins. This runs on the clerk's event loop."""
         kind, key, argument = request
         if kind == SCAN_OP:
@@ -90,7 +80,7 @@ class EmptyRun:
         start, end = spans[skipped]
         return kind, end if reverse else start, argument
 
-    async def _count_empty(self, core: Core, probes: Sequence[Request], timeout: float) -> int:
+    async def _count_empty(self, core: ClerkCore, probes: Sequence[Request], timeout: float) -> int:
         """The number of probes before the first that finds a key or fails. Later ones are not awaited."""
         deadline = core.loop.time() + timeout
         futures: list[asyncio.Future[tuple[int, bytes]]] = [core.loop.create_future() for _ in probes]

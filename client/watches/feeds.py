@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Self
 
-from shardkv.client.core import ClerkCore
 from shardkv.client.errors import Busy, ClerkClosed, DeadlineExceeded, ShardKVError, Stale, Unavailable
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.operations import READ_TRAFFIC, Operation
 from shardkv.client.requests import Ttl
 from shardkv.client.runtime import forks
@@ -44,7 +44,7 @@ CHECK_SECONDS = 0.5
 class WatchRequest:
     """What a program has asked to watch. It keeps the clerk alive."""
 
-    find_core: Callable[[], ClerkCore]  # A core belongs to one process and one event loop.
+    find_core: Callable[[], ExtendedCore]  # A core belongs to one process and one event loop.
     check_caller: Callable[[], None]  # Raises ClerkClosed, or RuntimeError if this thread cannot use the clerk.
     # For a blocking clerk, this runs a coroutine on its loop, and waits for it.
     run_blocking: Callable[[Callable[[], Coroutine[Any, Any, None]]], object]

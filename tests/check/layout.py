@@ -61,6 +61,15 @@ FOLDERS = {
     "observe": ("symptoms", "collecting", "diagnosing", "exporting"),
     "process": ("directory", "cluster_wide", "serving"),
 }
+# The clerk's core, which imports no other file of `client/`. The features are built on it. Of transactions, it
+# has the commit protocol, because only the dispatcher finds out whether a transaction spans several groups.
+CLERK_CORE = (
+    *("client/core.py", "client/deadlines.py", "client/operation_table.py", "client/operations.py"),
+    *("client/errors.py", "client/legacy.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
+    *("client/runtime/", "client/transport/"),
+    *("client/txn/coordinator.py", "client/txn/covers.py"),
+    *("client/txn/participants.py", "client/txn/reservations.py"),
+)
 # These files belong to no layer. Only clients may import them, and `shardkv` itself imports the client lazily.
 OUTSIDE_LAYERS = {
     "shardkv/__init__.py",
@@ -350,6 +359,16 @@ def _folder_of(file: str) -> str:
     """The folder of a file within its layer, or empty for a file at the top of the layer."""
     _package, _layer, *folders, _name = file.split("/")
     return "/".join(folders)
+
+
+def clerk_core_knows_no_feature(source: Source) -> Iterator[str]:
+    if not source.name.startswith(CLERK_CORE):
+        return
+    for found in source.imports:
+        # The package `shardkv` offers the client's public names too.
+        is_client = found.top == "client" or found.file == "shardkv/__init__.py"
+        if is_client and not found.file.startswith(CLERK_CORE):
+            yield f"the clerk's core must not import {found.file}: build features in client/extended_core.py"
 
 
 def celery_stays_apart(source: Source) -> Iterator[str]:
@@ -657,6 +676,7 @@ def every_file_has_a_docstring(source: Source) -> Iterator[str]:
 RULES: tuple[Callable[[Source], Iterator[str]], ...] = (
     imports_respect_layers,
     imports_respect_folders,
+    clerk_core_knows_no_feature,
     celery_stays_apart,
     celery_internals_stay_in_one_file,
     commands_stay_apart,

@@ -1,0 +1,74 @@
+"""Builds the features that keep state on a clerk's event loop, and tells the core how to close them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from random import Random
+from weakref import WeakSet
+
+from shardkv.client.change_history.pager import HistoryPager, PastChange
+from shardkv.client.coordination.leases import LeaseKeepAlive
+from shardkv.client.coordination.renewals import RenewalScheduler
+from shardkv.client.core import CLOSE_SECONDS, AfterCallers, ClerkCore
+from shardkv.client.errors import ClerkClosed
+from shardkv.client.queues.clock import JobClock
+from shardkv.client.snapshots.calls import GroupCalls, SnapshotOptions
+from shardkv.client.snapshots.client import SnapshotClient
+from shardkv.client.watches.manager import DEFAULT_MODE, ResumePoint, WatchBuffer, WatchManager, WatchMode
+from shardkv.wire.calls import Dialer
+from shardkv.wire.kv.watches import Span
+from shardkv.wire.rpc.dialer import start_call_of
+
+
+class ExtendedCore(ClerkCore):
+    """The core that the drivers create: it adds watches, leases, the queues' clock, snapshots and history."""
+
+    def __init__(
+        self, controllers: Sequence[str], dialer: Dialer, rng: Random, after_callers: AfterCallers | None = None
+    ) -> None:
+        super().__init__(controllers, dialer, rng, after_callers)
+        router, send_request = self._router, start_call_of(dialer)
+        self._watches = WatchManager(dialer, router, rng)
+        self._queued_watches = WeakSet[WatchManager]()
+        self.renewals = RenewalScheduler()
+        self.keep_alive = LeaseKeepAlive(self, self._clerk_id, rng, send_request, router, self.renewals)
+        self.job_clock = JobClock(rng)
+        self.snapshots = SnapshotClient(dialer, router, rng, self._wait_for_map)
+        self._history_calls = GroupCalls(dialer, router, rng, SnapshotOptions())
+
+    async def watch(
+        self, span: Span, resume_point: ResumePoint | None, mode: WatchMode = DEFAULT_MODE
+    ) -> WatchBuffer:
+        """Start a watch. The clerk must have read something before, so that the shard map is loaded."""
+        if self._closed:
+            raise ClerkClosed("the clerk is closed")
+        return self._watches.begin(self._controller.cluster, span, resume_point, mode)
+
+    async def read_history(self, pager: HistoryPager, timeout: float) -> list[PastChange]:
+        """Return the next changes of a listing. Raises ShardKVError."""
+        self._history_calls.check_open()
+        deadline = self.loop.time() + timeout
+        await self._wait_for_map(timeout)
+        return await pager.next_page(self._controller, self._history_calls, deadline - self.loop.time())
+
+    async def queued_watch(self, span: Span) -> WatchBuffer:
+        """Start a queued watch, whose watchers are notified one at a time. The shard map must be loaded."""
+        if self._closed:
+            raise ClerkClosed("the clerk is closed")
+        manager = WatchManager(self._dialer, self._router, self.rng, is_queued=True)
+        self._queued_watches.add(manager)
+        return manager.begin(self._controller.cluster, span, None)
+
+    async def _end_streams(self) -> None:
+        for manager in (self._watches, *self._queued_watches):
+            await manager.close()
+
+    async def _end_calls(self) -> None:
+        await self.snapshots.close()
+        await self._history_calls.close()
+
+    async def _give_up_holdings(self) -> None:
+        # The keep-alive may have waiters and releases under way, even if it holds no lease.
+        holders = dict.fromkeys([self.keep_alive, *self.renewals.stop()])
+        await asyncio.gather(*[holder.close(CLOSE_SECONDS) for holder in holders])
