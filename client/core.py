@@ -53,7 +53,7 @@ from shardkv.shardctrler.shard_map import Config, Gid, Shard
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.dialer import TcpDialer, start_call_of
 from shardkv.wire.util.shield import shielded
-from shardkv.wire.util.tasks import cancel, cancel_and_wait
+from shardkv.wire.util.tasks import cancel_and_wait
 
 # An attempt to load the shard map lasts as long as any caller waits, but at least this long.
 LOAD_SECONDS = 8.0
@@ -109,7 +109,9 @@ class ClerkCore:
             after_callers or self.loop.call_soon,
         )
         self._router.on_found = self.dispatcher.reroute_queued
-        self.deadlines = DeadlineSweeper(self.dispatcher, self._controller, dialer, rng, self._before_sweep)
+        self.deadlines = DeadlineSweeper(
+            self.operations, self._router, self.dispatcher, self._controller, dialer, rng, self._before_sweep
+        )
         self._loading: asyncio.Task[None] | None = None
         self.direct: DirectPath[Any] | None = None  # The blocking driver sets this.
         self._closing: asyncio.Task[None] | None = None
@@ -157,9 +159,7 @@ class ClerkCore:
 
     def answered_by_group(self) -> dict[Gid, int]:
         """Return how many operations each group has served. This is thread-safe."""
-        counts: dict[Gid, int] = {}
-        for (gid, _), batcher in list(self.dispatcher.batchers.items()):
-            counts[gid] = counts.get(gid, 0) + batcher.flow.completed
+        counts = self.dispatcher.answered_by_group()
         for gid, completed in list(self.direct.completed.items()) if self.direct is not None else ():
             counts[gid] = counts.get(gid, 0) + completed
         return counts
@@ -203,7 +203,7 @@ class ClerkCore:
         finally:
             self._is_giving_up = False
         await self._coordinator.close(CLOSE_SECONDS)
-        cancel(self.deadlines.timer)
+        self.deadlines.stop()
         for operation in list(self.operations.outstanding):
             self.deadlines.withdraw(operation)
             if operation not in self.operations.outstanding:
@@ -213,8 +213,7 @@ class ClerkCore:
                 error = as_outcome_unknown(error)
                 error.claim = operation.claim() if isinstance(operation, TransactionOperation) else None
             self.operations.fail(operation, error)
-        for batcher in self.dispatcher.batchers.values():
-            batcher.close()
+        self.dispatcher.close()
         await cancel_and_wait(self._loading)
         await self._router.close()
         await self._dialer.close()
@@ -247,10 +246,8 @@ class ClerkCore:
         This never raises Busy, because the transaction or the acquisition was already admitted.
         """
         self.operations.outstanding[operation] = traffic_class
-        if operation.deadline < self.deadlines.next_part_deadline:
-            self.deadlines.next_part_deadline = operation.deadline
-        if self.deadlines.timer is None:
-            self.deadlines.start()
+        if operation.deadline < self.deadlines.next_part_deadline or self.deadlines.timer is None:
+            self.deadlines.start(part_deadline=operation.deadline)
         shard, gid = self._router.lookup(operation.key)  # Hot path: runs twice per part.
         batcher = self.dispatcher.batchers.get((gid, traffic_class))
         if batcher is None or operation.lane_bits or self.dispatcher.lanes.has_learned:

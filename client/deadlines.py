@@ -17,7 +17,7 @@ from shardkv.client.errors import (
     with_certificate_reason,
     with_reason,
 )
-from shardkv.client.operation_table import ABANDON_SECONDS, log
+from shardkv.client.operation_table import ABANDON_SECONDS, OperationTable, log
 from shardkv.client.operations import (
     DETACHED,
     PARTICIPANT_TRAFFIC,
@@ -27,13 +27,14 @@ from shardkv.client.operations import (
     WaitCause,
 )
 from shardkv.client.requests import quoted
-from shardkv.client.transport.batcher import LoadBatcher
 from shardkv.client.transport.dispatcher import Dispatcher
+from shardkv.client.transport.router import Router
 from shardkv.client.transport.slow_calls import SlowCallMonitor
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable, no_result_text
 from shardkv.wire.calls import Dialer, Rejection
 from shardkv.wire.kv.frames import RANGE_BACK
 from shardkv.wire.rpc.dialer import withdraw_unsent_of
+from shardkv.wire.util.tasks import cancel
 
 # The interval at which deadlines are checked.
 SWEEP_SECONDS = 0.05
@@ -52,23 +53,31 @@ class DeadlineSweeper:
 
     def __init__(
         self,
+        operations: OperationTable,
+        router: Router,
         dispatcher: Dispatcher,
         controller: ControllerClient,
         dialer: Dialer,
         rng: Random,
         before_sweep: Callable[[], None],
     ) -> None:
-        self._dispatcher, self._operations, self._router = dispatcher, dispatcher.operations, dispatcher.router
+        self._operations, self._router, self._dispatcher = operations, router, dispatcher
         self._controller, self._rng, self._before_sweep = controller, rng, before_sweep
         self._withdraw_at = withdraw_unsent_of(dialer)
         self._loop = asyncio.get_running_loop()
         self._slow_calls = SlowCallMonitor(self._operations.outstanding, self._explain_wait, SWEEP_SECONDS)
+        # Hot paths read these two, to save a call of `start`.
         self.timer: asyncio.TimerHandle | None = None  # It runs while any operation is outstanding.
         self.next_part_deadline = inf  # No outstanding part of a transaction has an earlier deadline.
 
-    def start(self) -> None:
+    def start(self, part_deadline: float = inf) -> None:
+        """Sweep until the table is empty. A new part (`ClerkCore.submit_internal`) must give its deadline."""
+        self.next_part_deadline = min(self.next_part_deadline, part_deadline)
         if self.timer is None:
             self.timer = self._loop.call_later(SWEEP_SECONDS, self._sweep)
+
+    def stop(self) -> None:
+        cancel(self.timer)
 
     def _sweep(self) -> None:
         """End the operations whose deadline has passed or whose caller was cancelled."""
@@ -86,9 +95,7 @@ class DeadlineSweeper:
             if waiter is None or (operation.deadline > now and not waiter.done()):
                 continue
             if type(operation) is LoadWrite and not waiter.done():
-                batcher = self._dispatcher.batcher_for(operation)
-                if isinstance(batcher, LoadBatcher):
-                    batcher.extend_deadline(operation)
+                self._dispatcher.extend_deadline(operation)
                 if operation.deadline > now:
                     continue
             self.withdraw_and_time_out(operation, unparked)

@@ -208,6 +208,24 @@ class Dispatcher:
         _, gid = self.router.locate(operation.key)
         return self.batchers.get((gid, self.lanes.select(operation, self.operations.outstanding[operation])))
 
+    def extend_deadline(self, write: LoadWrite) -> None:
+        """Give an outstanding write of a load more time, if its lane has made progress."""
+        batcher = self.batcher_for(write)
+        if isinstance(batcher, LoadBatcher):
+            batcher.extend_deadline(write)
+
+    def answered_by_group(self) -> dict[Gid, int]:
+        """Return how many operations each group has served through a batcher. This is thread-safe."""
+        counts: dict[Gid, int] = {}
+        for (gid, _), batcher in list(self.batchers.items()):
+            counts[gid] = counts.get(gid, 0) + batcher.flow.completed
+        return counts
+
+    def close(self) -> None:
+        """Ignore all further replies."""
+        for batcher in self.batchers.values():
+            batcher.close()
+
     def _add_batcher(self, gid: Gid, lane: int) -> Batcher:
         traffic_class = lane & TRAFFIC_CLASS_MASK
         kind, method, is_spread, fallback_method = TRAFFIC_CLASSES[traffic_class]

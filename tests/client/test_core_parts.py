@@ -1,0 +1,172 @@
+"""The dispatcher and the deadline sweeper without a core, and the core without features."""
+
+import asyncio
+from math import inf
+from random import Random
+
+import pytest
+
+from shardkv.client import ClerkClosed, DeadlineExceeded, OutcomeUnknown
+from shardkv.client.core import ClerkCore
+from shardkv.client.deadlines import SWEEP_SECONDS, DeadlineSweeper
+from shardkv.client.limits import LimitLearner
+from shardkv.client.operation_table import OperationTable
+from shardkv.client.operations import (
+    CONTROLLER,
+    LOAD_LANE,
+    PARTICIPANT_TRAFFIC,
+    READ_TRAFFIC,
+    WRITE_TRAFFIC,
+    GroupClocks,
+    LoadWrite,
+    Operation,
+)
+from shardkv.client.transport.dispatcher import Dispatcher
+from shardkv.client.transport.router import Router
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.wire.kv.frames import ABANDON, GET, PUT, Status
+from tests.client.one_group import NOW_MS, OneGroup
+from tests.sim.loop import run
+
+
+def new_operation(kind, seconds=1.0, make=Operation):
+    loop = asyncio.get_running_loop()
+    return make(kind, b"key", b"value" if kind == PUT else b"", loop.time() + seconds, loop.create_future())
+
+
+class Parts:
+    """The parts that a put passes, in front of one group. They serve no transactions."""
+
+    def __init__(self):
+        loop, rng = asyncio.get_running_loop(), Random(0)
+        group = self.group = OneGroup()
+        controller = ControllerClient(["c:1"], group, rng)
+        router = self.router = Router(controller)
+        table = self.table = OperationTable(bytes(16), loop.time, lambda each: self.dispatcher.route_all(each))
+        clocks, limits = GroupClocks(loop.time), LimitLearner(group, None)
+        clocks.observe(CONTROLLER, NOW_MS)
+        self.dispatcher = Dispatcher(table, router, clocks, limits, None, None, group, rng, loop.call_soon)
+        self.sweeper = DeadlineSweeper(table, router, self.dispatcher, controller, group, rng, lambda: None)
+
+    async def __aenter__(self):
+        await self.router.load(1.0)
+        return self
+
+    async def __aexit__(self, *exception):
+        self.sweeper.stop()
+        self.dispatcher.close()
+        await self.router.close()
+
+    def add(self, operation, traffic_class):
+        """Make an operation outstanding without sending it, and return its waiter."""
+        self.table.add(operation, traffic_class)
+        return operation.waiter
+
+    def send(self, operation, traffic_class):
+        waiter = self.add(operation, traffic_class)
+        self.dispatcher.route(operation, traffic_class)
+        return waiter
+
+
+def test_the_dispatcher_counts_the_results_of_all_lanes_of_a_group():
+    async def scenario():
+        async with Parts() as parts:
+            await parts.send(new_operation(PUT), WRITE_TRAFFIC)
+            assert await parts.send(new_operation(GET), READ_TRAFFIC) == (Status.OK, b"value")
+            assert parts.dispatcher.answered_by_group() == {1: 2}
+
+    run(scenario())
+
+
+def test_a_closed_dispatcher_ignores_replies():
+    async def scenario():
+        async with Parts() as parts:
+            waiter = parts.send(new_operation(PUT), WRITE_TRAFFIC)
+            parts.dispatcher.close()
+            await asyncio.sleep(0.5)
+            assert parts.group.value(b"key") == b"value" and not waiter.done()
+
+    run(scenario())
+
+
+def test_the_write_of_a_load_gets_more_time_once_its_lane_has_made_progress():
+    def new_load_write():
+        write = new_operation(PUT, make=LoadWrite)
+        write.lane_bits, write.idle_timeout = LOAD_LANE, 1.0
+        return write
+
+    async def scenario():
+        async with Parts() as parts:
+            first, second = new_load_write(), new_load_write()
+            second.key, deadline = b"other", second.deadline
+            parts.add(second, WRITE_TRAFFIC)
+            await asyncio.sleep(0.5)
+            parts.dispatcher.extend_deadline(second)
+            assert second.deadline == deadline
+            assert await parts.send(first, WRITE_TRAFFIC) == (Status.OK, b"")
+            parts.dispatcher.extend_deadline(second)
+            assert second.deadline == pytest.approx(deadline + 0.5, abs=0.01)
+
+    run(scenario())
+
+
+def test_the_sweeper_times_out_a_read_and_abandons_a_write_that_was_sent():
+    async def scenario():
+        async with Parts() as parts:
+            parts.group.gate.clear()
+            put = new_operation(PUT)
+            read, written = parts.add(new_operation(GET), READ_TRAFFIC), parts.send(put, WRITE_TRAFFIC)
+            parts.sweeper.start()
+            await asyncio.sleep(1.0 - SWEEP_SECONDS)
+            assert not read.done() and not written.done()
+            await asyncio.sleep(3 * SWEEP_SECONDS)
+            assert type(read.exception()) is DeadlineExceeded and type(written.exception()) is OutcomeUnknown
+            assert list(parts.table.outstanding) == [put] and put.kind == ABANDON
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("timeouts", [(1.0, 2.0), (2.0, 1.0)])
+def test_the_sweeper_times_out_each_part_at_its_deadline_and_then_rests(timeouts):
+    async def scenario():
+        async with Parts() as parts:
+            waiters = {}
+            for seconds in timeouts:
+                part = new_operation(GET, seconds)
+                waiters[seconds] = parts.add(part, PARTICIPANT_TRAFFIC)
+                parts.sweeper.start(part_deadline=part.deadline)
+            await asyncio.sleep(1.0 + 2 * SWEEP_SECONDS)
+            assert type(waiters[1.0].exception()) is DeadlineExceeded and not waiters[2.0].done()
+            await asyncio.sleep(1.0)
+            assert type(waiters[2.0].exception()) is DeadlineExceeded
+            assert parts.sweeper.timer is None and parts.sweeper.next_part_deadline == inf
+
+    run(scenario())
+
+
+def test_a_stopped_sweeper_times_out_nothing():
+    async def scenario():
+        async with Parts() as parts:
+            waiter = parts.add(new_operation(GET), READ_TRAFFIC)
+            parts.sweeper.start()
+            parts.sweeper.stop()
+            await asyncio.sleep(2.0)
+            assert not waiter.done()
+
+    run(scenario())
+
+
+def test_a_core_without_features_serves_a_put_and_closes():
+    async def scenario():
+        group = OneGroup()
+        core = ClerkCore(["c:1"], group, Random(0))
+        put = new_operation(PUT)
+        waiter = put.waiter
+        core.submit(put, WRITE_TRAFFIC)
+        await waiter
+        assert group.value(b"key") == b"value"
+        await core.close()
+        with pytest.raises(ClerkClosed):
+            core.submit(new_operation(GET), READ_TRAFFIC)
+
+    run(scenario())
