@@ -1,4 +1,4 @@
-"""The client's fallbacks for servers of older releases. Each names the last release that needs it.
+"""The client's fallbacks for servers and pickles of older releases. Each names the last release that needs it.
 
 A clerk meets such servers during a rolling upgrade, or if it was upgraded before its cluster. It works with
 every release from 0.2 on, so none of these may be deleted.
@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from itertools import groupby
 from math import inf
+from typing import Any
 
 from shardkv.client.operations import Operation
 from shardkv.wire.kv.entries import WireEntry
@@ -85,6 +86,12 @@ def leading_run(operations: Iterable[Operation]) -> int:
     """
     _, run = next(groupby(operations, has_condition))
     return len(list(run))
+
+
+def restore_change(change: Any, state: list[object]) -> None:
+    """Unpickle a watch's `Change`. The pickles of releases up to 0.7 lack its last fields."""
+    for at, each in enumerate(fields(change)):
+        object.__setattr__(change, each.name, state[at] if at < len(state) else each.default)
 
 
 class LockStreaks:

@@ -21,7 +21,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from itertools import islice, repeat
 from math import inf
 from random import Random
@@ -36,6 +36,7 @@ from shardkv.client.errors import (
     Unavailable,
 )
 from shardkv.client.generics import KeyT, ValueT
+from shardkv.client.legacy import restore_change
 from shardkv.client.ranges.fan_out import next_width, pieces_of
 from shardkv.client.requests import check_token, quoted
 from shardkv.client.transport.certificate_rejections import CertificateRejections
@@ -174,14 +175,8 @@ class Change(Generic[KeyT, ValueT]):
         return self._told.token(self._number)
 
 
-def _restore_change(change: Change, state: list[object]) -> None:
-    """Unpickle a `Change`. The pickles of earlier releases lack its last fields."""
-    for at, each in enumerate(fields(change)):
-        object.__setattr__(change, each.name, state[at] if at < len(state) else each.default)
-
-
 # Early versions of Python 3.11 replace a `__setstate__` in a dataclass's body.
-setattr(Change, "__setstate__", _restore_change)  # noqa: B010 (type checkers reject the assignment)
+setattr(Change, "__setstate__", restore_change)  # noqa: B010 (type checkers reject the assignment)
 
 
 @dataclass(frozen=True, slots=True)
