@@ -14,7 +14,7 @@ pytestmark = pytest.mark.processes
 
 PICKLE_EVENTS = """
 import pickle
-from shardkv.client.watches.api import Change, Reset, Told
+from shardkv.client.watching import Change, Reset, Told
 from shardkv.wire.watches import Part, Place
 
 before, after = (Part(((b"a", b"b"),), Place(1, entry, 2), 1) for entry in (5, 7))
