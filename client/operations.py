@@ -319,7 +319,8 @@ class TransactionOperation(Operation):
         self.is_small = size <= max_bytes // 2 and has_few
         if size > MAX_SMALL_BYTES or body.count > MAX_SMALL_CALL_OPERATIONS:
             self.lane_bits = BULK_LANE
-        # This is an ordered set, because `link` chooses by its order the write whose lane the transaction takes.
+        # This is an ordered set, because `link` chooses by its order the write whose lane the transaction
+        # takes.
         self.written = {key: None for _, key, _ in body.writes}
         self.written[self.key] = None
         # The previous write for each key. It is None until the transaction has joined the chains.
