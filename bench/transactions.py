@@ -22,8 +22,7 @@ from bench.command import Command, absolute_path, seconds
 from bench.live import KEEP_KEYS, LiveCluster
 from bench.vs_etcd.cluster import GO, GO_CODE
 from bench.vs_etcd.stores import Etcd
-from shardkv.client import AsyncShardClerk
-from shardkv.client.txn.api import AsyncTransaction
+from shardkv.client import AsyncShardClerk, AsyncTransaction
 from shardkv.load.workload import WORKLOADS, OperationGenerator, Workload, bench_key
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer

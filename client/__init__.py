@@ -1,13 +1,14 @@
 """The client library: `ShardClerk`, `AsyncShardClerk`, and their errors.
 
 Applications use `from shardkv import ShardClerk`. In a checkout, `from client import ShardClerk` gives the same
-class. Begin with `keys.py`. A `put` passes these files in order:
+class. Skip the `.pyi` files: they have no code, and show type checkers the former paths of moved modules.
+
+Begin with `keys.py`. A `put` passes these files in order:
 
     clerk.py            `AsyncShardClerk`, which combines the calls of `keys.py` with those of the features
-    keys.py             get, put, scan and the other calls on keys and ranges
-    requests.py         checks the arguments, and builds operations
-    operations.py       defines an operation, and the sessions by which servers recognize a retried write
-    _async/driver.py    passes an operation to the core, and waits for it; `_sync/driver.py` does so for threads
+    keys.py             get, put, scan and the other calls; it checks the arguments with `requests.py`
+    _async/driver.py    creates an operation, submits it, and waits; `_sync/driver.py` does so for threads
+    operations.py       defines that operation, and the sessions by which servers recognize a retried write
     core.py             admits the operation, and passes it to the table, the transport and the deadlines
     operation_table.py  keeps it until it ends, and orders the writes to each key
     transport/          routes it, sends it in a frame with others, handles the reply, and retries it
@@ -39,8 +40,6 @@ These support the clerk as a whole:
 
 `scripts/unasync.py` generates the blocking API in `_sync/` from `clerk.py` and its parts, so `ShardClerk` is in
 `_sync/clerk.py`. Each generated file names the file to edit instead. `_sync/driver.py` is written by hand.
-
-The `.pyi` files have no code. They show type checkers the former paths of modules (`shardkv/_former_paths.py`).
 """
 
 import sys

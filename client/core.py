@@ -1,4 +1,4 @@
-"""The core of a clerk: it admits operations, and loads the shard map. It knows no feature but transactions.
+"""The core of a clerk: it admits operations, loads the shard map, and commits transactions.
 
 `submit` passes an operation to three parts, which all run on one event loop:
 
@@ -7,6 +7,7 @@
     `DeadlineSweeper`   times it out
 
 As admission control, more than `MAX_OUTSTANDING` operations at a time raise `Busy` (but see `Overflow`).
+The other features are added by `extended_core.py`.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Begin with `server/group.py` to read the servers. A write passes these folders i
     server/         the services of a group's replica, which propose the write
     raft/           replicates it
     state/          the group's state machine, which applies it
-    storage/        keeps the result in RocksDB
+    storage/        keeps the result in RocksDB; the reply need not wait for that, because the log has the write
 
 In a checkout, `client/`, `wire/`, `raft/` and `shardctrler/` are links to folders at the top. The others are:
 

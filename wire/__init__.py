@@ -6,6 +6,7 @@
 - `security/`: authentication by shared secret or mutual TLS, and the rotation of secrets and certificates.
 - `kv/`: the binary formats of key-value requests: frames, transactions, TTLs and watches.
 - `util/`: small utilities that the client and the servers share.
+- `status.py` and `brief_status.py`: the fields of a replica's status.
 """
 
 from shardkv._former_paths import forward_former_paths

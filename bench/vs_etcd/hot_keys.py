@@ -19,8 +19,7 @@ from bench.live import LiveCluster
 from bench.vs_etcd.etcd_client import EtcdClient
 from bench.vs_etcd.stores import Etcd
 from bench.vs_etcd.table import markdown
-from shardkv.client import AsyncShardClerk, TransactionConflict
-from shardkv.client.txn.api import AsyncTransaction
+from shardkv.client import AsyncShardClerk, AsyncTransaction, TransactionConflict
 
 WORKERS = 32
 ONE_GROUP = [b"0/ada", b"0/bob", b"0/cyd", b"0/dee"]

@@ -1,13 +1,13 @@
 """Finding the data of a shard. The map says only where the data is heading. Begin with `whereabouts.py`.
 
-Before the leader proposes a change of the map, it asks the groups:
+Every change of the map passes the last two of these files, even if they have nothing to do for it:
 
-    whereabouts.py          finds out which groups have the data of shards
-    split_merge_gate.py     delays a split or merge until the shard's migration has finished
+    whereabouts.py          asks the groups which of them have the data of shards
+    redirects.py            cancels an unfinished move, if a request gives the shard a new target
     redistribution.py       chooses the moves of a join, a leave or a `rebalance` by the loads and migrations
-    redirects.py            prepares a request that moves a shard on before it has arrived
+    split_merge_gate.py     proposes the request; a split or merge first waits until the shard's move has ended
 
-If a shard's owner gives no redirect, clerks look for the data themselves:
+If a shard's owner does not say where the data is, clerks look for it themselves:
 
     shard_search.py         asks the groups that may serve a shard, with a backoff
     previous_owners.py      finds those groups in the history of the map

@@ -1,9 +1,9 @@
 """The services of one replica of a group: reads and writes, shard migration, transaction recovery, watches and
 read snapshots. Nothing here depends on the process that hosts the replica, except through `host.py`.
 
-Begin with `group.py`. It creates the services (`service.py`), and passes each call to one of them. A service
-changes the state only by proposing a command to the Raft log, which `shardkv/state/` then applies. It serves
-reads from the applied state.
+Begin with `group.py`. It creates the services, whose interface is in `service.py`, and passes each call to one
+of them. A service changes the state only by proposing a command to the Raft log, which `shardkv/state/` then
+applies. It serves reads from the applied state.
 
 The calls of clients:
 
@@ -29,6 +29,7 @@ The calls of operators and controllers:
     reports/                  the status, the sizes and the load of the shards
     replication.py            membership changes, leadership transfer and readiness
     backups.py                reads the whole state (`state_views.py`) and the log (`log_readers.py`)
+    archive_retention.py      keeps the entries that an archiver has not copied yet
     restore.py                proposes the steps of a restore
     holdings.py               lists the shards, so that the controllers can rebuild the map
 """

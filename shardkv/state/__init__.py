@@ -4,6 +4,7 @@ Begin with `machine.py`, which applies each committed entry of the Raft log. `la
 lie in the storage engine. A client's write passes these files in order:
 
     commands.py         decodes the entry, which is a frame of operations or a step such as that of a migration
+    single_puts.py      takes a frame of new, single puts: a fast path with the effects of the following files
     ownership.py        says whether the group serves the shard; it is the state machine of migrations
     deduplication.py    returns the original reply if the write is a retry
     writes.py           applies the write; `txn/` applies transactions, and `locks.py` leased keys
@@ -11,7 +12,7 @@ lie in the storage engine. A client's write passes these files in order:
     change_buffer.py    keeps the change in memory, for watches
     change_log.py       may also store it, as a row of `change_rows.py`; `change_log_reader.py` reads those
 
-`single_puts.py` is a fast path with the same effects. The other steps in the log belong to these features:
+The other steps in the log belong to these features:
 
     Expiry          `expiry.py` counts the time and deletes the keys that are due, by the timers of `timers.py`.
     Migrations      `journal.py` records the keys that change during a copy, and `incoming_tables.py` installs

@@ -10,7 +10,8 @@ those below `admin`.
     Processes       `up.py` for a local cluster, `node.py` and `init.py` for a cluster of nodes, and `serve.py`
                     for one process
     Monitoring      `status.py`, `top.py`, `health.py`, `heat.py`, `check.py`, `monitoring.py` and `bench.py`
-    The shard map   `query.py`, `change_map.py`, `map_history.py`, `balancing.py` and `move_rate.py`
+    The shard map   `change_map.py` for join, leave, move, split and merge; `query.py`, `map_history.py`,
+                    `balancing.py` and `move_rate.py`
     Replicas        `members.py`, `raise_level.py`, and `nodes.py` for `admin node`
     Security        `certs.py`, `revoke.py`, `users.py` and `quotas.py`
     Backups         `backup.py`, `archive.py`, `restore.py` and `abort_restore.py`

@@ -2,13 +2,13 @@
 
 The algorithm is a pre-copy live migration, like MongoDB's chunk migration:
 
-1. Both groups commit the new configuration. The source keeps serving the shard, in state LENDING.
+1. Both groups commit the new configuration (`tasks.py`). The source keeps serving the shard, in state LENDING.
 2. The target's leader pulls the shard chunk by chunk, and commits each chunk to its own Raft log. The session
    entries come first, then the data in key order, and then the journal: all items that changed during the copy,
    with their current values. If clients write faster than that, the source slows them.
 3. When little is left, the source *freezes* the shard, which means that it stops serving it. The target starts
    serving when it installs the final chunk.
-4. The source polls the target, and deletes its copy once the target reports that it serves the shard.
+4. The source polls the target, and deletes its copy once the target serves the shard (`tasks.py` again).
 
 A chunk is a *page* of pairs, which each replica of the target writes one by one. The data of a large shard
 comes in *tables* instead: the source joins several pages into an SST file, which the replicas ingest as a whole
@@ -27,7 +27,7 @@ A target may run out of space halfway, because size estimates omit the journal a
 and a leader sees only whether its followers' disks are low. The source then serves until there is space, or
 until the map returns the shard to it.
 
-Begin with `target.py`, which drives the copy.
+Begin with `tasks.py`, which has the first and the last step, and starts the copy of `target.py`.
 
 - `service.py` serves the calls of the other group.
 - `source.py` builds the chunks, and decides when to freeze.
@@ -38,7 +38,6 @@ Begin with `target.py`, which drives the copy.
 - `pipeline.py` overlaps the pull of one chunk with the commits of earlier ones.
 - `pacing.py` decides how fast, according to the clients' load.
 - `copy_progress.py` estimates how much is left to copy.
-- `tasks.py` starts and stops the leader's tasks according to the shard descriptors.
 - `departure.py` registers the group's addresses after it has left the map.
 - `progress.py` tracks stalled migrations, and logs the start and end of each migration.
 - `ttls.py` adjusts the TTLs of migrating keys.
