@@ -1,29 +1,21 @@
 """After the loss of a majority, docs/failures.md brings back every archived key, with the schedule running."""
 
 import json
-import re
 import sys
 from datetime import UTC, datetime
 
 import pytest
 
-from tests.check.sources import ROOT
 from tests.helpers.waiting import until
 from tests.node import drill as drills
 from tests.node.drill import ADMIN, DATA, Drill
 from tests.node.machines import WHEEL
-from tests.node.manual import blocks, steps
+from tests.node.manual import steps
 
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 
 STORE = "/var/lib/shardkv-backups --key-file backup.key"
-RECOVER, PUT_BACK = steps("Recover nodes")
-# The procedure links to these blocks.
-(REBUILD_MAP,) = steps("Rebuild the map")
-CERTIFY, RETIRE = blocks("Add and retire machines")
-(INSTALL,) = blocks(r"2\. ")
-(BACK_UP,) = blocks("Schedule backups", "backups")
-(JOIN,) = re.findall(r"`(--join \S+)`", (ROOT / "docs/failures.md").read_text())
+RECOVER, REBUILD_MAP, CERTIFY, INSTALL, RETIRE, PUT_BACK, FINISH = steps("Recover nodes")
 
 
 class Operator:
@@ -75,24 +67,18 @@ class Operator:
 
     def replace_machines(self):
         drill = self._drill
-        install = re.sub(r"--join \S+", JOIN, INSTALL)
+        self.run(f"touch {WHEEL}\n{CERTIFY}")
         for host in (3, 4):
-            self.run(f"touch {WHEEL}\n" + CERTIFY.replace("10.0.0.4", drill.addresses[host]))
             # The drill's machines have small disks, and few slots.
             options = f"--address {drill.addresses[host]} --reserve-mb 32 --slots {drill.slots}"
-            drill.run(host, install.replace("--address 10.0.0.1", options))
+            drill.run(host, INSTALL.replace("--address 10.0.0.4", options))
         until(lambda: self.run("shardkv admin node list").count(" active ") == 3, seconds=90)
-        # A revocation is rejected while any node is unreachable, so both machines are decommissioned first.
-        decommission, revoke = RETIRE.splitlines()
-        for lost in drill.addresses[1:3]:
-            assert "is decommissioned, and can be stopped" in self.run(decommission.replace("10.0.0.1", lost))
-        for lost in drill.addresses[1:3]:
-            self.run(revoke.replace("10.0.0.1", lost))
+        assert self.run(RETIRE).count("is decommissioned, and can be stopped") == 2
 
     def finish(self):
         drill = self._drill
         until(lambda: "\n!" not in drill.status().stdout, seconds=90, describe=lambda: drill.status().stdout)
-        shown = self.run(f"shardkv status\n{BACK_UP.splitlines()[0]}")
+        shown = self.run(FINISH)
         assert shown.count("follower") == 2 * (1 + drill.slots), shown
         assert shown.count(" active ") == 3 and " shows 2" in shown, shown
 
