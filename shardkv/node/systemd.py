@@ -74,7 +74,7 @@ class Service:
         self._create_directories(data, user)
         has_new_credentials = self._write_credentials(user)
         has_new_configuration = False
-        if not is_renewal or not self._unit_file().exists():
+        if not is_renewal or not self._has_unit_for(data):
             has_new_configuration = self._write_configuration(data, settings, environment)
         _run("systemctl", "daemon-reload")
         _run("systemctl", "enable", self.name)
@@ -82,6 +82,11 @@ class Service:
 
     def _unit_file(self) -> Path:
         return UNITS / f"{self.name}.service"
+
+    def _has_unit_for(self, data: Path) -> bool:
+        """Whether the installed unit names this interpreter and this directory, whatever else was edited."""
+        unit = self._unit_file().read_bytes() if self._unit_file().exists() else b""
+        return os.fsencode(sys.executable) in unit and os.fsencode(data) in unit
 
     def _with_copied_credentials(self, settings: Mapping[str, object]) -> dict[str, object]:
         """Read the credentials that the settings name. Returns settings that name the service's copies."""

@@ -109,3 +109,15 @@ def test_a_missing_unit_is_written_even_by_a_renewal(machine):
     machine.unit.unlink()
     assert machine.install(f"--config {machine.config} {machine.issue()}") == "restart"
     assert machine.unit.exists()
+
+
+@pytest.mark.parametrize("moved", ["interpreter", "data"])
+def test_a_renewal_writes_the_unit_again_if_a_path_in_it_is_out_of_date(machine, moved, monkeypatch):
+    machine.install_and_edit(machine.issue())
+    new_path = str(machine.directory / "elsewhere")
+    if moved == "interpreter":
+        monkeypatch.setattr("sys.executable", new_path)
+    else:
+        machine.config.write_text(machine.config.read_text().replace(f"{machine.directory}/data", new_path))
+    assert machine.install(f"--config {machine.config} {machine.issue()}") == "restart"
+    assert new_path in machine.unit.read_text()

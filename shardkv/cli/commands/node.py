@@ -143,7 +143,7 @@ def node(install: bool, output: str, **given: Any) -> None:
     the options to /etc/shardkv/node.toml. Repeat it to change options, or to renew the certificate, also after
     it has expired. It changes nothing if peers or clients would reject the TLS files. If you give only
     --config /etc/shardkv/node.toml and new files for its --tls-… options, it keeps that file and the unit as
-    they are, and does not restart the node.
+    they are, and does not restart the node, unless the path of Python or of --data has changed.
 
     A running node and its replicas load changed TLS files only if the certificate is valid now, is not revoked,
     allows serverAuth and clientAuth, suits gRPC, and names the cluster and --address. A restart is needed for
