@@ -662,7 +662,7 @@ def server_files_stay_short(source: Source) -> Iterator[str]:
 
 def modules_ask_only_for_their_own_logger(source: Source) -> Iterator[str]:
     for node in source.tree.body:
-        if isinstance(node, ast.Assign) and dotted(node.targets[0]) == "log":
+        if isinstance(node, ast.Assign) and dotted(node.targets[0]) in ("log", "logger"):
             if ast.unparse(node.value) not in ("logger_of(__name__)", "logging.getLogger(__name__)"):
                 yield f"use `logger_of(__name__)`, and put other names into {LOGGER_NAMES}"
 

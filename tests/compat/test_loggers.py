@@ -54,16 +54,21 @@ def recorder_at(name, level=logging.NOTSET):
 
 def modules_with_loggers(*commits):
     """Yield the module and the logger's name for each logger of these commits, or else of the working tree."""
-    command = ["git", "grep", "-F", "log = logg", *commits, "--", *PACKAGES[:-1]]
+    command = ["git", "grep", "-E", "^log(ger)? = logg", *commits, "--", *PACKAGES[:-1]]
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
     if found.returncode > 1:
         pytest.skip("this checkout lacks the history of the releases: `git fetch --unshallow` brings it")
     for commit, path, literal in re.findall(
-        r'(?m)^(?:(\w+):)?(\S+)\.py:log = [\w.]+\((?:"([\w.]+))?', found.stdout
+        r'(?m)^(?:(\w+):)?(\S+)\.py:log(?:ger)? = [\w.]+\((?:"([\w.]+))?', found.stdout
     ):
         is_mounted = path.startswith(MOUNTED) and commit != FIRST_RELEASE
         module = "shardkv." * is_mounted + path.replace("/", ".")
         yield module, literal or module
+
+
+def logger_in(module):
+    names = vars(importlib.import_module(module))
+    return names.get("log") or names["logger"]
 
 
 @pytest.fixture
@@ -84,7 +89,7 @@ def dialer_log():
 
 @pytest.mark.processes
 def test_every_logger_of_every_release_gets_records(monkeypatch):
-    logs = [importlib.import_module(module).log for module, _ in modules_with_loggers()]
+    logs = [logger_in(module) for module, _ in modules_with_loggers()]
     released = {name for _, name in modules_with_loggers(FIRST_RELEASE, *COMMITS.values())}
     assert {"shardkv.server.audit", "shardkv.wire.dialer", "raft.rpc"} < released
     # The loggers that this test creates must not outlive it.
@@ -108,7 +113,7 @@ def test_records_keep_the_names_of_the_last_release():
     """Operators search their logs for these names, so an alias is not enough."""
     *_, last_release = COMMITS.values()
     released = {name for _, name in modules_with_loggers(last_release)}
-    present = {importlib.import_module(module).log.name for module, _ in modules_with_loggers()}
+    present = {logger_in(module).name for module, _ in modules_with_loggers()}
     assert released - present == set()
 
 
@@ -116,7 +121,7 @@ def test_records_keep_the_names_of_the_last_release():
 def test_each_row_of_the_table_is_used_by_its_module():
     assert LOGGER_NAMES.keys() <= {module.removeprefix("shardkv.") for module, _ in modules_with_loggers()}
     for module, (name, *_) in LOGGER_NAMES.items():
-        assert importlib.import_module(f"shardkv.{module}").log.name == (name or f"shardkv.{module}")
+        assert logger_in(f"shardkv.{module}").name == (name or f"shardkv.{module}")
         # A module that asked `logging` directly would lose its former names.
         assert importlib.import_module(f"shardkv.{module}").logger_of is logger_of
 

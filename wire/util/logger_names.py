@@ -16,6 +16,7 @@ LOGGER_NAMES: dict[str, tuple[str, ...]] = {
     "backup.archiving.archiver": ("shardkv.backup.archive",),
     "backup.history.account_records": ("shardkv.backup.account_records",),
     "celery.settlements": ("shardkv.celery.queues",),
+    "client.change_history.pager": ("shardkv.client.history",),
     "client.operation_table": ("shardkv.client.core", "shardkv.client.clerk_core"),
     "client.watches.manager": ("shardkv.client.coordination.watches", "shardkv.client.watching"),
     "gateway.interceptor": (OWN, "shardkv.server.grpc_interceptor"),
