@@ -286,7 +286,15 @@ def register_former_paths(package: str) -> None:
         if former in PICKLED_UNDER_FORMER_PATH:
             for value in vars(module).values():
                 if isinstance(value, type) and value.__module__ == f"shardkv.{present}":
-                    value.__module__ = name
+                    _set_module(value, name)
+
+
+def _set_module(cls: type, name: str) -> None:
+    """Since Python 3.13, this assignment deletes the line number that `inspect.getsource` needs."""
+    first_line = vars(cls).get("__firstlineno__")
+    cls.__module__ = name
+    if first_line is not None:
+        cls.__firstlineno__ = first_line  # type: ignore[attr-defined]
 
 
 def _present_name(name: str) -> str | None:

@@ -1,6 +1,7 @@
 """The import paths of earlier releases still provide their modules and types (`shardkv/_former_paths.py`)."""
 
 import importlib
+import inspect
 import pickle
 import re
 import subprocess
@@ -227,6 +228,11 @@ def test_the_watchdog_still_runs_under_the_name_that_0_10_starts(tmp_path):
 
 def test_a_pickle_finds_its_class_under_the_former_path():
     assert pickle.loads(b"cshardkv.client.coordination.locks\nHolder\n.") is shardkv.Holder
+
+
+@pytest.mark.versions
+def test_a_class_with_a_former_path_still_shows_its_source():
+    assert inspect.getsource(shardkv.Lock).startswith("class Lock(")
 
 
 def test_a_pickle_names_no_module_that_earlier_releases_lack():
