@@ -9,6 +9,7 @@ import pytest
 from shardkv.client import ClerkClosed, DeadlineExceeded, OutcomeUnknown
 from shardkv.client.core import ClerkCore
 from shardkv.client.deadlines import SWEEP_SECONDS, DeadlineSweeper
+from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import LimitLearner
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import (
@@ -168,5 +169,31 @@ def test_a_core_without_features_serves_a_put_and_closes():
         await core.close()
         with pytest.raises(ClerkClosed):
             core.submit(new_operation(GET), READ_TRAFFIC)
+
+    run(scenario())
+
+
+def test_the_features_close_in_order_and_before_the_connections(monkeypatch):
+    closed = []
+
+    def record(name, part):
+        close = part.close
+
+        def close_and_record(*arguments):
+            closed.append(name)
+            return close(*arguments)
+
+        monkeypatch.setattr(part, "close", close_and_record)
+
+    async def scenario():
+        core = ExtendedCore(["c:1"], OneGroup(), Random(0))
+        names = ["_watches", "reservations", "snapshots", "_history_calls", "limits", "keep_alive"]
+        names += ["_coordinator", "dispatcher", "_router", "_dialer"]
+        for name in names:
+            record(name, getattr(core, name))
+        await core.close()
+        assert closed == names
+        with pytest.raises(ClerkClosed):
+            await core.read_history(None, 1.0)
 
     run(scenario())
