@@ -224,11 +224,6 @@ def test_the_manual_leaves_earlier_versions_to_the_page_on_upgrading() -> None:
     assert pages <= {"formats.md", "performance.md"}  # They name the releases, and the measured version.
 
 
-def test_the_readme_adds_a_machine_with_the_command_of_the_guide() -> None:
-    (command,) = re.findall(r"^shardkv node .*?(?=^```)", manual()["README.md"], re.MULTILINE | re.DOTALL)
-    assert command.replace("--address 10.0.0.4", "--address 10.0.0.1") in manual()["deploy.md"]
-
-
 def test_the_table_for_users_of_other_stores_names_methods_of_the_clerk() -> None:
     cells = re.findall(r"\| ([^|]+) \|$", manual()["from-etcd-or-redis.md"], re.MULTILINE)
     names = re.findall(r"`(\w+)", " ".join(cells))

@@ -3,6 +3,9 @@
 A seed chooses the calls of the workloads and the faults. The checks watch the replicas at every step, and the
 workloads check what their callers have seen. Begin with `world.py`, and then read `soak.py`.
 
+A new soak must pass its seed to `loop.py::run`, which then also simulates the random numbers and the date that
+commands and backups use. `suite/test_repeatability.py` fails until it has a seed of that soak to repeat.
+
 Each part imports only from those above it in this list, which `suite/test_layout.py` enforces:
 
     loop.py        the event loop, with virtual time
