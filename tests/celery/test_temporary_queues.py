@@ -93,7 +93,8 @@ def test_a_binding_that_was_given_up_does_not_return(connection, clerk, clock, e
         bound.delete()
     clerk.delete(BINDING)
     witness = BINDING.replace("mine", "witness")
-    for seconds in (60, 100, 200, 300) if ending == "deleted elsewhere" else (200, 300):
+    # The first two times let a round of renewals end that began earlier. The binding expires only after them.
+    for seconds in (60, 100, 200, 300) if ending == "deleted elsewhere" else (20, 40, 200, 300):
         clerk.delete(witness)
         clock.now = seconds
         until(lambda: clerk.get(witness))
