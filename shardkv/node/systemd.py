@@ -66,7 +66,8 @@ class Service:
         """Install and start the service with these options. It is restarted only if something has changed.
 
         It may write to the directory `data`. Only root can read `environment`. Raises CannotStart, OSError.
-        A renewal replaces only the credentials, and keeps the unit and the options, which may have been edited.
+        A renewal replaces only the credentials, and keeps the unit and the options, which may have been edited,
+        unless the unit is missing or names other paths.
         """
         data = data or self.credentials
         settings = self._with_copied_credentials(settings)
@@ -86,7 +87,8 @@ class Service:
     def _has_unit_for(self, data: Path) -> bool:
         """Whether the installed unit names this interpreter and this directory, whatever else was edited."""
         unit = self._unit_file().read_bytes() if self._unit_file().exists() else b""
-        return os.fsencode(sys.executable) in unit and os.fsencode(data) in unit
+        words = unit.replace(b"=", b" ").split()
+        return os.fsencode(sys.executable) in words and os.fsencode(data) in words
 
     def _with_copied_credentials(self, settings: Mapping[str, object]) -> dict[str, object]:
         """Read the credentials that the settings name. Returns settings that name the service's copies."""

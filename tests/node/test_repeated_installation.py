@@ -3,6 +3,7 @@
 import os
 import pwd
 import shutil
+import sys
 from unittest import mock
 
 import pytest
@@ -111,13 +112,14 @@ def test_a_missing_unit_is_written_even_by_a_renewal(machine):
     assert machine.unit.exists()
 
 
+@pytest.mark.parametrize("change", [lambda path: path + "2", lambda path: path[:-1]], ids=["longer", "shorter"])
 @pytest.mark.parametrize("moved", ["interpreter", "data"])
-def test_a_renewal_writes_the_unit_again_if_a_path_in_it_is_out_of_date(machine, moved, monkeypatch):
+def test_a_renewal_writes_the_unit_again_if_a_path_in_it_is_out_of_date(machine, moved, change, monkeypatch):
     machine.install_and_edit(machine.issue())
-    new_path = str(machine.directory / "elsewhere")
+    old_path = sys.executable if moved == "interpreter" else f"{machine.directory}/data"
     if moved == "interpreter":
-        monkeypatch.setattr("sys.executable", new_path)
+        monkeypatch.setattr("sys.executable", change(old_path))
     else:
-        machine.config.write_text(machine.config.read_text().replace(f"{machine.directory}/data", new_path))
+        machine.config.write_text(machine.config.read_text().replace(old_path, change(old_path)))
     assert machine.install(f"--config {machine.config} {machine.issue()}") == "restart"
-    assert new_path in machine.unit.read_text()
+    assert f"={change(old_path)} " in machine.unit.read_text()
