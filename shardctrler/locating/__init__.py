@@ -1,6 +1,6 @@
 """Finding the data of a shard. The map says only where the data is heading. Begin with `whereabouts.py`.
 
-Every change of the map passes the last two of these files, even if they have nothing to do for it:
+An ordinary admin request, such as a move, passes the last two of these files, even if they do not alter it:
 
     whereabouts.py          asks the groups which of them have the data of shards
     redirects.py            cancels an unfinished move, if a request gives the shard a new target

@@ -4,7 +4,7 @@ Begin with `machine.py`, which applies each committed entry of the Raft log. `la
 lie in the storage engine. A client's write passes these files in order:
 
     commands.py         decodes the entry, which is a frame of operations or a step such as that of a migration
-    single_puts.py      takes a frame of new, single puts: a fast path with the effects of the following files
+    single_puts.py      a fast path for single new puts, with the same effects as the files below
     ownership.py        says whether the group serves the shard; it is the state machine of migrations
     deduplication.py    returns the original reply if the write is a retry
     writes.py           applies the write; `txn/` applies transactions, and `locks.py` leased keys
