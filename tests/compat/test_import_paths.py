@@ -106,6 +106,7 @@ SAMPLE_IMPORTS = {
 WRITTEN_FOR_EARLIER_RELEASES = (
     "tests/compat/stored/",
     "tests/compat/test_import_paths.py",
+    "tests/compat/test_pickles.py",
     "tests/harness/nursery.py",
 )
 
