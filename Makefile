@@ -3,7 +3,7 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/excerpts.py docs/reference docs/site
+SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/excerpts.py docs/reference docs/site setup.py
 PROTOS := $(wildcard proto/*/*.proto)
 
 SEEDS ?= 200

@@ -20,6 +20,7 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.util.extras import install_advice
 from tests.check.sources import ROOT
+from tests.cli.wheels import build_wheel, copy_source
 
 pytestmark = pytest.mark.processes
 
@@ -133,6 +134,21 @@ def test_a_wheel_holds_one_name_and_no_tests(wheel: Path) -> None:
     }
     assert {f"shardkv/{name}" for name in needed} <= set(names)
     assert not [name for name in names if {"tests", "bench", "proto"} & set(name.split("/"))]
+
+
+def checksums(wheel: Path) -> dict[str, int]:
+    return {file.filename: file.CRC for file in zipfile.ZipFile(wheel).infolist()}
+
+
+def test_a_wheel_has_nothing_from_an_earlier_build(wheel: Path, tmp_path: Path) -> None:
+    checkout = tmp_path / "checkout"
+    copy_source(checkout)
+    # One module no longer exists, and the other looks newer than its source.
+    for name in ("lib/shardkv/removed.py", "lib/shardkv/__init__.py"):
+        outdated = checkout / "build" / name
+        outdated.parent.mkdir(parents=True, exist_ok=True)
+        outdated.write_text("raise ImportError")
+    assert checksums(build_wheel(checkout, tmp_path / "out", in_place=True)) == checksums(wheel)
 
 
 @pytest.mark.parametrize("name", ["shardkv/kv.proto", "shardkv/shardctrler/controller.proto"])

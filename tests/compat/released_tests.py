@@ -58,7 +58,7 @@ WORK = ROOT / "build/released-tests"
 
 
 def build_wheel(directory: Path) -> Path:
-    """Build from a copy of the source, because setuptools would add the stale files of an earlier build."""
+    """Build from a copy of the source, because a build rewrites the metadata that the checkout uses."""
     source = directory / "source"
     for folder in (*PACKAGES, "deploy"):
         shutil.copytree(ROOT / folder, source / folder, symlinks=True, ignore=shutil.ignore_patterns("*.pyc"))
