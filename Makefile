@@ -174,7 +174,8 @@ celery-faults: venv
 ## Plant small bugs in the lines changed since BASE, and print the survivors.
 # A survivor is a bug that no in-process test finds. FILES limits the bugs to some files and folders, and without
 # BASE selects all of their lines. MUTANTS and SEED choose the sample. TESTS names the test files or folders to
-# use, instead of all.
+# use, instead of all. The first run is slow, because it measures the coverage of each test. After a change to a
+# shared fixture, delete build/mutate/ to measure again.
 mutate: venv
 	$(BIN)/python -m scripts.mutate $(if $(BASE),--base $(BASE)) $(if $(FILES),--files $(FILES)) \
 	  $(if $(MUTANTS),--mutants $(MUTANTS)) $(if $(SEED),--seed $(SEED)) $(if $(TESTS),--tests $(TESTS))

@@ -139,7 +139,7 @@ class TimeoutChecker:
             def deadline() -> float:
                 if not isinstance(operation, LoadWrite):
                     return first_deadline
-                # "A clerk's slowed batch does not time out while its group keeps serving it." (guarantees.md)
+                # It does not time out while the group serves the clerk's slowed batches (guarantees.md).
                 return max(first_deadline, self._load_served_at.get(core.operations, -inf) + seconds)
 
             submit(core, operation, traffic_class)
