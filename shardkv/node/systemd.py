@@ -85,8 +85,12 @@ class Service:
         return UNITS / f"{self.name}.service"
 
     def _has_unit_for(self, data: Path) -> bool:
-        """Whether the installed unit names this interpreter and this directory, whatever else was edited."""
+        """Whether the installed unit names this interpreter and this directory.
+
+        A comment in the unit records both, so an operator may edit its directives in any way.
+        """
         unit = self._unit_file().read_bytes() if self._unit_file().exists() else b""
+        unit = re.sub(rb"mountpoint \S+", b"", unit)  # That path is the disk's, and not the directory's.
         words = unit.replace(b"=", b" ").split()
         return os.fsencode(sys.executable) in words and os.fsencode(data) in words
 

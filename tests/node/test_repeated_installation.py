@@ -123,3 +123,42 @@ def test_a_renewal_writes_the_unit_again_if_a_path_in_it_is_out_of_date(machine,
         machine.config.write_text(machine.config.read_text().replace(old_path, change(old_path)))
     assert machine.install(f"--config {machine.config} {machine.issue()}") == "restart"
     assert f"={change(old_path)} " in machine.unit.read_text()
+
+
+@pytest.mark.parametrize("place", [".", "data/disk"], ids=["mount point", "subdirectory"])
+def test_a_renewal_writes_the_unit_again_if_the_data_has_moved_up_or_down(machine, place):
+    machine.install_and_edit(machine.issue())
+    data = machine.directory / place
+    machine.config.write_text(machine.config.read_text().replace(f"{machine.directory}/data", str(data)))
+    assert machine.install(f"--config {machine.config} {machine.issue()}") == "restart"
+    assert f"ReadWritePaths={data} " in machine.unit.read_text()
+
+
+def test_a_renewal_keeps_a_unit_of_an_earlier_release(machine):
+    """Such a unit has no comment with the paths."""
+    machine.install_and_edit(machine.issue())
+    lines = machine.unit.read_text().splitlines(keepends=True)
+    machine.unit.write_text("".join(lines[lines.index("[Unit]\n") :]))
+    assert machine.install(f"--config {machine.config} {machine.issue()}") == "start"
+    assert machine.edits() == 2
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("ReadWritePaths={data}", "ReadWritePaths=-{data}"),
+        ("ReadWritePaths={data}", "ReadWritePaths={data}/"),
+        ("ReadWritePaths={data}", "ReadWritePaths={data.parent}"),
+        ("ReadWritePaths={data}", "ProtectSystem=no\n#ReadWritePaths={data}"),
+        ("ExecStart={python}", 'ExecStart="{python}"'),
+        ("ExecStart={python}", "ExecStart=/usr/bin/taskset -c 0 {python}"),
+    ],
+)
+def test_a_renewal_keeps_a_unit_whose_paths_are_written_in_another_way(machine, old, new):
+    machine.install_and_edit(machine.issue())
+    paths = {"data": machine.directory / "data", "python": sys.executable}
+    unit = machine.unit.read_text()
+    assert old.format(**paths) in unit
+    machine.unit.write_text(unit.replace(old.format(**paths), new.format(**paths)))
+    assert machine.install(f"--config {machine.config} {machine.issue()}") == "start"
+    assert machine.edits() == 2
