@@ -112,12 +112,17 @@ class PutBackRun:
         await check_single_failure(
             Timeline(store, cluster, joins), incidents, manifest, self._request.put_back_command
         )
-        return RestorePoint(cluster, manifest, end_ms)
+        lossy = [each for each in recoveries if each.backup.id == manifest.id and not each.has_kept_all]
+        # The incidents come oldest first, and of two recoveries of one group, the first counts.
+        failures_ms = {each.incident.group: each.before_ms for each in reversed(lossy)}
+        return RestorePoint(cluster, manifest, end_ms, failures_ms)
 
     async def _rebuild(self, work: Restore, timeline: Timeline, point: RestorePoint) -> list[HeldRange]:
         async with catalog.reading(self._store, point.manifest):
             if self._request.is_before_loss:
-                return await work.rebuild(point.manifest, point.time_ms, self._request.key_range)
+                return await work.rebuild(
+                    point.manifest, point.time_ms, self._request.key_range, point.failures_ms
+                )
             async with explaining_rejection(timeline, point, work.is_drained):
                 return await work.rebuild(point.manifest, point.time_ms)
 

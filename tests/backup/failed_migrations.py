@@ -11,6 +11,7 @@ from unittest import mock
 
 from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.state.ownership import DATA, Cursor
@@ -80,6 +81,16 @@ class Scenario:
                 await world.merge(shard.id, force=True)
             case "lag":  # The group's survivor stops here.
                 self.survivors[gid] = Survivor(world, gid)
+            case "gap":  # The group writes, and drops its log before the archiver has read that.
+                key = next(each.start for each in (await world.config()).in_order if each.gid == gid)
+                await self.clerk.delete(key + b"!absent")
+                await self.step(f"compact:{gid}")
+                await world.restart(await world.leader(gid))  # This deletes the backlog for the archiver.
+                await self.clerk.delete(key + b"!absent")
+            case "compact":
+                await (await world.leader(gid)).raft.compactor._flush_and_compact()
+            case "slow-clock":  # The clock is behind, but still counts as correct.
+                (await world.leader(gid)).skew_ms = -TOLERANCE_MS * 9 // 10
             case "lose":  # The failure takes all disks of this group.
                 self.lost.add(gid)
         await world.settle()

@@ -8,9 +8,11 @@ import pytest
 from shardkv.admin.archiving import BACKUP_BACKOFF_SECONDS, retry
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.creation.schedule import Schedule
+from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.retention import catalog
 from shardkv.wire.util.text import format_time
 from tests.backup.failed_migrations import KEYS, simulate
+from tests.sim.backups.writers import true_ms
 from tests.sim.faults.disasters import Survivor
 
 pytestmark = pytest.mark.costly
@@ -44,6 +46,60 @@ def test_the_newest_archived_values_come_back_and_all_advised_times_work(words, 
             await scenario.restore(time)
 
     simulate(words, check)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "write round gap:2 lag:2",  # The gap of a quiet group hides its recovery.
+        "write round gap:2 gap:1 lag:2",
+        "lag:1 write round gap:2",
+        "write round gap:1 round lose:1",
+        "write round gap:2 gap:1 round lose:1",
+    ],
+)
+def test_a_gap_after_the_last_round_takes_back_no_archived_write(words):
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        assert scenario.archiver.breaks
+        await scenario.clerk.delete_range(b"", b"")
+        await scenario.put_back()
+        assert await scenario.values() == [1] * len(KEYS)
+
+    simulate(words, check)
+
+
+def test_a_later_gap_does_not_hide_the_values_that_a_lost_target_got_from_its_source():
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        for word in ("gap:1", "round"):
+            await scenario.step(word)
+        assert scenario.archiver.breaks
+        await scenario.put_back()
+        assert await scenario.values() == [2] * len(KEYS)
+
+    simulate("write round write move:2 write lose:2", check)
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_group_that_seems_recovered_before_another_has_failed_gets_its_lost_keys_back(is_compacted):
+    """By its own slow clock, group 1 is recovered before the archive of group 2 ends.
+
+    If its survivor has compacted its log, the new series cannot be joined to the old one.
+    """
+
+    async def check(scenario):
+        await scenario.archiver.run_round()
+        for survivor in scenario.survivors.values():
+            await survivor.recover(true_ms() - TOLERANCE_MS)
+        await scenario.operator.repair()
+        await scenario.archive()
+        output = await scenario.put_back()
+        assert await scenario.values() == [1] * len(KEYS)
+        assert "earlier incident" not in output
+
+    compaction = "move:2 move:1 round compact:1" if is_compacted else ""
+    simulate(f"slow-clock:1 {compaction} lag:1 lag:2 move:2 move:1 write", check)
 
 
 @pytest.mark.parametrize("words", ["write round write join:3 move:2 lose:2", "write lag:2 move:2 write round"])

@@ -32,6 +32,7 @@ from shardkv.backup.archiving.leases import ArchiverLeases
 from shardkv.backup.archiving.roster import QUERY_TIMEOUT_SECONDS as QUERY_TIMEOUT_SECONDS
 from shardkv.backup.archiving.roster import Member, Roster, Stage
 from shardkv.backup.archiving.watermarks import Watermarks
+from shardkv.backup.history._gap_watermarks import save_gap_watermark
 from shardkv.backup.history.account_records import AccountRecorder
 from shardkv.backup.history.archive import (
     READ_AHEAD_OBJECTS,
@@ -498,13 +499,16 @@ class Archiver:
                 last = error.base_index
                 self._record_gap(group, last)
                 self._handing_over.add(member.name)  # The gap may hide a handover.
+                last_archived = self._last_index.get(group, 0)
                 log.error(
                     "group %d: its log now begins after entry %d, but the archive ends at entry %d: make a "
                     "new backup",
                     gid,
                     last,
-                    self._last_index.get(group, 0),
+                    last_archived,
                 )
+                async with transfers:
+                    await save_gap_watermark(self._store, self._cluster, group, last_archived)
                 continue
             if copied is None:
                 group = self._newest_series(group)

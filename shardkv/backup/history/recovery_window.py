@@ -2,7 +2,8 @@
 
 The window ends at the latest time at which each group either has its log archived without a gap, or had no
 shard. The watermarks say when that was (`archiving/watermarks.py`). So a window continues after a group has
-left, even if a part of that group's log is missing. `gaps` lists those periods.
+left, even if a part of that group's log is missing. `gaps` lists those periods, and `final_gaps` the gaps that
+end a window.
 
 This reads the watermarks and the names of the segments, and single segments only at a gap or after `shardkv
 recover`. So it is cheap enough for `backup list`, but only a restore proves that every segment is intact.
@@ -13,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
+from shardkv.backup.history._gap_watermarks import gap_directory, log_before_gap
 from shardkv.backup.history.archive import (
     ArchivedGroup,
     ArchivedLog,
@@ -65,6 +67,7 @@ class RecoveryWindows:
         self._clusters: dict[str, dict[ArchivedGroup, list[SeriesEnd]]] = {}
         self._group_ends: dict[_Start, int] = {}  # This caches `_group_end_ms`.
         self._rejected: dict[tuple[str, int], dict[ArchivedGroup, int]] = {}  # This caches `_rejecting`.
+        self._directories: dict[str, set[str]] = {}  # This caches each cluster's listing for `_ends_at_gap`.
         self.damaged: list[Damaged] = []
 
     async def prepare(self, manifests: Sequence[Manifest]) -> None:
@@ -155,6 +158,28 @@ class RecoveryWindows:
                 if after_ms < min(watermark.absent_from_ms, end_ms):
                     gaps.append(Gap(after_ms, watermark.absent_from_ms, group.gid))
         return sorted(gaps)
+
+    async def final_gaps(self, manifest: Manifest) -> list[Gap]:
+        """The gaps beyond which no time can be restored from this backup. Raises BackupError."""
+        gaps = []
+        for group, all_series in (await self.groups_after(manifest)).items():
+            end = all_series[-1]
+            if end.watermark is None or end.watermark.has_left:
+                continue
+            log_end_ms = await self._checked_end_ms(group, manifest)
+            after_ms = max(manifest.time_ms, log_end_ms, end.watermark.absent_until_ms)
+            if after_ms < end.watermark.time_ms or await self._ends_at_gap(manifest, end):
+                gaps.append(Gap(after_ms, MAX_TIME_MS, group.gid))
+        return sorted(gaps)
+
+    async def _ends_at_gap(self, manifest: Manifest, end: SeriesEnd) -> bool:
+        """Whether a gap follows the backup and the watermark, which stays until an entry follows the gap."""
+        cluster = manifest.cluster
+        if end.watermark is None or end.watermark.last_index < _Start.of(manifest, end.group).last:
+            return False
+        if cluster not in self._directories:
+            self._directories[cluster] = await self._store.directories(f"archive/{cluster}/")
+        return gap_directory(end.group, end.watermark.last_index) in self._directories[cluster]
 
     async def limiting_gids(self, manifest: Manifest, end_ms: int) -> list[int]:
         """The groups because of which the backup's window ends at this time. Raises BackupError."""
@@ -277,15 +302,16 @@ class RecoveryWindows:
             first_missing = history.first_gap.first
             if number > 0 and series.segments and first_missing < series.segments[0].first:
                 continue  # The survivor may have compacted its log, so the previous series reaches further.
+            earlier = await log_before_gap(self._store, group, after, ArchivedLog(log, watermark))
+            proven_ms = earlier.time_ms if earlier is not None else 0
             before_gap = [segment for segment in history.segments if segment.last < first_missing]
             entries = await before_gap[-1].entries(self._store) if before_gap else ()
-            # A restore needs an entry that is later than its time, as proof that the gap is later too. So the
-            # window ends just before the last entry with a timestamp.
+            # An entry also proves that the gap is later than the times before it.
             for entry in reversed(entries):
                 wall_ms = wall_ms_of(entry)
                 if wall_ms:
-                    return wall_ms - 1
-            return 0
+                    return max(proven_ms, wall_ms - 1)
+            return proven_ms
         return 0
 
     async def _continues(self, log: Sequence[Segment], group_backup: GroupBackup) -> bool:

@@ -72,7 +72,8 @@ class DatedIncident:
         if point.manifest not in self.incident.earlier:
             return True
         if self.incident.recovery:
-            return self.after_ms is not None and self.after_ms <= point.time_ms
+            log_ms = point.failures_ms.get(self.incident.group, point.time_ms)
+            return self.after_ms is not None and self.after_ms <= log_ms
         return self.before_ms < point.time_ms and self.incident.group not in holders
 
     def may_surround(self, at_ms: int) -> bool:

@@ -21,7 +21,7 @@ import shutil
 import threading
 import time
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -31,6 +31,7 @@ from pathlib import Path
 
 from shardkv.backup import release_0_1
 from shardkv.backup.history import archive
+from shardkv.backup.history._gap_watermarks import log_before_gap
 from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog
 from shardkv.backup.history.consistent_cut import (
     EntryEvents,
@@ -96,16 +97,23 @@ class Restore:
         return self._optional_store
 
     async def rebuild(
-        self, manifest: Manifest, at_ms: int | None, lost_range: tuple[bytes, bytes] | None = None
+        self,
+        manifest: Manifest,
+        at_ms: int | None,
+        lost_range: tuple[bytes, bytes] | None = None,
+        failures_ms: Mapping[ArchivedGroup, int] | None = None,
     ) -> list[HeldRange]:
         """Rebuild all groups. Returns each range of keys with its holder. Raises BackupError.
 
         With `lost_range`, only those keys are wanted, with their newest archived values up to `at_ms`. A log
-        that ends earlier is then used up to its end, so a transaction may be half applied.
+        that ends earlier is then used up to its end, so a transaction may be half applied. Each group in
+        `failures_ms` then has the log that it had at its time there (`RestorePoint.failures_ms`).
         """
         self._lost_range = lost_range
+        failures_ms = failures_ms or {}
         if at_ms == manifest.time_ms:
             at_ms = None  # The backup itself shows that time, so no archive is needed.
+        until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
         archived = {} if at_ms is None else await archive.list_series(self._store, manifest.cluster)
         group_backups = {
             ArchivedGroup(gid, group_backup.incarnation): group_backup
@@ -113,21 +121,23 @@ class Restore:
         }
         for name in sorted({*group_backups, *archived}):
             group_backup = group_backups.get(name)
-            log = None if at_ms is None else await self._list_log(manifest, name, archived.get(name, []), at_ms)
+            log_ms = min(until, failures_ms.get(name, until))
+            needs_log = log_ms != manifest.time_ms
+            log = await self._list_log(manifest, name, archived.get(name, []), log_ms) if needs_log else None
             if group_backup is None and (log is None or _ends_before(log, manifest)):
                 continue  # The group had left before the backup, so `backup delete` may be pruning its log.
             group = self._add_group(name)
             if group_backup is not None:
                 await group.load(self._store, manifest.id, group_backup, self._on_loaded)
                 await self._replay_tail(group, group_backup)
-            if at_ms is not None:
-                await self._read_history(group, log or ArchivedLog(), manifest, at_ms)
+            if needs_log:
+                log = await self._end_before_gap(group, log or ArchivedLog(), log_ms)
+                await self._read_history(group, log, manifest, until)
         committed: Committed = set()
         if at_ms is not None:
             committed = await self._replay_archive(at_ms)
             for source in list(self._groups.values()):
                 await self._rebuild_released_shards(source, manifest)
-        until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
         ranges = self._held_ranges(f"at {format_time(until)}")
         self._resolve_transactions(ranges, committed, until)
         return ranges
@@ -186,6 +196,13 @@ class Restore:
         since = group_backup.index if group_backup is not None else 0
         listed = await archive.list_group(self._store, manifest.cluster, ends, since)
         return await archive.log_at(self._store, listed, at_ms) if listed else None
+
+    async def _end_before_gap(self, group: RebuiltGroup, log: ArchivedLog, at_ms: int) -> ArchivedLog:
+        """Omit a gap and all later entries, if the watermark from before that gap covers this time."""
+        earlier = await log_before_gap(self._store, group.name, group.machine.applied.index, log)
+        # The time of a failure comes from the failed group's watermark, and so from another clock.
+        slack_ms = TOLERANCE_MS if self._lost_range is not None else 0
+        return earlier.log if earlier is not None and at_ms <= earlier.time_ms + slack_ms else log
 
     async def _read_history(
         self, group: RebuiltGroup, log: ArchivedLog, manifest: Manifest, at_ms: int

@@ -14,11 +14,11 @@ If a drained group has returned since that backup, a number may select an older 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from shardkv.backup.history.archive import check_listing
+from shardkv.backup.history.archive import ArchivedGroup, check_listing
 from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, Manifest
 from shardkv.backup.retention import catalog
@@ -40,6 +40,9 @@ class RestorePoint:
     cluster: BackedUpCluster
     manifest: Manifest
     time_ms: int
+    # For `put-back --before-loss`, the last time before each recovery that has lost entries. If another group
+    # has failed too, `time_ms` may follow that recovery, at least by the recovered group's clock.
+    failures_ms: Mapping[ArchivedGroup, int] = field(default_factory=dict, hash=False)
 
 
 async def choose_restore_point(

@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import chain
 from operator import lt
 
+from shardkv.backup.history._gap_watermarks import delete_gap_watermarks
 from shardkv.backup.history.account_records import prune_records
 from shardkv.backup.history.archive import (
     ArchivedGroup,
@@ -258,6 +259,7 @@ async def _prune_series(
     else:
         unneeded = []  # The group has joined after the oldest backup, which needs its whole log.
 
+    await delete_gap_watermarks(store, unneeded)
     await _delete_segments(store, [segment.name for segment in unneeded], lock)
     if is_gone:
         await store.delete(watermark_name(cluster, group))
