@@ -569,6 +569,33 @@ async def test_a_group_that_returns_with_a_pruned_log_needs_a_backup_that_has_it
     await site.assert_archives_new_writes()
 
 
+@at_site
+async def test_a_group_that_returns_right_after_the_backup_for_a_gap_causes_a_new_gap_that_is_reported(site):
+    await site.write()
+    await site.round()
+    with_group = await site.back_up()
+    await catalog.delete(site.store, site.first_backup)
+    await site.leave(2)
+    await site.round()
+    without_group = await catalog.find(site.store, await site.back_up())
+    await site.round()
+    await catalog.delete(site.store, with_group)
+    (drained,) = site.world.of(2)
+    await site.world.restart(drained)  # This ends the archiver's lease of its log.
+    await asyncio.sleep(3)
+    await drained.raft.compactor._flush_and_compact()
+    await site.join_with_a_shard(2)
+    await site.write()
+
+    assert not await site.round() and not await site.round() and "run `shardkv backup create`" in site.notes[-1]
+    assert not site.archiver.continues(without_group)  # So a schedule makes the next backup at once.
+    (listed,), _ = await _read_listing(site.store)
+    (gap,) = listed.final_gaps
+    assert (gap.gid, format_time(gap.after_ms)) == (2, listed.archived_until)
+    await site.back_up()
+    await site.assert_archives_new_writes()
+
+
 @pytest.mark.parametrize("is_restarted", [False, True])
 @at_site
 async def test_a_draining_group_is_archived_beside_a_new_one_with_its_number(site, is_restarted):

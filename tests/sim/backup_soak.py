@@ -198,15 +198,27 @@ class Scenario:
         return end_ms
 
     async def wait_for_archive(self, end_ms: int) -> None:
-        """Without faults, the archive passes this time. After a gap, that takes a report and a new backup."""
+        """Without faults, the archive passes this time. After a gap, that takes a report and a new backup.
+
+        The changes of the map during that backup can cause another gap, if a drained group returns.
+        """
         await asyncio.sleep(2 * ROUND_SECONDS)
-        if not await self.archive_passes(end_ms):
+        is_first_gap = True
+        while not await self.archive_passes(end_ms):
             self.observe()
             assert self.may_have_gaps, "the archive has stopped advancing without a cause"
+            is_explained = is_first_gap or await self.has_returned_with_gap(self.backups[-1])
+            assert is_explained, "the archive has stopped advancing, despite a backup"
             self.note("backup after a gap")
             await self.back_up()
-            assert await self.archive_passes(true_ms()), "the archive has stopped advancing, despite a backup"
+            end_ms, is_first_gap = true_ms(), False
         self.observe()
+
+    async def has_returned_with_gap(self, backup: Manifest) -> bool:
+        """Whether `backup list` names a gap of a group that has joined after this backup."""
+        groups = (await self.world.config()).groups
+        gaps = await RecoveryWindows(self.store).final_gaps(backup)
+        return any(gap.gid in groups and groups[gap.gid].joined > backup.config_num for gap in gaps)
 
     async def archive_passes(self, time_ms: int) -> bool:
         while true_ms() < time_ms + 1000 * (MAX_UNREPORTED_SECONDS + ROUND_SECONDS):
