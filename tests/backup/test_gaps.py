@@ -2,13 +2,13 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from datetime import datetime
 
 import pytest
 from click.testing import CliRunner
 
-from shardkv.backup.history._gap_watermarks import save_gap_watermark
-from shardkv.backup.history.archive import list_series
+from shardkv.backup.history.archive import list_series, log_before_gap, save_gap_watermark
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, manifest_name
@@ -17,7 +17,7 @@ from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import is_backup_object
 from shardkv.cli.commands.backup import list_backups
 from shardkv.wire.util.text import MAX_TIME_MS, format_time
-from tests.backup.archived_logs import CLUSTER, HOUR, Cluster, made, puts, restored, single_group_log
+from tests.backup.archived_logs import CLUSTER, HOUR, Cluster, logs_at, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
 
 
@@ -146,6 +146,19 @@ def test_a_segment_that_is_lost_before_a_gap_still_ends_the_window():
         await site.cause_gap()
         await site.store.delete(sorted(name for name in site.store.objects if name.startswith("archive/"))[3])
         assert manifest.time_ms < await site.end_ms(manifest) < end_ms - HOUR
+
+    asyncio.run(scenario())
+
+
+def test_a_backup_without_the_group_gains_nothing_from_a_gap_in_a_pruned_log():
+    async def scenario():
+        site = Site()
+        puts(site.log, "pruned", 8)
+        await site.archive_quiet_hour()
+        await site.cause_gap()
+        (log,) = (await logs_at(site.store, CLUSTER, site.log.now_ms)).values()
+        assert await log_before_gap(site.store, log, 0)
+        assert await log_before_gap(site.store, replace(log, segments=log.segments[1:]), 0) is None
 
     asyncio.run(scenario())
 

@@ -32,7 +32,6 @@ from shardkv.backup.archiving.leases import ArchiverLeases
 from shardkv.backup.archiving.roster import QUERY_TIMEOUT_SECONDS as QUERY_TIMEOUT_SECONDS
 from shardkv.backup.archiving.roster import Member, Roster, Stage
 from shardkv.backup.archiving.watermarks import Watermarks
-from shardkv.backup.history._gap_watermarks import save_gap_watermark
 from shardkv.backup.history.account_records import AccountRecorder
 from shardkv.backup.history.archive import (
     READ_AHEAD_OBJECTS,
@@ -43,6 +42,7 @@ from shardkv.backup.history.archive import (
     list_series,
     read_all_ends,
     read_ends,
+    save_gap_watermark,
     segments_of,
 )
 from shardkv.backup.history.consistent_cut import is_freeze

@@ -12,7 +12,8 @@ kept. Times in between are rejected, because neither series is complete there.
 
 A group's *watermark* records the last archived entry, and a time by which the group had no later entries. It
 also reveals objects that are missing at the end, and says whether the group still belongs to the archive
-(`archiving/watermarks.py`).
+(`archiving/watermarks.py`). Behind a gap, a watermark proves nothing about the earlier times. So the archiver
+saves a copy of the last one before each gap, which keeps those times restorable.
 
 The names of a large archive do not fit in memory. So commands find the series by their directories, and then
 list one group at a time, from the first entry that they need.
@@ -414,6 +415,10 @@ class ArchivedLog:
     # The segment at the fork is corrupt, so `segments` lacks the earlier ones. A newer backup needs neither.
     fork_corruption: Damaged | None = None
 
+    @property
+    def time_ms(self) -> int:
+        return self.watermark.time_ms if self.watermark is not None else 0
+
 
 async def log_at(store: Store, all_series: Sequence[Series], at_ms: int) -> ArchivedLog:
     """Select the series that was a group's log at a point in time. Raises BackupError."""
@@ -473,3 +478,43 @@ async def _join_series(store: Store, before: ArchivedLog, after: ArchivedLog) ->
         return replace(after, fork_corruption=error)
     shared = [segment for segment in before.segments if segment.last < first.first]
     return replace(after, segments=[*shared, *after.segments], fork_corruption=before.fork_corruption)
+
+
+def gap_directory(series: ArchivedGroup, last: Index) -> str:
+    """The directory for a gap after entry `last`. Release 0.14 parses it as the series, and so ignores it."""
+    return f"{series.gid}-{series.incarnation}-{series.series}-{last:016x}"
+
+
+def _gap_watermark_name(cluster: str, series: ArchivedGroup, last: Index) -> str:
+    return f"archive/{cluster}/{gap_directory(series, last)}/watermark"
+
+
+async def save_gap_watermark(store: Store, cluster: str, series: ArchivedGroup, last: Index) -> None:
+    """Copy the watermark of a series whose next entries after `last` are gone. Raises BackupError."""
+    watermark = await read_watermark(store, cluster, series)
+    # A second archiver may have moved the watermark beyond the gap already.
+    if watermark is not None and 0 < watermark.last_index <= last:
+        await store.put(_gap_watermark_name(cluster, series, last), watermark.encode(series))
+
+
+async def log_before_gap(store: Store, log: ArchivedLog, after: Index) -> ArchivedLog | None:
+    """The log as it was before its first gap after entry `after`, if that was saved. Raises BackupError."""
+    last = _contiguous_end(log.segments, after)
+    has_gap = log.watermark is not None and last < log.watermark.last_index
+    segments = [segment for segment in log.segments if segment.last <= last]
+    if not has_gap or not segments or segments[0].first > after + 1:
+        return None
+    name = _gap_watermark_name(segments[-1].cluster, segments[-1].group, last)
+    try:
+        watermark = Watermark.decode(name, segments[-1].group, await store.get(name))
+    except Damaged:
+        return None
+    return replace(log, segments=segments, watermark=watermark)
+
+
+async def delete_gap_watermarks(store: Store, segments: Sequence[Segment]) -> None:
+    """Delete the copies for any gaps after these segments of one series. Raises BackupError."""
+    firsts = {segment.first for segment in segments}
+    for segment in segments:
+        if segment.last + 1 not in firsts:
+            await store.delete(_gap_watermark_name(segment.cluster, segment.group, segment.last))

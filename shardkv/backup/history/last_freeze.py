@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history._gap_watermarks import log_before_gap
-from shardkv.backup.history.archive import list_group, log_at, wall_ms_of
+from shardkv.backup.history.archive import list_group, log_at, log_before_gap, wall_ms_of
 from shardkv.backup.history.consistent_cut import is_command, is_freeze
 from shardkv.backup.history.log_reader import History
 from shardkv.backup.history.recovery_window import RecoveryWindows, groups_in
@@ -38,9 +37,9 @@ async def last_freeze_ms(store: Store, manifest: Manifest, failed_ms: int, recov
         part = manifest.find_group(group.gid, group.incarnation)
         after = part.last if part else 0
         log = await log_at(store, await list_group(store, manifest.cluster, ends, after), failed_ms)
-        earlier = await log_before_gap(store, group, after, log)
+        earlier = await log_before_gap(store, log, after)
         if earlier is not None:
-            log = earlier.log
+            log = earlier
             repaired_ms = min(repaired_ms, earlier.time_ms + 1)  # The gap may hide a repair.
         history = History(group, after, log)
         if history.first_gap or log.watermark is None:

@@ -6,8 +6,7 @@ a restore does not depend on what was written later.
 A *gap* is a range of entries that cannot be read: its segments are missing or corrupt. The watermark states the
 last entry that the archive should have, which reveals a gap at the end. A time can be restored if some entry
 before the first gap was written after that time, because then no entry in any gap is needed. For the same
-reason, the watermark is needed only if no entry was certainly written after that time. The watermark from
-before a gap can give that proof too (`_gap_watermarks.py`).
+reason, the watermark is needed only if no entry was certainly written after that time.
 """
 
 from __future__ import annotations

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
-from shardkv.backup.history._gap_watermarks import gap_directory, log_before_gap
 from shardkv.backup.history.archive import (
     ArchivedGroup,
     ArchivedLog,
@@ -22,8 +21,10 @@ from shardkv.backup.history.archive import (
     Series,
     SeriesEnd,
     Watermark,
+    gap_directory,
     list_group,
     log_at,
+    log_before_gap,
     read_all_ends,
     wall_ms_of,
 )
@@ -302,7 +303,7 @@ class RecoveryWindows:
             first_missing = history.first_gap.first
             if number > 0 and series.segments and first_missing < series.segments[0].first:
                 continue  # The survivor may have compacted its log, so the previous series reaches further.
-            earlier = await log_before_gap(self._store, group, after, ArchivedLog(log, watermark))
+            earlier = await log_before_gap(self._store, ArchivedLog(log, watermark), after)
             proven_ms = earlier.time_ms if earlier is not None else 0
             before_gap = [segment for segment in history.segments if segment.last < first_missing]
             entries = await before_gap[-1].entries(self._store) if before_gap else ()

@@ -31,7 +31,6 @@ from pathlib import Path
 
 from shardkv.backup import release_0_1
 from shardkv.backup.history import archive
-from shardkv.backup.history._gap_watermarks import log_before_gap
 from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog
 from shardkv.backup.history.consistent_cut import (
     EntryEvents,
@@ -199,10 +198,10 @@ class Restore:
 
     async def _end_before_gap(self, group: RebuiltGroup, log: ArchivedLog, at_ms: int) -> ArchivedLog:
         """Omit a gap and all later entries, if the watermark from before that gap covers this time."""
-        earlier = await log_before_gap(self._store, group.name, group.machine.applied.index, log)
+        earlier = await archive.log_before_gap(self._store, log, group.machine.applied.index)
         # The time of a failure comes from the failed group's watermark, and so from another clock.
         slack_ms = TOLERANCE_MS if self._lost_range is not None else 0
-        return earlier.log if earlier is not None and at_ms <= earlier.time_ms + slack_ms else log
+        return earlier if earlier is not None and at_ms <= earlier.time_ms + slack_ms else log
 
     async def _read_history(
         self, group: RebuiltGroup, log: ArchivedLog, manifest: Manifest, at_ms: int

@@ -9,11 +9,11 @@ from dataclasses import replace
 from itertools import chain
 from operator import lt
 
-from shardkv.backup.history._gap_watermarks import delete_gap_watermarks
 from shardkv.backup.history.account_records import prune_records
 from shardkv.backup.history.archive import (
     ArchivedGroup,
     Segment,
+    delete_gap_watermarks,
     list_series,
     read_watermark,
     segments_of,

@@ -16,7 +16,7 @@ A store has these objects:
     archive/<cluster>/<gid>-<incarnation>/<first>-<last>-<digest>   entries first to last of a group's log
     archive/<cluster>/<gid>-<incarnation>/watermark                 the end of that log
     archive/<cluster>/<gid>-<incarnation>-<series>/…                the log after `shardkv recover`
-    archive/<cluster>/<gid>-<incarnation>-<series>-<last>/watermark its end before a gap (_gap_watermarks.py)
+    archive/<cluster>/<gid>-<incarnation>-<series>-<last>/watermark its end before a gap (archive.py)
     accounts/<cluster>/<configuration>-<version>-<digest>           users and revocations (account_records.py)
 
 `DirectoryStore` keeps them in a directory, object_store.py in S3, and encryption.py encrypts either. Errors
