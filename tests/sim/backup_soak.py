@@ -450,6 +450,7 @@ class Scenario:
         """Restore the times that `backup list` and `status` have offered, and check the report of a stall."""
         backups, windows = await catalog.list_backups(seen.store), RecoveryWindows(seen.store)
         ends = {manifest.id: await windows.end_ms(manifest) or manifest.time_ms for manifest in backups}
+        await self.check_nothing_taken_back(ends)
         latest, latest_ms = await windows.furthest(backups)
         await self.check_restore("restore of the latest time", seen.store, "", LATEST)
         for manifest in backups:
@@ -461,6 +462,14 @@ class Scenario:
             stall = f"the archive has stopped advancing at {seconds(latest_ms)}"
             assert seen.has_problem, f"{stall}, but `status` reports nothing at {seconds(seen.time_ms)}"
             self.counts["report of a stalled archive"] += 1
+
+    async def check_nothing_taken_back(self, earlier_ends_ms: dict[str, int]) -> None:
+        """The window of each remaining backup must still reach as far as it once did."""
+        windows = RecoveryWindows(self.store)
+        for manifest in self.backups:
+            end_ms = await windows.end_ms(manifest) or manifest.time_ms
+            earlier_ms = earlier_ends_ms.get(manifest.id, 0)
+            assert end_ms >= earlier_ms, f"a window went back from {seconds(earlier_ms)} to {seconds(end_ms)}"
 
     def times_to_restore(self, end_ms: int) -> list[int]:
         """Choose times within migrations and transactions, and next to the writes that are hard to date."""
