@@ -1,6 +1,16 @@
 # These targets install, run, test and benchmark shardkv. `make help` lists them, each with the comment above it
 # that begins with `## `.
-PYTHON ?= python3
+
+# Given these arguments, a Python exits with 0 if the servers can run on it.
+IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
+# The default is the first of these that is supported. If none is, CHECK_PYTHON rejects python3.
+PYTHON ?= $(shell for each in python3 python3.14 python3.13 python3.12 python3.11; do \
+  if $$each $(IS_SUPPORTED) >/dev/null 2>&1; then echo $$each; exit; fi; done; echo python3)
+CHECK_PYTHON = $(PYTHON) $(IS_SUPPORTED) || { \
+  echo "shardkv needs Python 3.11 to 3.14, and $(PYTHON) is not one of these."; \
+  echo "The code uses features of 3.11, and RocksDB's binding has no wheel for 3.15 or later."; \
+  echo "Install a supported version, or name one, as in: make PYTHON=/path/to/python3.14"; \
+  exit 1; } >&2
 VENV := .venv
 BIN := $(VENV)/bin
 SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/excerpts.py docs/reference docs/site setup.py
@@ -42,8 +52,10 @@ ifneq ($(CURDIR),$(shell cat $(VENV)/lib/python*/site-packages/checkout.pth 2>/d
 .PHONY: $(VENV)/.run
 endif
 
+# The module venv keeps the links to an earlier interpreter, so those to an unsupported one are removed first.
 $(VENV)/.run: pyproject.toml requirements/dev.txt
-	$(PYTHON) -c 'import sys; assert sys.version_info >= (3, 11), "shardkv needs Python 3.11 or later"'
+	@$(CHECK_PYTHON)
+	@$(BIN)/python $(IS_SUPPORTED) 2>/dev/null || rm -f $(BIN)/python $(BIN)/python3 $(BIN)/python3.*
 	$(PYTHON) -m venv $(VENV)
 	$(PIP_PINNED) --no-compile setuptools
 	$(PIP_PINNED) -e '.[web]'
@@ -64,6 +76,7 @@ COMPILE := $(BIN)/uv pip compile pyproject.toml --quiet --universal --python-ver
 ## Pin the newest versions that pyproject.toml allows, in requirements/.
 # The pins cover every supported Python and platform.
 pins:
+	@test -x $(BIN)/python || $(CHECK_PYTHON)
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(PIP) uv
 	$(COMPILE) --extra dev --output-file requirements/dev.txt

@@ -1,0 +1,78 @@
+"""`make` chooses a supported Python, or says which versions work before it creates anything."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.check.sources import ROOT
+
+pytestmark = pytest.mark.processes
+
+# It runs the Makefile's check with another version. Asked for an environment, it names itself and stops `make`.
+STAND_IN = """#!/bin/sh
+test "$1" = -c || {{ echo "created by 3.{minor}"; exit 1; }}
+exec '{python}' -I -S -c "import sys; sys.version_info = (3, {minor}, 0); $2"
+"""
+
+
+def add_python(path, minor):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(STAND_IN.format(python=sys.executable, minor=minor))
+    path.chmod(0o755)
+
+
+def make(checkout, pythons, *arguments):
+    """Run `make` with only these Pythons on the path, given by their minor versions. Returns its output."""
+    for name, minor in pythons.items():
+        add_python(checkout / "bin" / name, minor)
+    (checkout / "requirements").mkdir()
+    for name in ("pyproject.toml", "requirements/dev.txt"):
+        (checkout / name).touch()
+    (checkout / "bin").mkdir(exist_ok=True)
+    for tool in ("cat", "rm"):
+        (checkout / "bin" / tool).symlink_to(shutil.which(tool))
+    command = [shutil.which("make"), "--file", ROOT / "Makefile", *arguments]
+    environment = {"PATH": str(checkout / "bin")}
+    done = subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True, timeout=30)
+    return done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("pythons", "arguments", "chosen"),
+    [
+        ({"python3": 11, "python3.14": 14}, [], 11),
+        ({"python3": 14}, [], 14),
+        ({"python3": 15, "python3.15": 15, "python3.13": 13, "python3.12": 12}, [], 13),
+        ({"python3": 10, "python3.11": 11}, [], 11),
+        ({"python3.14": 14}, [], 14),
+        ({"python3": 14, "mine": 12}, ["PYTHON=mine"], 12),
+    ],
+)
+def test_a_supported_python_creates_the_environment(tmp_path, pythons, arguments, chosen):
+    assert f"created by 3.{chosen}" in make(tmp_path, pythons, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("pythons", "arguments"),
+    [
+        ({"python3": 15}, []),
+        ({"python3": 10}, []),
+        ({}, []),
+        ({"python3": 15}, ["pins"]),
+        ({"python3": 14, "mine": 15}, ["PYTHON=mine"]),
+    ],
+)
+def test_without_one_make_names_the_versions_and_creates_nothing(tmp_path, pythons, arguments):
+    output = make(tmp_path, pythons, *arguments)
+    assert "needs Python 3.11 to 3.14" in output and "RocksDB" in output and "created by" not in output
+
+
+@pytest.mark.parametrize(("minor", "left"), [(15, {"pip"}), (12, {"pip", "python", "python3", "python3.12"})])
+def test_an_environment_loses_only_an_interpreter_that_is_not_supported(tmp_path, minor, left):
+    for name in ("pip", "python", "python3", f"python3.{minor}"):
+        add_python(tmp_path / ".venv/bin" / name, minor)
+    assert "created by 3.12" in make(tmp_path, {"python3": 12})
+    assert set(os.listdir(tmp_path / ".venv/bin")) == left
