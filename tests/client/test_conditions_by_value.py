@@ -3,11 +3,12 @@
 import pickle
 from itertools import count
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from pydantic import BaseModel, Field
 
-from shardkv import BYTES, JSON, TEXT, BatchError, ShardKVError, TypedJson
+from shardkv import BYTES, JSON, TEXT, BatchError, DeadlineExceeded, ShardKVError, TypedJson, Unavailable
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import PUT
 from tests.client.both_clerks import both_clerks, done
@@ -122,6 +123,20 @@ def test_a_failed_read_is_the_outcome_of_its_cas_alone(run_scenario):
             await done(batch.execute())
         assert isinstance(batch.results[0], ShardKVError)
         assert (batch.results[1], group.value(b"k")) == (1, b"[ 1 ]")
+
+
+@pytest.mark.parametrize("kind", [Unavailable, DeadlineExceeded])
+def test_a_batch_waits_only_once_for_a_key_that_gets_no_reply(run_scenario, kind):
+    @run_scenario
+    async def scenario(group, clerk):
+        batch = clerk.batch()
+        for step in range(5):
+            clerk.namespace("", codec=JSON).within(batch).cas("k", [step], [step + 1])
+        failing = mock.patch.object(clerk, "_submit_many", return_value=[kind("no reply")])
+        with failing as submit, pytest.raises(BatchError):
+            await done(batch.execute())
+        assert submit.call_count == 1
+        assert [type(result) for result in batch.results] == [kind] * 5
 
 
 def test_an_absent_key_is_not_taken_for_an_empty_value(run_scenario):
