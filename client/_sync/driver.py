@@ -32,6 +32,7 @@ from threading import get_ident
 from typing import Any, Self, TypeVar
 from weakref import WeakSet, WeakValueDictionary, ref
 
+from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.core import CLOSE_SECONDS
 from shardkv.client.endpoint import LIMITS_FROM_SERVERS, ClerkBase
 from shardkv.client.errors import ClerkClosed, DeadlineExceeded, ForkedClerk, OutcomeUnknown, ShardKVError
@@ -60,6 +61,8 @@ DIRECT_OPTIONS = DirectOptions()
 
 class Driver(ClerkBase):
     """The base of a clerk that any number of threads may call."""
+
+    _original: Driver | None = None  # The clerk of which this one is a copy.
 
     def __init__(
         self,
@@ -152,8 +155,24 @@ class Driver(ClerkBase):
     def __exit__(self, *exception: object) -> None:
         self.close()
 
+    def __copy__(self) -> Self:
+        """Return a clerk that shares this one's core, which stays open until one is closed or both are dropped.
+
+        The core calls back the clerk that has opened it, so the copy keeps that one alive.
+        """
+        _ = self._core  # In a forked child, this opens the core to share.
+        copy = super().__copy__()
+        copy._original = self
+        copy._woken = False  # A scheduled call of `_drain_submitted` clears only the original's flag.
+        _drivers[id(copy)] = copy
+        return copy
+
     def __del__(self) -> None:
-        if hasattr(self, "_last_core"):  # Without a core, the constructor has failed.
+        if not hasattr(self, "_last_core"):  # The constructor has failed.
+            return
+        # After a fork, a copy opens a core of its own.
+        is_borrowed = self._original is not None and self._original._last_core is self._last_core
+        if not is_borrowed:
             self._start_closing()
 
     def close(self) -> None:
@@ -538,8 +557,11 @@ class _StopAtExit:
         global _is_stopped
         stopped, forever = self._stopped, self._forever
         keeps_locks = _has_other_threads()
+        call_sites: list[CallSite] = []
 
         async def block() -> None:
+            for core in _cores:
+                call_sites.extend(core.keep_alive.call_sites())
             releases = [core.keep_alive.release_at_exit(keeps_locks, CLOSE_SECONDS) for core in _cores]
             await asyncio.gather(*releases, return_exceptions=True)
             stopped.release()
@@ -551,6 +573,10 @@ class _StopAtExit:
         LoopCall(self._loop, block).start()
         stopped.acquire(timeout=STOP_SECONDS)
         _is_stopped = True  # Any earlier, a daemon thread would print a traceback during the releases.
+        # The frames would keep Python from finalizing the program's variables. They must be freed on this
+        # thread, because an object such as a connection to SQLite rejects any thread but its own.
+        for call_site in call_sites:
+            call_site.forget_frames()
 
 
 def _has_other_threads() -> bool:

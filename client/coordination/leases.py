@@ -538,10 +538,13 @@ class LeaseKeepAlive:
         if self._releases:
             await asyncio.wait(self._releases, timeout=timeout)
 
+    def call_sites(self) -> list[CallSite]:
+        """Return where the program has requested the leases that it holds."""
+        return [lease.caller for lease in self._leases]
+
     async def release_at_exit(self, keeps_locks: bool, timeout: float) -> None:
         """Release the registrations, and the locks unless `keeps_locks`. Wait for the replies."""
         for lease in list(self._leases):
-            lease.caller.forget_frames()  # They would keep Python from finalizing the program's variables.
             if lease.is_registration or not keeps_locks:
                 self.release_in_background(lease)
         if self._releases:

@@ -192,3 +192,30 @@ report.write("written")
 def test_a_lock_does_not_keep_unclosed_files_from_being_written_at_exit(controller, tmp_path, mode):
     subprocess.run([sys.executable, "-c", WRITER, mode, controller, tmp_path], check=True, timeout=60)
     assert [(tmp_path / name).read_text() for name in ("local", "global")] == ["written", "written"]
+
+
+FINALIZED = """
+import sys, threading, time
+from shardkv import ShardClerk
+mode, controller = sys.argv[1:]
+clerk = ShardClerk([controller])
+
+class Store:
+    def __del__(self, get_ident=threading.get_ident, owner=threading.get_ident()):
+        print("own thread" if get_ident() == owner else "another thread", flush=True)
+
+def main():
+    lock = clerk.lock(f"finalized/{mode}")
+    lock.acquire()
+    store = Store()
+
+main()
+if mode == "kept":
+    threading.Thread(target=time.sleep, args=(100,), daemon=True).start()
+"""
+
+
+@pytest.mark.parametrize("mode", ["released", "kept"])
+def test_the_variables_of_a_locks_holder_are_finalized_on_the_main_thread(controller, mode):
+    output = subprocess.check_output([sys.executable, "-c", FINALIZED, mode, controller], text=True, timeout=60)
+    assert output == "own thread\n"
