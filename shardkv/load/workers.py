@@ -338,9 +338,13 @@ def measure_capacity(job: Job, on_loaded: Callable[[int], None]) -> float:
 
 
 def callers_for(rate: float, job: Job) -> int:
-    """The number of callers with which every operation can begin on time, even if all others time out."""
-    limit = MAX_THREADS if job.blocking else MAX_CALLERS
-    return min(limit, max(job.plan.callers, ceil(rate * job.timeout)))
+    """The number of callers with which every operation can begin on time, even if all others time out.
+
+    Threads keep their planned number, because thousands of them would hold each other up.
+    """
+    if job.blocking:
+        return job.plan.callers
+    return min(MAX_CALLERS, max(job.plan.callers, ceil(rate * job.timeout)))
 
 
 def run_at_rate(rate: float, job: Job, on_interval: Callable[[int, Interval], None]) -> RunResults:

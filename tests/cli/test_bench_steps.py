@@ -10,9 +10,10 @@ from click.testing import CliRunner
 from shardkv.cli.commands import bench
 from shardkv.cli.main import main
 from shardkv.client import PermissionDenied, Unavailable
+from shardkv.load import workers
 from shardkv.load.leftovers import Cleanup
 from shardkv.load.results import Interval, RunResults
-from shardkv.load.workers import MAX_CALLERS, MAX_THREADS
+from shardkv.load.workers import MAX_CALLERS
 from shardkv.shardctrler.shard_map import Config
 
 
@@ -80,12 +81,72 @@ def test_each_kind_of_rate_has_its_own_limit(steps, limit, suffix):
         ("--rate 100 --timeout 2", 200),
         ("--rate 100 --clients 64", 64),
         ("--rate 100000", MAX_CALLERS),
-        ("--rate 100000 --blocking", MAX_THREADS),
+        ("--rate 100000 --blocking", 64),
+        ("--rate 100000 --blocking --clients 200", 200),
     ],
 )
 def test_a_rate_sizes_the_callers_unless_they_are_given(steps, options, callers):
     assert run_bench(*options.split()).exit_code == 0
     assert steps.run.call_args.args[0].plan.callers == callers
+
+
+@pytest.mark.parametrize(("options", "callers"), [((), 6000), (("--blocking",), 64)])
+def test_a_multiple_of_the_capacity_adds_tasks_but_no_threads(steps, options, callers):
+    steps.run_at_multiple.side_effect = workers.run_at_multiple
+    with mock.patch.object(workers, "run", return_value=results_of(operations=100)) as run:
+        assert run_bench("--rate", "2x", *options).exit_code == 0
+    assert run.call_args.args[0].plan.callers == steps._print_results.call_args.args[2] == callers
+
+
+@pytest.mark.parametrize(
+    ("options", "ended", "max_latency", "waiting"),
+    [
+        ("--rate 100", 979, 0.2, None),
+        ("--rate 100", 978, 0.2, 22),
+        ("--rate 100", 899, 5, None),
+        ("--rate 100", 898, 5, 102),
+        ("--rate 100", 0, 0, 1000),
+        ("--rate 2x", 1000, 0.2, 1000),
+        ("--rate 100 --processes 2", 928, 0.2, None),
+        ("--rate 100 --processes 2", 927, 0.2, 73),
+        ("--rate 100 --seconds 4", 300, 0.2, 100),
+        ("--rate 100 --ops 500", 300, 0.2, 200),
+        ("", 300, 0.2, None),
+    ],
+)
+def test_an_interrupted_run_counts_the_operations_of_a_stall(steps, options, ended, max_latency, waiting):
+    errors = ended // 10
+    results = results_of(operations=0, errors=errors)
+    results.intervals[0].by_kind[0].add_all([max_latency] * (ended - errors))
+    results.seconds, results.interrupted = 10.0, True
+    steps.run.side_effect = [results]
+    steps.run_at_multiple.return_value = results, 100.0
+    result = run_bench(*options.split())
+    assert result.exit_code == 130
+    if waiting is None:
+        assert "still waiting" not in result.stderr
+    else:
+        assert f"about {waiting:,} operations were still waiting" in result.stderr
+
+
+def test_a_run_that_has_ended_by_itself_has_no_waiting_operations(steps):
+    assert "still waiting" not in run_bench("--rate", "100").stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "load"),
+    [
+        ("", "64 clients"),
+        ("--rate 3000", "3,000 ops/s offered"),
+        ("--rate 0.5", "0.5 ops/s offered"),
+        ("--rate 2x", "200 ops/s offered"),
+    ],
+)
+def test_the_title_of_a_plot_has_the_rate_or_else_the_clients(steps, tmp_path, options, load):
+    with mock.patch.multiple(bench, plot=mock.DEFAULT, load_matplotlib=mock.DEFAULT) as doubles:
+        assert run_bench("--plot", str(tmp_path / "run.svg"), *options.split()).exit_code == 0
+    _, title, _ = doubles["plot"].call_args.args
+    assert title == f"shardkv bench: workload put, {load}, 256-byte values"
 
 
 @pytest.mark.parametrize(("count", "text"), [(0, "0 operations were"), (1, "1 operation was")])
@@ -118,7 +179,22 @@ def test_an_interval_is_a_multiple_of_half_a_second(steps):
 
 
 def test_a_run_names_the_command_that_deletes_its_keys(steps):
-    assert "`shardkv bench --clean a --prefix 'b c/'`" in run_bench("--keep", "a", "--prefix", "b c/").stderr
+    result = run_bench("--keep", "a", "--prefix", "b c/")
+    assert "`shardkv bench --clean a --prefix 'b c/' --controllers c:1`" in result.stderr
+
+
+@pytest.mark.parametrize(
+    "options",
+    ["--user app --token-file file", "--secret-file file", "--tls-ca file --tls-cert file --tls-key file"],
+)
+def test_the_command_that_deletes_the_keys_has_the_connection_options(steps, tmp_path, monkeypatch, options):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("SHARDKV_TLS_CRL", "file")  # A variable applies to the next command too.
+    steps.delete_keys.side_effect = Unavailable("no reply")
+    with mock.patch.multiple(bench, find_tls=mock.DEFAULT, find_login=mock.DEFAULT):
+        result = run_bench(*options.split())
+    assert result.stderr.count(f" --controllers c:1 {options}` deletes them") == 2
 
 
 @pytest.mark.parametrize(
