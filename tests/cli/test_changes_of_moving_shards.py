@@ -100,3 +100,29 @@ async def test_another_refusal_is_reported_at_once_and_without_advice_to_wait(wo
         done = await admin(world, f"merge 9 {options} -o json")
         assert done.exit_code == 1 and "--wait" not in json.loads(done.stdout)["error"]["message"]
         assert world_time() - began < 2
+
+
+@pytest.mark.parametrize("change", ["merge 1 2", "merge 1"])
+@pytest.mark.parametrize("shard", [1, 2])
+def test_a_merge_is_refused_at_once_if_either_shard_moves_to_a_group_that_is_down(change, shard):
+    @two_groups
+    async def scenario(world):
+        target = 3 - shard
+        await start_slow_move(world, shard, target)
+        world.kill(world.of(target)[0])
+        await asyncio.sleep(5)
+        began = world_time()
+        done = await admin(world, f"{change} --wait")
+        assert done.exit_code == 1 and world_time() - began < 15
+        assert f"shard {shard} " in done.stderr and "With --force" in done.stderr
+
+    scenario()
+
+
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=3, preflight=True)
+async def test_a_neighbour_in_another_group_is_no_reason_to_advise_force(world):
+    await start_slow_move(world, 2, 3)
+    world.kill(world.of(3)[0])
+    await asyncio.sleep(5)
+    done = await admin(world, "merge 1 2 --wait")
+    assert done.exit_code == 1 and "--force" not in done.stderr
