@@ -9,7 +9,8 @@ an error, which `errors.py` maps to a message and an exit status.
                     reads the past changes. `balancing.py` controls automatic balancing. `spread.py` splits
                     shards until every group can have one, and `bench_boundaries.py` removes the boundaries that
                     a benchmark has caused. `repetition.py` recognizes a change that is made already, and
-                    `move_cost.py` measures the time and the data of its moves.
+                    `move_cost.py` measures the time and the data of its moves. `_superseded.py` notices that
+                    a later change has undone one of them.
     Groups          `membership.py` changes the members, `leader_transfer.py` moves the leadership, and
                     `levels.py` raises the feature level.
     New clusters    `founding.py` founds a cluster of nodes.

@@ -3,13 +3,15 @@
 import asyncio
 import json
 import re
+from functools import partial
 from unittest import mock
 
 import pytest
 
 from shardkv.admin import move_cost
+from shardkv.admin._superseded import SupersededMoves
 from shardkv.observe.diagnosing.migrations import MoveProgress
-from shardkv.shardctrler.shard_map import Change, Group, Move
+from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
 from tests.sim.loop import world_time
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
@@ -67,6 +69,69 @@ async def test_a_command_reports_no_moves_but_those_that_it_has_made_and_awaited
     back = f"admin move {shard.id} {shard.gid} --wait --wait-timeout 2"
     unfinished = await Console(world).type(*back.split())
     assert unfinished.exit_code == 3 and "took" not in unfinished.stdout
+
+
+UNDONE = "a later change has undone or redirected a move"
+
+
+async def wait_during(world, line, later_change):
+    """Run a command with --wait, and make a change while its moves run. Returns the result of the first."""
+    waiting = asyncio.ensure_future(Console(world).type("admin", *line.split(), "--wait"))
+    await asyncio.sleep(3)
+    await later_change()
+    result = await waiting
+    assert result.exit_code == 0, result.output
+    return result
+
+
+@pytest.mark.parametrize("output", ["table", "json"])
+@pytest.mark.parametrize("command", ["move", "repeated move", "leave"])
+def test_a_move_that_is_undone_gets_a_warning_instead_of_a_summary(command, output):
+    @two_groups
+    async def scenario(world):
+        shard = await fill(world)
+        line, undo = f"move {shard.id} {3 - shard.gid}", partial(world.move, shard.id, shard.gid)
+        if command == "repeated move":
+            await admin(world, line)
+        elif command == "leave":
+            line, undo = f"leave {shard.gid}", partial(world.join, shard.gid)
+        result = await wait_during(world, f"{line} -o {output}", undo)
+        assert UNDONE in result.stderr and "took" not in result.stdout
+        assert ("has joined again" in result.stderr) == (command == "leave")
+        if output == "json":
+            document = json.loads(result.stdout)
+            assert (document["ok"], document["served"], document["moved"]) == (True, True, None)
+
+    scenario()
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_join_that_is_undone_gets_a_warning_instead_of_a_summary(world):
+    await fill(world)
+    (address,) = await world.start_group(2)
+    result = await wait_during(world, f"join 2 {address}", partial(world.leave, 2))
+    assert "is no longer assigned to group 2" in result.stderr and "took" not in result.stdout
+
+
+@two_groups
+async def test_the_move_of_another_shard_undoes_nothing(world):
+    shard = await fill(world)
+    move_other = partial(world.move, 3 - shard.id, shard.gid)
+    result = await wait_during(world, f"move {shard.id} {3 - shard.gid}", move_other)
+    assert UNDONE not in result.stderr and "1 move took" in result.stdout
+
+
+@pytest.mark.parametrize(("num", "awaited", "is_undone"), [(5, {1}, True), (5, set(), False), (4, set(), True)])
+def test_a_shard_may_move_on_once_it_was_seen_at_its_target(num, awaited, is_undone):
+    def config(num, gid):
+        return Config(num, by_id={1: (shard := Shard(1, b"", b"", gid))}, _ordered=[shard])
+
+    move = Move(1, b"", b"", Group(1, ()), Group(2, ()))
+    superseded = SupersededMoves([Change(5, moves=(move,))], 5, ())
+    superseded.update(config(num, 2 if num == 5 else 1), awaited)  # Configuration 4 precedes the move.
+    assert not superseded.reason
+    superseded.update(config(6, 3), {1})
+    assert bool(superseded.reason) == is_undone
 
 
 async def hang(*_):
