@@ -2,6 +2,8 @@
 
 CSV has no syntax for comments. By custom they begin with `#`, but so do some headers, such as `#,id,name` and
 `#CHROM,POS,ID`. A comment may also list the columns. The first line below it shows which is the case.
+
+These rules are frozen, as are the others that find the header. `csv_rows.py` gives the reason.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ Every cell stays text, and no column has a special meaning. `csv_records.py` rea
 
 A row may lack its last empty cells. Such a row is rejected if it could as well be a footnote, or the end of a
 truncated file. A column without a name, such as the index of pandas, is named after its position.
+
+The rules that decide which row is the header are frozen. The same lines can be a table, or a title above
+another table, so the rules only guess what the user means, and each change to them has misread or rejected
+other files. A doubtful row gets a warning instead of a further rule.
 """
 
 from __future__ import annotations
@@ -45,6 +49,7 @@ MAX_HEADER_LINES = 200
 # A short line that reads as prose must begin with such a cell. Otherwise it may be a footnote, or a row with
 # other separators.
 LONE_KEY = re.compile(r"\w([\w.:/@+-]*\w)?")
+IDENTIFIER = re.compile(r"[^\s\d@]*[\d@]\S*")  # One word with a digit or an at sign rarely names a column.
 
 
 def read_csv_rows(
@@ -118,7 +123,10 @@ class _RowTable:
         except csv.Error as error:
             raise BadRecord(first_line, f"a quotation mark in the header is wrong ({error})") from None
         header = "".join(texts[: reader.line_num])
-        self._first_line = first_line
+        self._title_advice = (
+            f"this row and an earlier one both name the key's column. See line {first_line}: "
+            "if that one is a title, delete it. If this row is data, rename the key's column there"
+        )
         self.line = first_line + reader.line_num - 1
         self.separator = separator
         self.is_padded = cells != next(csv.reader(texts, delimiter=separator))
@@ -148,6 +156,7 @@ class _RowTable:
         self._short_rows = Occurrences()
         self._comments = Occurrences()
         self._rows_like_comments = Occurrences()
+        self._rows_like_headers = Occurrences()
         self._first_positional_name = ""
 
     def watch_for_truncation(self, lines: Lines) -> Lines:
@@ -161,6 +170,7 @@ class _RowTable:
         self._short_rows.warn(report, "the row has too few cells, so its last columns were left empty")
         self._comments.warn(report, "the line was skipped as a comment")
         self._rows_like_comments.warn(report, "the line looks like a comment, but was loaded as a row")
+        self._rows_like_headers.warn(report, f"loaded as data, although {self._title_advice}")
         if name := self._first_positional_name:
             report.note(f"cells in a column without a name were stored under its position, as in {name!r}")
 
@@ -194,7 +204,7 @@ class _RowTable:
             self._check_surplus_cells(cells)
         if self._is_repeated_header(cells):
             return None
-        self._check_for_real_header(cells)
+        self._check_for_real_header(number, cells)
         if cells[0].startswith("# "):
             self._rows_like_comments.add(number)
         # A short row near the top confirms nothing, because it could be another line of a title.
@@ -202,21 +212,32 @@ class _RowTable:
             self._may_be_title = False
         return Record(number, cells[self._key].encode(), self._as_json(cells).encode(), None)
 
-    def _check_for_real_header(self, cells: list[str]) -> None:
-        """Raise ValueError if the row may be the header, and a title such as `Sorted by,ID` was taken for it.
+    def _check_for_real_header(self, number: int, cells: list[str]) -> None:
+        """Warn of a row that may be the header, if a title such as `Sorted by,ID` was taken for that.
 
-        A first row that names the key's column again is data only if that column is the first, and the row's
-        key has a digit, as with `7,Ada,ID` below `id,name,state`.
+        Raises ValueError instead if it is the first row, and nothing suggests that it is data.
         """
-        if not self._may_be_title or self._key_name not in column_names(cells):
+        is_near_top = self._may_be_title or number <= self.line + MAX_TITLE_LINES
+        if not is_near_top or self._key_name not in column_names(cells):
             return
-        first = column_name(cells[0])
-        is_data = self._key == 0 and first != self._key_name and any(map(str.isdigit, first))
-        if not is_data:
-            raise ValueError(
-                f"this row and an earlier one both name the key's column. See line {self._first_line}: "
-                "if that one is a title, delete it. If this row is data, rename the key's column there"
-            )
+        if self._may_be_title and not self._may_be_data(number, cells):
+            raise ValueError(self._title_advice)
+        self._rows_like_headers.add(number)
+
+    def _may_be_data(self, number: int, cells: list[str]) -> bool:
+        """Whether a first row that names the key's column may be data, as `7,Ada,ID` below `id,name,state`.
+
+        Released versions have loaded each of these cases, so none may be dropped.
+        """
+        key = column_name(cells[self._key])
+        label = "".join(self.names[: self._key])  # In a title, this is a text such as "Sorted by:".
+        if IDENTIFIER.fullmatch(key) and not label.endswith(":"):
+            return True
+        if label or key == self._key_name:
+            return False
+        is_directly_below = number == self.line + 1
+        has_digit_in_first_column = self._key == 0 and any(map(str.isdigit, key))
+        return is_directly_below or has_digit_in_first_column
 
     def _as_json(self, cells: list[str]) -> str:
         """A row as a JSON object. Raises ValueError."""
@@ -266,7 +287,8 @@ class _RowTable:
         """Raise ValueError if there is data after the last named column, as an unquoted separator causes."""
         for at in range(self._width, len(cells)):
             if cells[at].strip():
-                self._check_for_real_header(cells)  # A title is often narrower than its table.
+                if self._may_be_title and self._key_name in column_names(cells):
+                    raise ValueError(self._title_advice)  # A title is often narrower than its table.
                 raise ValueError(
                     f"cell {at + 1} is under a column without a name: "
                     f"name or delete the column, or quote cells that have a {self.separator!r}. "

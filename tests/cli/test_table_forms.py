@@ -74,11 +74,22 @@ def test_only_near_the_top_can_a_row_below_short_ones_be_the_real_header():
         "id,name,state\n7,Ada,ID\n",
         "id,name,state\n\n7,Ada,id\n",
         "id,name,state\nc-7,Ada,ID\n",
+        "id,name,state\n\nroom 7,Ada,ID\n",
+        "id,name,state\nada,Ada,ID\n",
+        "first name,id,state\nAda,c-7,ID\n",
+        "state,id\nID,ada@example.org\n",
         "name,id,state\nBob,bob,NY\nAda,ada,ID\n",
     ],
 )
 def test_the_first_row_may_have_the_name_of_the_keys_column(text):
     assert list(rows_of(text).values()) == list(csv.DictReader(io.StringIO(text)))
+    (note,) = notes_of(text)
+    assert "both name the key's column" in note
+
+
+@pytest.mark.parametrize(("rows_above", "warns"), [(99, True), (100, False)])
+def test_only_a_row_near_the_top_that_names_the_keys_column_gets_a_warning(rows_above, warns):
+    assert bool(notes_of("id,state\n" + "1,NY\n" * rows_above + "b,ID\n")) == warns
 
 
 @pytest.mark.parametrize(
@@ -89,12 +100,8 @@ def test_the_first_row_may_have_the_name_of_the_keys_column(text):
         "Sorted by:,ID\nID,2026",
         "ID,a number\nID,Price",
         "ID,a number\n\nPrice,ID",
-        "ID,a number\nPrice,ID",
-        "Sorted by,ID\nID,EAN13",
-        "Sorted by,ID\n\nID,EAN13",
         "Sorted by,ID\nID,EAN13,Price",
         "Sorted by,ID,\nID,EAN13,Price",
-        ",ID\nID,EAN13",
     ],
 )
 def test_a_title_that_names_the_keys_column_is_not_taken_for_the_header(top):
@@ -105,13 +112,26 @@ def test_a_title_that_names_the_keys_column_is_not_taken_for_the_header(top):
     assert len(rows_of(f"{without_title}\n7,3\n")) == 1
 
 
-def test_a_digit_in_the_name_of_the_keys_column_does_not_make_the_header_a_row():
-    with pytest.raises(BadRecord, match="if that one is a title, delete it"):
-        rows_of("EAN13,ascending\nEAN13,Price\n7,3\n", "ean13")
+@pytest.mark.parametrize(
+    ("top", "key"),
+    [
+        ("ID,a number\nPrice,ID", "id"),
+        ("ID,export\n\nQ1,ID", "id"),
+        ("Sorted by,ID\nID,EAN13", "id"),
+        ("Sorted by,ID\n\nID,EAN13", "id"),
+        ("Sorted by,ID\nDate,today\nID,Price", "id"),
+        (",ID\nID,EAN13", "id"),
+        ("EAN13,ascending\nEAN13,Price", "ean13"),
+    ],
+)
+def test_a_title_that_cannot_be_told_from_a_header_gets_a_warning(top, key):
+    header = top.count("\n") + 1
+    _, notes = read(f"{top}\n7,3\n", Columns.whole_row(key))
+    assert re.match(f"warning: line {header}: loaded as data, .* line 1: if that one is a title", notes[0])
 
 
 @pytest.mark.parametrize(
-    "text", ["id,state\nada,ID\n", "name,id,state\nAda,c-7,ID\n", "state,id\nID,a@b.org\n"]
+    "text", ["id,state\n\nada,ID\n", "name,id,state\nAda,ada,ID\n", "state:,id\nID,a@b.org\n"]
 )
 def test_a_first_row_that_could_be_the_header_loads_once_the_keys_column_is_renamed(text):
     with pytest.raises(BadRecord, match="rename the key's column"):
