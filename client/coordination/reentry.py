@@ -10,7 +10,8 @@ Both see through `contextlib` and other context managers that wrap a lock. In an
 Two requests through one lock object are compared more strictly (`repeats`). The stack also tells apart the
 holders of a shared semaphore (`affinity` and `calling_exit_stack`).
 
-Add no further case to this inference. No rule can decide them all, and an object for each use needs none.
+This inference is frozen. It guesses who holds a shared lock object, which no rule can decide in all cases, and
+each change to it has broken another correct program. A program with an object for each use needs no guess.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A type has up to two spellings in JSON: by the names of its fields, and by the aliases of those models that have
 `serialize_by_alias`. An alias may be for output only. pydantic then ignores its key, and the field gets its
 default. Version 0.12 has stored values under such aliases, so `TypeSchema.add_names` makes them readable.
+
+The inference of what a model's validator does with such an alias is frozen. A validator is arbitrary code, so
+trial runs only guess what it means, and each change to them has misread the values of another model.
 """
 
 from __future__ import annotations
