@@ -273,8 +273,8 @@ class GroupLossRecovery:
             raise AdminRejection(
                 RejectionCode.UNSAFE,
                 f"group {', '.join(map(str, sorted(holders)))} has left, but may still have some of the keys, "
-                f"and does not reply. Start it. If its disks are gone, run `shardkv admin leave {named} "
-                "--data-is-lost`",
+                "and does not reply. Start it. If its disks are gone, or `leave` had reported it as no longer "
+                f"needed, run `shardkv admin leave {named} --data-is-lost`",
             )
         await check_replicas(self._dialer, reassignment)
         return _Proposal(loss, reassignment, lines, ranges, plan.returnable(reassignment))

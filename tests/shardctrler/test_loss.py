@@ -87,6 +87,23 @@ async def test_data_that_is_left_anywhere_is_not_given_up(world: World) -> None:
 
 
 @pytest.mark.costly
+@in_world(groups=(1, 2, 3), replicas=1, controllers=1)
+async def test_the_advice_covers_a_group_that_was_drained_and_stopped_with_its_disks(world: World) -> None:
+    await fill(world)
+    await world.leave(3)
+    await world.settle()
+    await asyncio.sleep(3.0)  # The group deletes its copies meanwhile.
+    world.kill(world.of(3)[0])
+    world.wipe_group(2)
+    refusal = (await world.controller.rebuild((), True, "", 10.0, [2]))["refused"]
+    assert "had reported it as no longer needed, run `shardkv admin leave 2 3 --data-is-lost`" in refusal
+    shown = await world.controller.rebuild((), True, "", 10.0, [2, 3])
+    assert "done" in await world.controller.rebuild((), True, shown["plan"], 10.0, [2, 3])
+    await world.settle()
+    assert set((await world.config()).groups) == {1}
+
+
+@pytest.mark.costly
 @in_world(groups=(1, 2))
 async def test_replicas_that_start_empty_do_not_cause_the_loss_of_the_last_intact_disk(
     world: World,
