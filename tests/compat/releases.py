@@ -30,6 +30,7 @@ COMMITS = {
     "0.11": "b30707a8",
     "0.12": "b8cb57b1",
     "0.13": "70cce959",
+    "0.14": "2b66a464",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 
