@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import sys
 from dataclasses import replace
 from datetime import datetime
 
@@ -14,11 +15,12 @@ from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.manifest import BackupError, manifest_name
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.retention import catalog
-from shardkv.backup.stores.store import is_backup_object
+from shardkv.backup.stores.store import DirectoryStore, is_backup_object
 from shardkv.cli.commands.backup import list_backups
 from shardkv.wire.util.text import MAX_TIME_MS, format_time
 from tests.backup.archived_logs import CLUSTER, HOUR, Cluster, logs_at, made, puts, restored, single_group_log
 from tests.backup.in_memory import InMemory
+from tests.compat.releases import code_of, run_with
 
 
 class Site:
@@ -211,3 +213,22 @@ def test_backup_list_names_a_gap_until_the_next_backup(monkeypatch, later_writes
     (line,), gaps = listed()
     assert f"between {after} and {before}" in line
     assert gaps == [[(after, before)], [(after, before)], []]
+
+
+@pytest.mark.processes
+def test_release_0_14_reads_an_archive_with_a_saved_watermark_without_a_warning(tmp_path, tmp_path_factory):
+    async def fill():
+        site = Site()
+        site.store = DirectoryStore(str(tmp_path), create=True)
+        await site.back_up()
+        last_ms = puts(site.log, "wanted", 3)
+        await site.archive_quiet_hour()
+        await site.cause_gap()
+        return last_ms
+
+    last_ms = asyncio.run(fill())
+    assert len(list(tmp_path.rglob("watermark"))) == 2
+    command = [sys.executable, "-P", "-m", "shardkv", "backup", "list", str(tmp_path), "-o", "json"]
+    old = run_with(code_of("0.14", tmp_path_factory), command)
+    assert (old.returncode, old.stderr) == (0, "")
+    assert json.loads(old.stdout)[0]["archived_until"] == format_time(last_ms - 1)
