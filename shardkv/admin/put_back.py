@@ -112,8 +112,8 @@ class PutBackRun:
         await check_single_failure(
             Timeline(store, cluster, joins), incidents, manifest, self._request.put_back_command
         )
-        lossy = [each for each in recoveries if each.backup.id == manifest.id and not each.has_kept_all]
-        # The incidents come oldest first, and of two recoveries of one group, the first counts.
+        lossy = [each for each in incidents if each.backup.id == manifest.id and not each.has_kept_all]
+        # The incidents come oldest first, and of two that strike one group, the first counts.
         failures_ms = {each.incident.group: each.before_ms for each in reversed(lossy)}
         return RestorePoint(cluster, manifest, end_ms, failures_ms)
 

@@ -9,6 +9,7 @@ from shardkv.admin.archiving import BACKUP_BACKOFF_SECONDS, retry
 from shardkv.backup.creation.create import Backup
 from shardkv.backup.creation.schedule import Schedule
 from shardkv.backup.history.entry_times import TOLERANCE_MS
+from shardkv.backup.history.recovery_window import RecoveryWindows
 from shardkv.backup.retention import catalog
 from shardkv.wire.util.text import format_time
 from tests.backup.failed_migrations import KEYS, simulate
@@ -67,6 +68,19 @@ def test_a_gap_after_the_last_round_takes_back_no_archived_write(words):
         assert await scenario.values() == [1] * len(KEYS)
 
     simulate(words, check)
+
+
+def test_a_lost_group_comes_back_up_to_its_own_gap_although_another_was_archived_for_longer():
+    async def check(scenario):
+        await scenario.archive()
+        (gap,) = await RecoveryWindows(scenario.store).final_gaps(await catalog.find(scenario.store, ""))
+        scenario.lost.update({1, 2})
+        await scenario.fail_and_repair()
+        output = await scenario.put_back()
+        assert await scenario.values() == [1] * len(KEYS)
+        assert f"the writes of group 1 after {format_time(gap.after_ms)} cannot be recovered" in output
+
+    simulate("join:3 backup round write round gap:1 round", check)
 
 
 def test_a_later_gap_does_not_hide_the_values_that_a_lost_target_got_from_its_source():

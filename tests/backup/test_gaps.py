@@ -9,6 +9,7 @@ from datetime import datetime
 import pytest
 from click.testing import CliRunner
 
+from shardkv.backup.archiving.archiver import Archiver
 from shardkv.backup.history.archive import list_series, log_before_gap, save_gap_watermark
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.recovery_window import RecoveryWindows
@@ -18,7 +19,17 @@ from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import DirectoryStore, is_backup_object
 from shardkv.cli.commands.backup import list_backups
 from shardkv.wire.util.text import MAX_TIME_MS, format_time
-from tests.backup.archived_logs import CLUSTER, HOUR, Cluster, logs_at, made, puts, restored, single_group_log
+from tests.backup.archived_logs import (
+    CLUSTER,
+    HOUR,
+    Cluster,
+    Log,
+    logs_at,
+    made,
+    puts,
+    restored,
+    single_group_log,
+)
 from tests.backup.in_memory import InMemory
 from tests.compat.releases import code_of, run_with
 
@@ -133,8 +144,36 @@ def test_a_second_archiver_does_not_save_a_watermark_from_behind_the_gap():
         manifest = await site.back_up()
         end_ms, last = await site.archive_quiet_hour(), len(site.log.entries)
         await site.cause_gap()
-        await save_gap_watermark(site.store, CLUSTER, site.log.name, last)
+        await save_gap_watermark(site.store, CLUSTER, site.log.name, last, site.cluster.base)
         assert await site.end_ms(manifest) == end_ms
+
+    asyncio.run(scenario())
+
+
+def test_an_archiver_that_lags_saves_the_watermark_of_one_that_has_got_further():
+    async def scenario():
+        site = Site()
+        manifest = await site.back_up()
+        lagging = Archiver(site.cluster, site.cluster, site.store, lambda: site.log.now_ms)
+        await lagging.start()
+        await lagging.run_round()
+        site.log.put("wanted")
+        end_ms = await site.archive_quiet_hour()
+        puts(site.log, "bulk", 5)
+        site.cluster.base = len(site.log.entries) - 1
+        await lagging.run_round()
+        assert await site.end_ms(manifest) == end_ms
+
+    asyncio.run(scenario())
+
+
+def test_the_backup_of_another_cluster_with_the_same_name_has_no_gap():
+    async def scenario():
+        site = Site()
+        other = await made(site.store, Log(2))
+        await site.archive_quiet_hour()
+        await site.cause_gap()
+        assert await RecoveryWindows(site.store).final_gaps(other) == []
 
     asyncio.run(scenario())
 

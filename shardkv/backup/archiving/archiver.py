@@ -508,7 +508,7 @@ class Archiver:
                     last_archived,
                 )
                 async with transfers:
-                    await save_gap_watermark(self._store, self._cluster, group, last_archived)
+                    await save_gap_watermark(self._store, self._cluster, group, last_archived, error.base_index)
                 continue
             if copied is None:
                 group = self._newest_series(group)

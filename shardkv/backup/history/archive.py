@@ -481,7 +481,7 @@ async def _join_series(store: Store, before: ArchivedLog, after: ArchivedLog) ->
 
 
 def gap_directory(series: ArchivedGroup, last: Index) -> str:
-    """The directory for a gap after entry `last`. Release 0.14 parses it as the series, and so ignores it."""
+    """The directory for a gap after entry `last`. `ArchivedGroup.parse` ignores that suffix, also in 0.14."""
     return f"{series.gid}-{series.incarnation}-{series.series}-{last:016x}"
 
 
@@ -489,12 +489,15 @@ def _gap_watermark_name(cluster: str, series: ArchivedGroup, last: Index) -> str
     return f"archive/{cluster}/{gap_directory(series, last)}/watermark"
 
 
-async def save_gap_watermark(store: Store, cluster: str, series: ArchivedGroup, last: Index) -> None:
-    """Copy the watermark of a series whose next entries after `last` are gone. Raises BackupError."""
+async def save_gap_watermark(
+    store: Store, cluster: str, series: ArchivedGroup, last: Index, base: Index
+) -> None:
+    """Copy the watermark of a series whose entries after `last`, up to `base`, are gone. Raises BackupError."""
     watermark = await read_watermark(store, cluster, series)
-    # A second archiver may have moved the watermark beyond the gap already.
-    if watermark is not None and 0 < watermark.last_index <= last:
-        await store.put(_gap_watermark_name(cluster, series, last), watermark.encode(series))
+    # A second archiver may have got further, or even beyond the gap.
+    if watermark is not None and 0 < watermark.last_index < base:
+        name = _gap_watermark_name(cluster, series, max(last, watermark.last_index))
+        await store.put(name, watermark.encode(series))
 
 
 async def log_before_gap(store: Store, log: ArchivedLog, after: Index) -> ArchivedLog | None:

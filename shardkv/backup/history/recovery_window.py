@@ -162,8 +162,11 @@ class RecoveryWindows:
 
     async def final_gaps(self, manifest: Manifest) -> list[Gap]:
         """The gaps beyond which no time can be restored from this backup. Raises BackupError."""
+        groups = await self.groups_after(manifest)
+        if groups_in(manifest).isdisjoint(groups):
+            return []  # The archive is of another cluster with the same name.
         gaps = []
-        for group, all_series in (await self.groups_after(manifest)).items():
+        for group, all_series in groups.items():
             end = all_series[-1]
             if end.watermark is None or end.watermark.has_left:
                 continue

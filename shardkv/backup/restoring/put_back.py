@@ -11,7 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
+from operator import eq
 
 from shardkv.backup.history.archive import SeriesEnd
 from shardkv.backup.history.last_freeze import last_freeze_ms
@@ -215,8 +217,8 @@ async def archive_end_ms(
         return True
 
     end_ms = await windows.last_end_ms(manifest, is_lost)
-    usable_ms = end_ms or manifest.time_ms
     for series in of_lost:
+        usable_ms = await windows.last_end_ms(manifest, partial(eq, series)) or manifest.time_ms
         if series.corruption or (series.watermark and series.watermark.time_ms > usable_ms):
             warn(
                 f"the writes of group {series.group.gid} after {format_time(usable_ms)} cannot be recovered: "

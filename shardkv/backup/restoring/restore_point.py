@@ -40,8 +40,8 @@ class RestorePoint:
     cluster: BackedUpCluster
     manifest: Manifest
     time_ms: int
-    # For `put-back --before-loss`, the last time before each recovery that has lost entries. If another group
-    # has failed too, `time_ms` may follow that recovery, at least by the recovered group's clock.
+    # For `put-back --before-loss`, the last archived time of each group that has lost entries. If several have
+    # failed, `time_ms` is the latest of these, and may lie in another one's gap or after its recovery.
     failures_ms: Mapping[ArchivedGroup, int] = field(default_factory=dict, hash=False)
 
 
