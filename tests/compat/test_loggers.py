@@ -52,18 +52,29 @@ def recorder_at(name, level=logging.NOTSET):
     return recorder
 
 
+def logger_names_of(commit):
+    """The commit's `LOGGER_NAMES`. Before 0.14, there was no such table."""
+    command = ["git", "show", f"{commit}:wire/util/logger_names.py"]
+    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    names = {}
+    exec(shown.stdout, names)
+    return names.get("LOGGER_NAMES", {})
+
+
 def modules_with_loggers(*commits):
     """Yield the module and the logger's name for each logger of these commits, or else of the working tree."""
     command = ["git", "grep", "-E", "^log(ger)? = logg", *commits, "--", *PACKAGES[:-1]]
     found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
     if found.returncode > 1:
         pytest.skip("this checkout lacks the history of the releases: `git fetch --unshallow` brings it")
+    tables = {commit: logger_names_of(commit) for commit in commits}
     for commit, path, literal in re.findall(
         r'(?m)^(?:(\w+):)?(\S+)\.py:log(?:ger)? = [\w.]+\((?:"([\w.]+))?', found.stdout
     ):
         is_mounted = path.startswith(MOUNTED) and commit != FIRST_RELEASE
         module = "shardkv." * is_mounted + path.replace("/", ".")
-        yield module, literal or module
+        from_table, *_ = tables.get(commit, {}).get(module.removeprefix("shardkv."), [""])
+        yield module, literal or from_table or module
 
 
 def logger_in(module):
