@@ -99,25 +99,23 @@ def test_a_multiple_of_the_capacity_adds_tasks_but_no_threads(steps, options, ca
 
 
 @pytest.mark.parametrize(
-    ("options", "ended", "max_latency", "waiting"),
+    ("options", "ended", "waiting"),
     [
-        ("--rate 100", 979, 0.2, None),
-        ("--rate 100", 978, 0.2, 22),
-        ("--rate 100", 899, 5, None),
-        ("--rate 100", 898, 5, 102),
-        ("--rate 100", 0, 0, 1000),
-        ("--rate 2x", 1000, 0.2, 1000),
-        ("--rate 100 --processes 2", 928, 0.2, None),
-        ("--rate 100 --processes 2", 927, 0.2, 73),
-        ("--rate 100 --seconds 4", 300, 0.2, 100),
-        ("--rate 100 --ops 500", 300, 0.2, 200),
-        ("", 300, 0.2, None),
+        ("--rate 100", 900, None),
+        ("--rate 100", 899, 101),
+        ("--rate 100", 0, 1000),
+        ("--rate 0.5", 4, None),
+        ("--rate 0.5", 3, 2),
+        ("--rate 2x", 1000, 1000),
+        ("--rate 100 --seconds 4", 250, 150),
+        ("--rate 100 --ops 500", 300, 200),
+        ("", 300, None),
     ],
 )
-def test_an_interrupted_run_counts_the_operations_of_a_stall(steps, options, ended, max_latency, waiting):
+def test_an_interrupted_run_counts_the_operations_of_a_stall(steps, options, ended, waiting):
     errors = ended // 10
     results = results_of(operations=0, errors=errors)
-    results.intervals[0].by_kind[0].add_all([max_latency] * (ended - errors))
+    results.intervals[0].by_kind[0].add_all([0.1] * (ended - errors))
     results.seconds, results.interrupted = 10.0, True
     steps.run.side_effect = [results]
     steps.run_at_multiple.return_value = results, 100.0
