@@ -19,17 +19,17 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from random import Random
-from types import SimpleNamespace
+from typing import Any
 
 from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, ReplyCallback, Unreachable
-from shardkv.wire.rpc.dialer import CONNECT_SECONDS, start_call_of
+from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
@@ -48,7 +48,7 @@ SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
 # A Raft message with this method takes the link's other stream, and so waits behind no other message.
 BYPASS = "raft bypass"
 PACKET_BYTES = 1500  # A larger message arrives in pieces, so its receiver sees that it is in transit.
-IS_BULK = contextvars.ContextVar("IS_BULK", default=False)  # Whether this task makes a bulk call.
+IS_BULK = contextvars.ContextVar("IS_BULK", default=False)  # Whether this context makes a bulk call.
 Note = Callable[[str, str, str, bytes], None]
 
 
@@ -433,6 +433,41 @@ def three_sites(one_way: float) -> Callable[[str, str], float]:
     return lambda source, target: one_way if site(source) != site(target) else one_way / 100
 
 
+class _CallWithoutTask:
+    """Runs a call's coroutine from callbacks, and passes its result to `done`.
+
+    A task would begin one loop iteration later, and report its result in yet another. The coroutine may await
+    anything, but cannot use `asyncio.timeout`.
+    """
+
+    def __init__(self, call: Coroutine[Any, Any, bytes], done: ReplyCallback) -> None:
+        self._call, self._done = call, done
+        self.context = contextvars.copy_context()  # Only the coroutine runs in this context, and not `done`.
+
+    def start(self) -> None:
+        if (reply := self._advance()) is not None:
+            # Even a call that fails at once is completed later, so `done` never runs inside `start_call`.
+            asyncio.get_running_loop().call_soon(self._done, reply)
+
+    def _resume(self, _: object = None) -> None:
+        if (reply := self._advance()) is not None:
+            self._done(reply)
+
+    def _advance(self) -> bytes | Unreachable | None:
+        """Run the coroutine until it ends, and return its result, or until it waits, and return None."""
+        try:
+            awaited = self.context.run(self._call.send, None)
+        except StopIteration as end:
+            return end.value
+        except Unreachable as error:
+            return error
+        if awaited is None:  # This is how `asyncio.sleep(0)` yields.
+            asyncio.get_running_loop().call_soon(self._resume)
+        else:
+            awaited.add_done_callback(self._resume)
+        return None
+
+
 class SimDialer:
     """The `Dialer` of one simulated process."""
 
@@ -457,21 +492,30 @@ class SimDialer:
         self._connected.add(address)
         return reply
 
+    def start_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None:
+        """As in `TcpDialer`, the request leaves at once, and the reply goes to `done` without a task.
+
+        The call still passes through `call`, here and in the network, because scenarios intercept it there.
+        """
+        _CallWithoutTask(self.call(address, method, payload, timeout), done).start()
+
     def start_bulk_call(
         self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
     ) -> None:
-        async def call(*arguments) -> bytes:
-            IS_BULK.set(True)  # Unlike an argument, this passes through the subclasses that override `call`.
-            return await self.call(*arguments)
-
-        start_call_of(SimpleNamespace(call=call))(address, method, payload, timeout, done)
+        call = _CallWithoutTask(self.call(address, method, payload, timeout), done)
+        # Unlike an argument, a context variable passes through the subclasses that override `call`.
+        call.context.run(IS_BULK.set, True)
+        call.start()
 
     async def _look_up(self, address: str, timeout: float) -> float:
         """Resolve a host as a dial does, and return how long that took."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
-            await asyncio.wait_for(self.resolver.resolve(host_of(address)), timeout)
+            # A timeout needs a task, which `start_call` does not have.
+            await loop.create_task(asyncio.wait_for(self.resolver.resolve(host_of(address)), timeout))
         except OSError as error:  # This includes the timeout.
             raise Unreachable(f"{address}: cannot connect: {str(error) or NO_REPLY}", was_sent=False) from None
         return loop.time() - began
