@@ -33,6 +33,7 @@ HANG_STEP = 0.05  # A stalled sync checks this often whether the disk has recove
 @dataclass
 class DiskFaults:
     sync_seconds: tuple[float, float] = (0.0005, 0.002)
+    extra_sync_seconds: float = 0.0  # Each sync takes this much longer.
     slow: float = 0.0  # The probability that a sync takes 50 times as long.
     hang: bool = False  # No sync returns while this is set.
     failing: bool = False  # Every write fails with EIO, perhaps after a part of it was done.
@@ -224,6 +225,7 @@ class SimDirectory:
         delay = rng.uniform(*faults.sync_seconds)
         if rng.random() < faults.slow:
             delay *= 50
+        delay += faults.extra_sync_seconds
         in_virtual_time = isinstance(asyncio.get_running_loop(), VirtualLoop)
         await asyncio.sleep(delay if in_virtual_time else 0)
         while faults.hang and self._disk.generation == self._generation:

@@ -21,6 +21,7 @@ import contextvars
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any
@@ -63,6 +64,19 @@ class NetworkFaults:
     long_delay: float = 0.0
     # The probability that a bit of a Raft batch flips in transit, undetected by TCP's checksum.
     flip: float = 0.0
+
+
+@dataclass
+class CallMessage:
+    """The request or the reply of a call, at the end of its way."""
+
+    caller: str
+    server: str
+    method: str
+    request: bytes
+    is_reply: bool
+    deliver: Callable[[], None]
+    break_connection: Callable[[], None]
 
 
 @dataclass
@@ -110,6 +124,8 @@ class SimNetwork:
         self.on_messages: Callable[[str, str, Sequence[Envelope]], None] = lambda source, target, batch: None
         # This hook sees every message that arrives.
         self.on_arrival: Note = lambda what, source, target, payload: None
+        # If this hook returns True, it has taken the message, which it may deliver later or never.
+        self.hold_back: Callable[[CallMessage], bool] | None = None
         self._processes: dict[str, _Process] = {}
         # For each call being served, this holds the server, the caller, and the callback for a broken
         # connection.
@@ -371,6 +387,12 @@ class SimNetwork:
                 self._streams.add((source, target))
                 answer.set_result(payload)
 
+        def unless_held(deliver: Callable[[], None], is_reply: bool) -> None:
+            if self.hold_back is None or not self.hold_back(
+                CallMessage(source, target, method, payload, is_reply, deliver, broke)
+            ):
+                deliver()
+
         async def serve(process: _Process, number: int) -> None:
             assert process.handler is not None
             try:
@@ -381,9 +403,8 @@ class SimNetwork:
             finally:
                 del self._serving[number]
             if process.host.alive and (source, target) not in self.revoked_links:
-                self.transmit(
-                    target, source, lambda: reply(result), lost=broke, size=len(result), is_bulk=is_bulk
-                )
+                reply_arrives = partial(unless_held, partial(reply, result), is_reply=True)
+                self.transmit(target, source, reply_arrives, lost=broke, size=len(result), is_bulk=is_bulk)
 
         def arrive() -> None:
             process = self._processes.get(target)
@@ -398,7 +419,8 @@ class SimNetwork:
                 self._serving[number] = task, target, source, broke
 
         # The interface guarantees that a request is delivered at most once.
-        self.transmit(source, target, arrive, once=True, lost=broke, size=len(payload), is_bulk=is_bulk)
+        request_arrives = partial(unless_held, arrive, is_reply=False)
+        self.transmit(source, target, request_arrives, once=True, lost=broke, size=len(payload), is_bulk=is_bulk)
         deadline, silent_since = loop.time() + timeout, loop.time()
 
         def look() -> None:

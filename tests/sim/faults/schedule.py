@@ -227,17 +227,20 @@ class Faults:
     def _transfer(self) -> None:
         leaders = self._leaders()
         if leaders:
-            replica = self.rng.choice(leaders).raft
-            to = self.rng.choice(sorted(replica.core.membership.voters))
-            try:
-                replica.node.transfer_leadership(to)
-            except RaftError:
-                pass  # The replica has just lost its leadership.
-            except ValueError:
-                # This error is a bug, unless the replica is being repaired, or its certificate has expired.
-                role = replica.core.role
-                assert isinstance(role, Leader)
-                assert role.progress[to].health.state_lost or role.progress[to].health.closed_to_clients
+            self._transfer_from(self.rng.choice(leaders))
+
+    def _transfer_from(self, leader: Process) -> None:
+        replica = leader.raft
+        to = self.rng.choice(sorted(replica.core.membership.voters))
+        try:
+            replica.node.transfer_leadership(to)
+        except RaftError:
+            pass  # The replica has just lost its leadership.
+        except ValueError:
+            # This error is a bug, unless the replica is being repaired, or its certificate has expired.
+            role = replica.core.role
+            assert isinstance(role, Leader)
+            assert role.progress[to].health.state_lost or role.progress[to].health.closed_to_clients
 
     # ---- The network
 
@@ -431,9 +434,10 @@ class Faults:
 
     # ---- Admin operations
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+    def _begin(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         task = asyncio.get_running_loop().create_task(work)
         self._admins[task] = None
+        return task
 
     async def _change(self) -> None:
         world, rng = self.world, self.rng

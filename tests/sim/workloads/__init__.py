@@ -9,6 +9,7 @@ A workload starts callers in a world, records what they see, and checks that aga
     crowd.py             many clerks whose frames the servers merge
     lone_clerks.py       clerks on the direct path
     transactions.py      transactions across shards, which must be strictly serializable
+    spanning.py          concurrent transactions whose keys and ranges a split can divide
     starvation.py        transactions that lock the keys which other clients need
     versions.py          conditional writes and resumed watches
     watches.py           watchers of counters, which must see every value

@@ -1,0 +1,236 @@
+"""Holds: faults that keep a short-lived state open, by delaying the messages or syncs that would end it.
+
+A prepared transaction or a frozen shard normally lasts for milliseconds, so a random fault almost never meets
+it. A hold makes it last until `strikes.py` has done its work. Each hold concerns the shard of one key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+from shardkv.state.ownership import ShardDescriptor, State
+from shardkv.state.txn.participant import PREPARED, Participant
+from shardkv.wire.kv import frames
+from shardkv.wire.kv.transactions import PREPARES
+from tests.sim.environment.network import CallMessage
+from tests.sim.processes import Process
+from tests.sim.world import World
+
+
+class Place:
+    """The shard of one key, as the running replicas have it."""
+
+    def __init__(self, world: World, key: bytes) -> None:
+        self.world, self.key = world, key
+
+    def copies(self) -> list[tuple[Process, ShardDescriptor]]:
+        """The leaders that have the key or are copying it, each with its descriptor."""
+        return [
+            (process, descriptor)
+            for process in self.world.processes.values()
+            if process.gid and process.server is not None and process.raft.is_leader
+            for descriptor in process.group.machine.ownership.descriptors.values()
+            if descriptor.state is not State.ABSENT and descriptor.contains(self.key)
+        ]
+
+    def is_at(self, address: str, *states: State) -> bool:
+        """Whether the process at this address has the shard in one of the states."""
+        process = self.world.processes.get(address)
+        if process is None or not process.gid or process.server is None:
+            return False
+        descriptors = process.group.machine.ownership.descriptors.values()
+        return any(each.state in states and each.contains(self.key) for each in descriptors)
+
+    def is_served_at(self, address: str) -> bool:
+        return self.is_at(address, State.SERVING, State.LENDING)
+
+    def prepared(self) -> list[Participant]:
+        return [
+            participant
+            for process, descriptor in self.copies()
+            for participant in process.group.machine.participants.by_shard.get(descriptor.shard, ())
+            if participant.state is PREPARED
+        ]
+
+
+class Hold:
+    """Keeps back the messages that `matches`, which a subclass defines, and releases them in steps."""
+
+    name: str  # The state that stays open.
+    begins_with: tuple[str, ...] = ()  # One of these strikes leads to that state, unless the clients do.
+    loss = 0.1  # The probability that a step breaks a message's connection instead of delivering it.
+
+    def __init__(self, place: Place, rng: Random) -> None:
+        self.place, self.rng = place, rng
+        self._held: list[CallMessage] = []
+
+    def matches(self, message: CallMessage) -> bool:
+        return False
+
+    def take(self, message: CallMessage) -> bool:
+        is_taken = self.matches(message)
+        if is_taken:
+            self._held.append(message)
+        return is_taken
+
+    def is_open(self) -> bool:
+        """Whether the state exists now."""
+        return bool(self._held)
+
+    def step(self) -> None:
+        """Let the protocol advance by one message: release those that wait, but not those that follow."""
+        held, self._held = self._held, []
+        for message in held:
+            release = message.break_connection if self.rng.random() < self.loss else message.deliver
+            self.place.world.network.context.copy().run(release)
+
+    def end(self) -> None:
+        self.step()
+
+
+def _kinds_in(message: CallMessage) -> set[int]:
+    """The kinds of operation in a clerk's write request. Any other message has none."""
+    if message.method != "kv.write" or message.is_reply:
+        return set()
+    return {kind for section in frames.unpack_sections(message.request) for kind in section.kinds}
+
+
+def _is_recovery(message: CallMessage) -> bool:
+    """Whether a leader queries a participant, in order to resolve a transaction without its clerk."""
+    return message.method == "shard.settle" and not message.is_reply
+
+
+class Decisions(Hold):
+    """Transactions stay prepared. After a split, each step commits them in one more shard."""
+
+    name = "an unresolved transaction"
+    loss = 0.0
+
+    def matches(self, message: CallMessage) -> bool:
+        is_decision = frames.SETTLE in _kinds_in(message) and self.place.is_served_at(message.server)
+        return is_decision or _is_recovery(message)
+
+    def is_open(self) -> bool:
+        return bool(self.place.prepared())
+
+
+class OtherVotes(Hold):
+    """Transactions are prepared at the shard, and their prepares for other groups are late."""
+
+    name = "a partly prepared transaction"
+
+    def matches(self, message: CallMessage) -> bool:
+        is_prepare = not _kinds_in(message).isdisjoint(PREPARES)
+        return (is_prepare and not self.place.is_served_at(message.server)) or _is_recovery(message)
+
+    def is_open(self) -> bool:
+        return bool(self.place.prepared())
+
+
+class OwnVotes(Hold):
+    """The prepares for the shard are late, so other groups abort their transactions there first."""
+
+    name = "a late prepare"
+    begins_with = ("move", "split")
+
+    def matches(self, message: CallMessage) -> bool:
+        return not _kinds_in(message).isdisjoint(PREPARES) and self.place.is_served_at(message.server)
+
+
+class WriteReplies(Hold):
+    """Writes are applied, but their replies are lost. So each step makes the clerks retry them."""
+
+    name = "an unanswered write"
+    loss = 1.0
+
+    def matches(self, message: CallMessage) -> bool:
+        return message.method == "kv.write" and message.is_reply and self.place.is_served_at(message.server)
+
+
+class Chunks(Hold):
+    """Each step lets the target have one more chunk."""
+
+    name = "a partial copy"
+    begins_with = ("move",)
+
+    def matches(self, message: CallMessage) -> bool:
+        is_chunk = message.method == "shard.pull" and message.is_reply
+        return is_chunk and self.place.is_at(message.server, State.LENDING, State.FROZEN)
+
+
+class LastChunk(Hold):
+    """The source has frozen the shard, and the target lacks the end of the journal."""
+
+    name = "a freeze"
+    begins_with = ("move",)
+
+    def matches(self, message: CallMessage) -> bool:
+        is_chunk = message.method == "shard.pull" and message.is_reply
+        return is_chunk and self.place.is_at(message.server, State.FROZEN)
+
+
+class Release(Hold):
+    """The source does not learn that the target has taken over, or that it has given up."""
+
+    name = "an unreleased copy"
+    begins_with = ("move",)
+
+    def matches(self, message: CallMessage) -> bool:
+        is_status = message.method == "shard.serves" and message.is_reply
+        return is_status and self.place.is_at(message.caller, State.FROZEN)
+
+
+class MapChanges(Hold):
+    """The source or the target of a migration learns the next changes of the map late, and all at once."""
+
+    name = "an outdated map"
+    begins_with = ("move",)
+
+    def __init__(self, place: Place, rng: Random) -> None:
+        super().__init__(place, rng)
+        self._states = rng.choice([(State.PULLING,), (State.LENDING, State.FROZEN), (State.SERVING,)])
+
+    def matches(self, message: CallMessage) -> bool:
+        has_changes = message.method == "ctl.changes" and message.is_reply
+        return has_changes and self.place.is_at(message.caller, *self._states)
+
+
+class SessionCopy(Hold):
+    """The copy of sessions after a split or merge takes a log entry for each page, and the disks are slow."""
+
+    name = "a copy of sessions"
+    begins_with = ("split", "merge")
+    SYNC_SECONDS = (0.02, 0.04)
+
+    def __init__(self, place: Place, rng: Random) -> None:
+        super().__init__(place, rng)
+        gids = {process.gid for process, _ in place.copies()}
+        self._disks = [process.disk for process in place.world.processes.values() if process.gid in gids]
+        for disk in self._disks:
+            disk.faults.extra_sync_seconds = rng.uniform(*self.SYNC_SECONDS)
+
+    def is_open(self) -> bool:
+        return any(
+            descriptor.session_source
+            for process, _ in self.place.copies()
+            for descriptor in process.group.machine.ownership.descriptors.values()
+        )
+
+    def end(self) -> None:
+        for disk in self._disks:
+            disk.faults.extra_sync_seconds = 0.0
+
+
+# Each kind of hold has its usual weight.
+HOLDS: dict[Callable[[Place, Random], Hold], float] = {
+    Decisions: 4.0,
+    OtherVotes: 3.0,
+    OwnVotes: 1.0,
+    WriteReplies: 2.0,
+    Chunks: 2.0,
+    LastChunk: 1.5,
+    Release: 1.0,
+    MapChanges: 1.0,
+    SessionCopy: 2.0,
+}

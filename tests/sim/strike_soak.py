@@ -1,0 +1,111 @@
+"""Strikes during short-lived states, one after the other: `python -m tests.sim.strike_soak --seeds N`.
+
+`faults/strikes.py` holds a transaction, a migration or a copy of sessions open, and meanwhile changes the map
+or restarts replicas. Other soaks do that now and then. Here the cluster is small and its load is light, so that
+most of the CPU goes into those states. Each seed also runs one further workload, such as watches or locks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from random import Random
+
+from shardkv.raft.sessions import DEFAULT_TTL_MS
+from shardkv.server.migration.options import MigrationOptions
+from tests.sim import loop
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.faults.strikes import StrikingFaults, short_session_pages
+from tests.sim.processes import Settings
+from tests.sim.seeds import run_command
+from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, join_if_empty
+from tests.sim.workloads.expiry import Expiring
+from tests.sim.workloads.locks import Holding
+from tests.sim.workloads.mixed import Workload
+from tests.sim.workloads.spanning import Spanning
+from tests.sim.workloads.timeouts import checking_timeouts
+from tests.sim.workloads.transactions import Transacting
+from tests.sim.workloads.watches import Watching
+from tests.sim.world import World
+
+STEPS = 120
+STEP_SECONDS = 0.25
+FAULT_SHARE = 0.06  # This share of the steps begins a fault of `faults/schedule.py`.
+FURTHER_WORKLOADS = (Transacting, Expiring, Watching, Holding, Transacting)
+
+
+def settings_of(rng: Random) -> Settings:
+    migrations = [
+        MigrationOptions(300, 10, 5),
+        MigrationOptions(300, 10, 5, min_bytes_for_tables=0, table_pages=2),
+        MigrationOptions(),
+    ]
+    return Settings(
+        controllers=1,
+        replicas=rng.choice([1, 1, 3]),
+        shards=4,
+        network_faults=NetworkFaults(repeat=rng.choice([0, 0.05]), long_delay=rng.choice([0, 0.1])),
+        compact_bytes=rng.choice([20_000, 1 << 20]),
+        migration=rng.choice(migrations),
+        session_ttl_ms=rng.choice([4000, DEFAULT_TTL_MS, DEFAULT_TTL_MS]),
+        process_death=0.5,
+        preflight=True,
+    )
+
+
+@checking_timeouts()
+async def scenario(seed: int, steps: int) -> Counter[str]:
+    rng = Random(seed)
+    world = World(seed, settings_of(rng))
+    try:
+        return await _scenario(world, rng, seed, steps)
+    except (Exception, asyncio.CancelledError):
+        world.check_failures()  # A failure inside a replica is the better explanation.
+        raise
+
+
+async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter[str]:
+    await world.start_all()
+    await join_if_empty(world, 1, 2, 3)
+    await world.wait_for_levels()
+    spanning, work = Spanning(seed), Workload(seed, is_alone=False)
+    further = FURTHER_WORKLOADS[seed % len(FURTHER_WORKLOADS)](seed)
+    work.pause_factor = further.pause_factor = 8.0
+    spanning.start_all([world.clerk(rng.choice([2.0, 20.0])) for _ in range(4)], world.host_of)
+    clerk = world.clerk(20.0)
+    work.start(clerk, 2, world.host_of(clerk))
+    further.start(clerk, world.host_of(clerk))
+
+    faults = StrikingFaults(world, rng, spanning.keys, hold_rate=0.0)
+    for _ in range(steps):
+        await asyncio.sleep(STEP_SECONDS)
+        faults.begin_episode()
+        if rng.random() < FAULT_SHARE:
+            await faults.step()
+        world.check_failures()
+    await faults.stop()
+
+    await world.settle(SETTLE_SECONDS)
+    async with asyncio.timeout(SETTLE_SECONDS):
+        await asyncio.gather(spanning.stop(), work.stop(), further.stop())
+        auditor = world.clerk()
+        counts = faults.counts + await spanning.verify(auditor)
+        await further.verify(auditor)
+        await work.read_all(auditor)
+    counts["operations"] = work.verify()
+    await world.decide_all(SETTLE_SECONDS)
+    await world.converge(SETTLE_SECONDS)
+    world.compare_replicas()
+    world.check_leftovers()
+    await world.close()
+    return counts
+
+
+def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
+    """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
+    with loop.logging_disabled(), short_session_pages(seed):
+        return loop.run(scenario(seed, steps), limit=LIMIT_SECONDS, seed=seed)
+
+
+if __name__ == "__main__":
+    run_command(run_seed, default_seeds=300)
