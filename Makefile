@@ -6,11 +6,10 @@ BIN := $(VENV)/bin
 SRC := wire raft shardctrler shardkv client tests bench examples scripts docs/generate.py docs/excerpts.py docs/reference docs/site setup.py
 PROTOS := $(wildcard proto/*/*.proto)
 
-SEEDS ?= 200
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up help run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
+.PHONY: up help run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak sim-reach ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -139,20 +138,19 @@ proto: venv
 proto-check: $(VENV)/.quick
 	$(BIN)/python proto/generate.py --check .
 
-## Run SEEDS seeds of each simulation, beginning with FIRST_SEED.
-# A simulation runs all of its seeds, and prints a command that replays each failed one. The simulations after a
-# failed one do not run.
+SOAK_OPTIONS = --first $(FIRST_SEED) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SOAK_SECONDS),--seconds $(SOAK_SECONDS)) \
+  $(if $(SOAKS),--only $(SOAKS)) $(if $(WORKERS),--workers $(WORKERS))
+## Run each soak from FIRST_SEED, for SEEDS seeds or for SOAK_SECONDS.
+# Without either, it runs 200 seeds. SOAKS="main disaster" chooses some soaks, and WORKERS the number of processes.
+# It goes on after a failure, prints a command that replays each failed seed, and names them all at the end.
 sim-soak: $(VENV)/.quick
-	$(BIN)/python -m tests.sim.raft_walk $(FIRST_SEED) $(SEEDS)
-	$(BIN)/python -m tests.sim.soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.node_soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.majority.liveness.soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.version_soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.disaster_soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.lane_soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.queue_soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.backup_soak --first $(FIRST_SEED) --seeds $(SEEDS)
-	$(BIN)/python -m tests.sim.balance_soak --first $(FIRST_SEED) --seeds $(SEEDS)
+	$(BIN)/python -m tests.sim.run_soaks $(SOAK_OPTIONS)
+
+## Run the soaks under coverage.py, and list the branches that no seed took.
+# It takes the variables of sim-soak. Runs add up until the measured source changes, or you delete build/reach/.
+# SEEDS=0 prints only the list.
+sim-reach: venv
+	$(BIN)/python -m tests.sim.reach $(SOAK_OPTIONS)
 
 ## Explore every order of moves and recoveries in the larger scopes.
 # A violation prints its shortest trace. The search takes about eight minutes.

@@ -37,6 +37,8 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
     raft_soak.py           one Raft group, with its log on a disk
+    run_soaks.py           many seeds of each soak, for `make sim-soak`
+    reach.py               the branches that those seeds do not take, for `make sim-reach`
     trace_hashes.py        the hashes by which two runs of these soaks are compared
 
     raft_walk.py           random walks over bare Raft cores

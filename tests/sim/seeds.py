@@ -12,9 +12,11 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass
-from functools import partial
+from itertools import islice, takewhile
+from math import inf
 from typing import NoReturn
 
 RunSeed = Callable[[int], Counter[str] | None]
@@ -76,9 +78,27 @@ def run_seeds(
     `replay` has the command's arguments that repeat one seed, for which it has the placeholder `{seed}`.
     Without `workers`, the seeds run in this process. A single seed's failure is printed with its traceback.
     """
+    failed = find_failed_seeds(run_seed, seeds, f"{_command()} {replay}", workers=workers)
+    return 1 if failed else 0
+
+
+def find_failed_seeds(
+    run_seed: RunSeed,
+    seeds: Sequence[int],
+    replay_command: str,
+    *,
+    workers: int | None = None,
+    budget_seconds: float = inf,
+) -> list[int]:
+    """Run seeds in order, print their failures and totals, and return those that have failed.
+
+    No seed begins after `budget_seconds`. The running ones are finished, so each result can be replayed.
+    """
     began, totals, failed = time.monotonic(), Counter[str](), list[int]()
-    results = _results(run_seed, seeds, workers)
-    for done, (seed, result) in enumerate(zip(seeds, results, strict=True), start=1):
+    timely_seeds = takewhile(lambda _: time.monotonic() - began < budget_seconds, seeds)
+    progress, done = _Progress(len(seeds), budget_seconds), 0
+    for seed, result in _results(run_seed, timely_seeds, workers):
+        done += 1
         if sys.stdout.isatty():
             print(ERASE_LINE, end="")  # The line has the progress bar.
         if isinstance(result, Failure):
@@ -86,30 +106,47 @@ def run_seeds(
             if len(seeds) == 1:
                 print(result.traceback)
             print(f"seed {seed} failed: {result.summary}")
-            print(f"replay it: {_command()} {replay.format(seed=seed)}", flush=True)
+            print(f"replay it: {replay_command.format(seed=seed)}", flush=True)
         else:
             totals += result
-        if done < len(seeds):
-            _show_progress(done, len(seeds), time.monotonic() - began)
-    print(f"{len(seeds) - len(failed)} of {len(seeds)} seeds passed in {time.monotonic() - began:.0f} s")
+        progress.show(done, time.monotonic() - began)
+    print(f"{done - len(failed)} of {done} seeds passed in {time.monotonic() - began:.0f} s")
     for name, number in totals.most_common():
         print(f"{number:>10,}  {name}")
+    failed.sort()
     if failed:
         print("failed seeds:", *failed)
-    return 1 if failed else 0
+    return failed
 
 
 def _command() -> str:
     return f"python -m {sys.modules['__main__'].__spec__.name}"
 
 
-def _results(run_seed: RunSeed, seeds: Sequence[int], workers: int | None) -> Iterator[Counter[str] | Failure]:
-    attempt = partial(_attempt, run_seed)
+def _results(
+    run_seed: RunSeed, seeds: Iterator[int], workers: int | None
+) -> Iterator[tuple[int, Counter[str] | Failure]]:
+    """Yield each seed with its result as it ends. The next seed is taken only when it can begin."""
     if workers is None:
-        yield from map(attempt, seeds)
-    else:
+        yield from ((seed, _attempt(run_seed, seed)) for seed in seeds)
+        return
+    running: dict[Future[Counter[str] | Failure], int] = {}
+    try:
         with ProcessPoolExecutor(workers) as pool:
-            yield from pool.map(attempt, seeds)
+            while True:
+                for seed in islice(seeds, workers - len(running)):
+                    running[pool.submit(_attempt, run_seed, seed)] = seed
+                if not running:
+                    return
+                for future in wait(running, return_when=FIRST_COMPLETED).done:
+                    result = future.result()
+                    yield running.pop(future), result
+    except BrokenProcessPool:
+        if not running:
+            raise
+        # The pool takes no more work, and does not say which seed its dead worker had.
+        death = Failure("a worker process died while this seed was running", traceback.format_exc())
+        yield from ((seed, death) for seed in running.values())
 
 
 def _attempt(run_seed: RunSeed, seed: int) -> Counter[str] | Failure:
@@ -123,11 +160,23 @@ def _attempt(run_seed: RunSeed, seed: int) -> Counter[str] | Failure:
         return Failure(summary[:MAX_SUMMARY_CHARACTERS], traceback.format_exc())
 
 
-def _show_progress(done: int, total: int, seconds: float) -> None:
-    seconds_left = seconds / done * (total - done)
-    bar = "#" * (BAR_COLUMNS * done // total)
-    line = f"[{bar:<{BAR_COLUMNS}}] {done}/{total} seeds, {seconds_left:.0f} s left"
-    if sys.stdout.isatty():
-        print(line, end="", flush=True)
-    elif done % max(1, total // PROGRESS_LINES) == 0:
-        print(line, flush=True)
+class _Progress:
+    """Shows how far a run is. It ends with its last seed or with its time budget, whichever comes first."""
+
+    def __init__(self, total: int, budget_seconds: float) -> None:
+        self._total, self._budget_seconds = total, budget_seconds
+        self._last_step = 0
+
+    def show(self, done: int, seconds: float) -> None:
+        share = max(done / self._total, seconds / self._budget_seconds)
+        if share >= 1:
+            return
+        bar = "#" * int(BAR_COLUMNS * share)
+        count = f"{done}/{self._total}" if self._budget_seconds == inf else str(done)
+        line = f"[{bar:<{BAR_COLUMNS}}] {count} seeds, {seconds / share - seconds:.0f} s left"
+        step = int(PROGRESS_LINES * share)
+        if sys.stdout.isatty():
+            print(line, end="", flush=True)
+        elif step > self._last_step:
+            print(line, flush=True)
+        self._last_step = step

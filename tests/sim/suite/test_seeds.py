@@ -54,6 +54,15 @@ class TestRunSeeds:
             seeds.run_seeds(mock.Mock(side_effect=[KeyboardInterrupt, None]), [7, 8])
 
 
+@pytest.mark.parametrize(("seeds_at_most", "expected"), [(100, [7, 8, 9]), (2, [7, 8])])
+def test_no_seed_begins_after_the_time_budget(seeds_at_most, expected, capsys, monkeypatch):
+    attempted = []
+    monkeypatch.setattr(seeds, "time", SimpleNamespace(monotonic=lambda: 10.0 * len(attempted)))
+    assert seeds.find_failed_seeds(attempted.append, range(7, 7 + seeds_at_most), "", budget_seconds=25) == []
+    assert attempted == expected
+    assert f"{len(expected)} of {len(expected)} seeds passed" in capsys.readouterr().out
+
+
 SEEDS_7_AND_8 = "--first 7 --seeds 2"
 COMMANDS = {
     "tests.majority.liveness.soak": SEEDS_7_AND_8,
