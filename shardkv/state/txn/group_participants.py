@@ -38,6 +38,7 @@ from shardkv.state.write_context import (
     WRONG_SHARD,
     WriteContext,
 )
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import NO_SESSION, PREPARE_FULL, SETTLE, MalformedFrame, Section
 from shardkv.wire.kv.transactions import ParticipantStatus, unpack_prepare, unpack_resolve
 from shardkv.wire.kv.ttl import NO_EXPIRY
@@ -285,7 +286,9 @@ class GroupParticipants:
         if theirs is not None:
             descriptors = self._ownership.descriptors
             participants = self.by_shard.get(shard) or ShardParticipants()
-            participants.merge(self._store(descriptors[shard]), theirs, self._store(descriptors[other]))
+            store, other_store = self._store(descriptors[shard]), self._store(descriptors[other])
+            is_ordered = self._expiry.level >= Feature.ORDERED_MERGES.level
+            participants.merge(store, theirs, other_store, is_ordered)
             self._set_participants(shard, participants)
             self._set_participants(other, theirs)
 

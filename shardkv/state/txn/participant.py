@@ -417,9 +417,19 @@ class ShardParticipants:
             other.add(above)
             other_store.save(above)
 
-    def merge(self, store: ShardStore, other: ShardParticipants, other_store: ShardStore) -> None:
-        """Merge in the right neighbour. A participant committed in one half is committed in the other too."""
-        for theirs in list(other):
+    def merge(
+        self, store: ShardStore, other: ShardParticipants, other_store: ShardStore, is_ordered: bool = True
+    ) -> None:
+        """Merge in the right neighbour. A participant committed in one half is committed in the other too.
+
+        Each write of those commits takes the next version, so all replicas must use the same order. That of
+        `other` does not qualify, because it differs after a restart. Only entries below
+        `Feature.ORDERED_MERGES` use it (`is_ordered` is False), because they must keep their effect.
+        """
+        arriving = list(other)
+        if is_ordered:
+            arriving.sort(key=lambda participant: (participant.session, participant.number))
+        for theirs in arriving:
             other._remove(theirs)
             other_store.delete(theirs.session, [theirs.number])
             own = self.find(theirs.session, theirs.number)
