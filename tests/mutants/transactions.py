@@ -14,11 +14,13 @@ from shardkv.client.operations import TransactionOperation
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.access.accounts import User
+from shardkv.shardctrler.shard_map import inside
 from shardkv.state import machine
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn import single_group
 from shardkv.state.txn.lock_table import LockTable
+from shardkv.state.txn.participant import Participant, ShardParticipants
 from shardkv.state.txn.single_group import SingleGroupTransactions
 from shardkv.state.writes import FrameWriter
 from shardkv.wire.kv import frames
@@ -109,3 +111,24 @@ def prefixes_restrict_only_the_primary_key(patch: pytest.MonkeyPatch) -> None:
 
     for module in (payloads, authorizer):
         patch.setattr(module, "forbids", forbids)
+
+
+def a_merge_commits_in_the_order_of_memory(patch: pytest.MonkeyPatch) -> None:
+    """That order differs after a restart, and so do the versions of the writes."""
+    original = ShardParticipants.merge
+
+    def merge(self: ShardParticipants, store: Any, other: Any, other_store: Any, is_ordered: bool) -> None:
+        original(self, store, other, other_store, is_ordered=False)
+
+    patch.setattr(ShardParticipants, "merge", merge)
+
+
+def a_split_loses_half_of_a_range_lock(patch: pytest.MonkeyPatch) -> None:
+    """A range stays locked only in the shard in which it begins."""
+    original = Participant.within
+
+    def within(self: Participant, start: bytes, end: bytes) -> Participant | None:
+        ranges = tuple((low, high) for low, high in self.ranges if inside(low, start, end))
+        return original(replace(self, ranges=ranges), start, end)
+
+    patch.setattr(Participant, "within", within)

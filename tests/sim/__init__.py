@@ -32,6 +32,7 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     node_soak.py           a cluster of nodes
     backup_soak.py         backups, the archiver and restores
     balance_soak.py        concurrent splits, merges and moves
+    strike_soak.py         changes of the map and restarts while short-lived states are held open
     lane_soak.py           bursts and loads in all lanes of a clerk
     queue_soak.py          a work queue
     disaster_soak.py       recoveries and losses in the middle of changes of the map

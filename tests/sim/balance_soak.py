@@ -28,7 +28,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import OFF, ON
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
-from tests.sim.faults.schedule import Faults
+from tests.sim.faults.strikes import StrikingFaults, short_session_pages
 from tests.sim.processes import Settings
 from tests.sim.seeds import (
     run_command,
@@ -95,7 +95,7 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
     work.start(world.clerk(), 2)
     inserted: list[bytes] = []
     inserting = asyncio.create_task(insert_forever(world.clerk(2.0), Random(seed), inserted))
-    faults = Faults(world, rng, change_rate=0.3)
+    faults = StrikingFaults(world, rng, work.keys, hold_rate=0.3, change_rate=0.3)
     for _ in range(steps):
         await asyncio.sleep(rng.uniform(0.5, 4.0))
         await faults.step()
@@ -118,7 +118,7 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
 
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
-    with loop.logging_disabled(), small_shards_and_slow_moves(Random(seed)):
+    with loop.logging_disabled(), small_shards_and_slow_moves(Random(seed)), short_session_pages(seed):
         return loop.run(scenario(seed, steps), limit=LIMIT_SECONDS, seed=seed)
 
 

@@ -35,6 +35,7 @@ SOAKS = {
     "queue": Soak("tests.sim.queue_soak"),
     "backup": Soak("tests.sim.backup_soak"),
     "balance": Soak("tests.sim.balance_soak"),
+    "strike": Soak("tests.sim.strike_soak"),
 }
 
 

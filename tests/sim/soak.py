@@ -39,6 +39,7 @@ from tests.sim.faults import stalled_follower
 from tests.sim.faults.replacement import replace_everyone
 from tests.sim.faults.schedule import Faults
 from tests.sim.faults.slow_parts import vary_read_speeds
+from tests.sim.faults.strikes import StrikingFaults, short_session_pages
 from tests.sim.lateness import Lateness
 from tests.sim.lock_order import Round
 from tests.sim.loop import world_time
@@ -55,6 +56,7 @@ from tests.sim.workloads.locks import Holding
 from tests.sim.workloads.lone_clerks import start_lone_clerks
 from tests.sim.workloads.mixed import Workload
 from tests.sim.workloads.pipelines import Pipelines
+from tests.sim.workloads.spanning import Spanning
 from tests.sim.workloads.starvation import check_no_starvation
 from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.workloads.transactions import Transacting
@@ -63,6 +65,7 @@ from tests.sim.workloads.watches import Watching
 from tests.sim.world import World
 
 STEPS = 50
+HOLD_RATE = 0.25  # This share of the steps also begins an episode of `faults/strikes.py`, unless one is running.
 SETTLE_SECONDS = 60.0
 CALM_SECONDS = 1.5
 LIMIT_SECONDS = 3000.0
@@ -168,7 +171,7 @@ async def scenario(
     if is_distant:
         world.network.distance = three_sites(0.01)
     try:
-        with small_bounds() if auto else contextlib.nullcontext():
+        with small_bounds() if auto else contextlib.nullcontext(), short_session_pages(seed):
             return await _scenario(world, rng, seed, steps)
     except (Exception, asyncio.CancelledError):
         world.check_failures()  # A failure inside a replica is the better explanation.
@@ -216,14 +219,16 @@ def _enlarge_tiny_chunks(migration: MigrationOptions) -> None:
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome:
     await world.start_all()
     await join_if_empty(world, 1, 2)
-    work, faults, pipelines = Workload(seed), Faults(world, rng), Pipelines(seed)
+    work, pipelines, spanning = Workload(seed), Pipelines(seed), Spanning(seed)
+    faults = StrikingFaults(world, rng, sorted(spanning.keys + work.keys), HOLD_RATE)
     transacting, expiring, watching = Transacting(seed), Expiring(seed), Watching(seed)
     holding, snapshotting = Holding(seed), Snapshotting(seed, transacting, pause_seconds=4.0)
     versioning, checks_versions = Versioning(seed), _checks_versions(seed)
     if checks_versions:
         await _start_versioning(world, faults, versioning, retains=_retains_changes(seed))
-    for _ in range(3):
-        clerk = world.clerk(rng.choice([2.0, 60.0]))
+    clerks = [world.clerk(rng.choice([2.0, 60.0])) for _ in range(3)]
+    spanning.start_all(clerks, world.host_of)
+    for clerk in clerks:
         work.start(clerk, 3, world.host_of(clerk))
         pipelines.start(clerk, world.host_of(clerk))
         transacting.start(clerk, world.host_of(clerk))
@@ -259,7 +264,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         rest = 32.0 if _trickles(world.settings) and is_distant else 8.0
         work.pause_factor = pipelines.pause_factor = transacting.pause_factor = expiring.pause_factor = (
             watching.pause_factor
-        ) = holding.pause_factor = versioning.pause_factor = rest
+        ) = holding.pause_factor = versioning.pause_factor = spanning.pause_factor = rest
     await cancel_and_wait(slow_reads)
     if seed % 6 == 4:
         await faults.remove_all_groups()
@@ -289,6 +294,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         await work.stop()
         await pipelines.stop()
         await transacting.stop()
+        await spanning.stop()
         await expiring.stop()
         await watching.stop()
         await holding.stop()
@@ -297,7 +303,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         simultaneous = await crowd.verify(world.clerk())
         await work.read_all(world.clerk())
         pipelined = await pipelines.read_all(world.clerk())
-        transacted = await transacting.verify(world.clerk())
+        transacted = await transacting.verify(world.clerk()) + await spanning.verify(world.clerk())
         expired = await expiring.verify(world.clerk())
         watched = await watching.verify(world.clerk())
         held = await holding.verify(world.clerk())

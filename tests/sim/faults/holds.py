@@ -59,6 +59,7 @@ class Hold:
 
     name: str  # The state that stays open.
     begins_with: tuple[str, ...] = ()  # One of these strikes leads to that state, unless the clients do.
+    step_rate = 0.5  # The probability of a step after each strike.
     loss = 0.1  # The probability that a step breaks a message's connection instead of delivering it.
 
     def __init__(self, place: Place, rng: Random) -> None:
@@ -105,7 +106,7 @@ class Decisions(Hold):
     """Transactions stay prepared. After a split, each step commits them in one more shard."""
 
     name = "an unresolved transaction"
-    loss = 0.0
+    step_rate, loss = 0.8, 0.0
 
     def matches(self, message: CallMessage) -> bool:
         is_decision = frames.SETTLE in _kinds_in(message) and self.place.is_served_at(message.server)
@@ -119,6 +120,7 @@ class OtherVotes(Hold):
     """Transactions are prepared at the shard, and their prepares for other groups are late."""
 
     name = "a partly prepared transaction"
+    step_rate = 0.1  # A step ends this state.
 
     def matches(self, message: CallMessage) -> bool:
         is_prepare = not _kinds_in(message).isdisjoint(PREPARES)
@@ -133,6 +135,7 @@ class OwnVotes(Hold):
 
     name = "a late prepare"
     begins_with = ("move", "split")
+    step_rate = 0.2
 
     def matches(self, message: CallMessage) -> bool:
         return not _kinds_in(message).isdisjoint(PREPARES) and self.place.is_served_at(message.server)

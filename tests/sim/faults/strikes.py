@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import pairwise
 from random import Random
@@ -42,7 +42,8 @@ OPPOSITES = {"split": "merge", "merge": "split", "move": "move back", "leave": "
 MAP_CHANGES = {*OPPOSITES, *OPPOSITES.values()}
 STRIKES_PER_EPISODE = (2, 5)
 WAIT_SECONDS = 1.0  # An episode waits this long for its state to open, and for each change of the map.
-PAUSES_SECONDS = (0.02, 0.1, 0.4)
+PAUSES_SECONDS = (0.03, 0.1, 0.4)
+REUNITE_RATE = 0.8  # After this share of the episodes, the splits among the target keys are undone.
 
 
 @contextmanager
@@ -115,6 +116,24 @@ class StrikingFaults(Faults):
             world.network.hold_back = None
             for hold in holds:
                 hold.end()
+        if rng.random() < REUNITE_RATE:
+            await asyncio.wait([self._begin(self._reunite(place.key))], timeout=WAIT_SECONDS)
+
+    async def _reunite(self, key: bytes) -> None:
+        """Merge the shards of the target keys with this key's first letter, so that splits divide them again."""
+        world = self.world
+        related = [each for each in self._keys if each[:1] == key[:1]]
+        first, last = min(related), max(related)
+        with suppress(AdminRefused, BadQuery, ControllerUnavailable):
+            for _ in related:
+                config = await world.controller.query(None, ADMIN_SECONDS)
+                left = config.lookup(first)
+                if left.contains(last):
+                    return
+                right = config.lookup(left.end)
+                if right.gid != left.gid:
+                    await world.move(right.id, left.gid, ADMIN_SECONDS)
+                await world.merge(left.id, ADMIN_SECONDS, force=True)
 
     async def _strike_during(self, holds: Sequence[Hold], place: Place) -> None:
         rng, strike = self.rng, ""
@@ -124,7 +143,6 @@ class StrikingFaults(Faults):
                 await self._strike(strike, place)
             await self._until_open(hold)
         for _ in range(rng.randint(*STRIKES_PER_EPISODE)):
-            await asyncio.sleep(rng.choice(PAUSES_SECONDS))
             if strike in OPPOSITES and rng.random() < 0.6:
                 strike = OPPOSITES[strike]
             else:
@@ -134,8 +152,9 @@ class StrikingFaults(Faults):
                 self.counts.update(f"{strike} during {state}" for state in open_states)
             await asyncio.sleep(rng.choice(PAUSES_SECONDS))
             for hold in holds:
-                if rng.random() < 0.5:
+                if rng.random() < hold.step_rate:
                     hold.step()
+            await asyncio.sleep(rng.choice(PAUSES_SECONDS[:2]))
 
     async def _until_open(self, hold: Hold) -> None:
         """Wait for the state, and a little longer, so that several clients may enter it."""
@@ -214,4 +233,5 @@ class StrikingFaults(Faults):
             in_ranges = [key for key in self._keys if any(inside(key, *each) for each in participant.ranges)]
             neighbours += pairwise(sorted({*participant.writes, *participant.reads, *in_ranges}))
         neighbours = neighbours or list(pairwise(sorted(filter(shard.contains, self._keys))))
-        return shortest_separator(*self.rng.choice(neighbours)) if neighbours else place.key + b"\0"
+        separators = sorted({shortest_separator(low, high) for low, high in neighbours})
+        return self.rng.choice(separators or [place.key + b"\0"])

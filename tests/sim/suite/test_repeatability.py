@@ -27,6 +27,7 @@ SEEDS = {
     "node": 0,
     "queue": 0,
     "raft": 0,
+    "strike": 2,
     "version": 1,
 }
 

@@ -2,12 +2,12 @@
 
 The transactions of `transactions.py` conflict so often that few are prepared at once. Here each caller writes
 only keys of its own, which alternate with those of the others. So all callers can be prepared together, with
-keys on both sides of one boundary. Each of a few first letters has these keys:
+keys on both sides of one boundary. Each of two first letters has these keys:
 
     d0/CALLER, d1/CALLER   A transaction appends to both.
     e0, e1                 A transaction reads both, one by one or as a range. Only a witness appends to them.
 
-A *witness* appends to one of its keys. Then, for each running transaction that has read this key, it reads a
+A *witness* appends to each of its keys. Then, for each running transaction that has read the key, it reads a
 key which that transaction writes. Suppose that such a transaction has lost its lock on the witness's key. It
 precedes the append, which it has not read. But it follows the witness's read, if it prepares its writes only
 after that. This cycle fails the check for strict serializability.
@@ -33,8 +33,8 @@ from tests.check.serializability import Appended, Outcome
 from tests.sim.loop import Host, world_time
 from tests.sim.workloads.transactions import Reads, Transacting
 
-LETTERS = (b"0", b"N", b"l")  # `Workload` has keys with these letters too.
-CALLERS = 4
+LETTERS = (b"0", b"]")  # `Workload` has keys with these letters too.
+CALLERS = 5
 PAUSE_SECONDS = 0.6  # The longest pause between two calls.
 READ_SECONDS = 0.2  # A witness does not wait longer for a locked key.
 TTL_SECONDS = 1e8  # No key expires, even if a clock is wrong by a year.
@@ -74,20 +74,20 @@ class Spanning(Transacting):
             await turn(clerk, role, f"{number}.{turn_number}")
 
     async def _transact_once(self, clerk: AsyncShardClerk, caller: int, name: str) -> None:
-        """Write at one letter, and read or write at another."""
+        """Write at one letter, and read, write or do both at the other."""
         rng, token, reads = self._rng, f"{name};".encode(), Reads()
         letter, other_letter = rng.sample(LETTERS, 2)
-        action = rng.choice(["write", "write", "read the range", "read the range", "read the keys"])
+        reading = rng.choice(["nothing", "the keys", "the range", "the range"])
         written = _own_keys(letter, caller)
-        if action == "write":
+        if reading == "nothing" or rng.random() < 0.5:
             written += _own_keys(other_letter, caller)
 
         async def transact() -> None:
             async with clerk.transaction() as tx:
-                if action == "read the range":
+                if reading == "the range":
                     pairs = dict(await tx.scan(prefix=other_letter + b"/e"))
                     reads.update({key: pairs.get(key) for key in _witnessed_keys(other_letter)})
-                elif action == "read the keys":
+                elif reading == "the keys":
                     reads.update(await tx.get_many(_witnessed_keys(other_letter)))
                 for key in written:
                     tx.append(key, token)
@@ -98,8 +98,13 @@ class Spanning(Transacting):
             self.counts["spanning transactions done"] += 1
 
     async def _witness_once(self, clerk: AsyncShardClerk, letter: bytes, name: str) -> None:
-        key, token = self._rng.choice(_witnessed_keys(letter)), f"{name};".encode()
+        keys = enumerate(_witnessed_keys(letter))
+        await asyncio.gather(*(self._witness(clerk, key, f"{name}.{side}") for side, key in keys))
+
+    async def _witness(self, clerk: AsyncShardClerk, key: bytes, name: str) -> None:
+        token = f"{name};".encode()
         if await self._record(name, clerk.append(key, token), {}, {key: token}):
+            await asyncio.sleep(0.001)  # For the checker, a call overlaps one that returns at the same time.
             keys = [min(appends) for reads, appends in self._running.values() if appends and key in reads]
             await asyncio.gather(*(self._read(clerk, key, name) for key in keys))
 
