@@ -59,6 +59,7 @@ class Hold:
 
     name: str  # The state that stays open.
     begins_with: tuple[str, ...] = ()  # One of these strikes leads to that state, unless the clients do.
+    gathering_seconds = 0.0  # Once the state is open, the strikes wait this long for more clients to enter it.
     step_rate = 0.5  # The probability of a step after each strike.
     loss = 0.1  # The probability that a step breaks a message's connection instead of delivering it.
 
@@ -106,7 +107,7 @@ class Decisions(Hold):
     """Transactions stay prepared. After a split, each step commits them in one more shard."""
 
     name = "an unresolved transaction"
-    step_rate, loss = 0.8, 0.0
+    gathering_seconds, step_rate, loss = 0.3, 0.8, 0.0
 
     def matches(self, message: CallMessage) -> bool:
         is_decision = frames.SETTLE in _kinds_in(message) and self.place.is_served_at(message.server)
@@ -120,6 +121,7 @@ class OtherVotes(Hold):
     """Transactions are prepared at the shard, and their prepares for other groups are late."""
 
     name = "a partly prepared transaction"
+    gathering_seconds = 0.3
     step_rate = 0.1  # A step ends this state.
 
     def matches(self, message: CallMessage) -> bool:
@@ -145,7 +147,7 @@ class WriteReplies(Hold):
     """Writes are applied, but their replies are lost. So each step makes the clerks retry them."""
 
     name = "an unanswered write"
-    loss = 1.0
+    gathering_seconds, loss = 0.3, 1.0
 
     def matches(self, message: CallMessage) -> bool:
         return message.method == "kv.write" and message.is_reply and self.place.is_served_at(message.server)

@@ -26,11 +26,12 @@ from shardkv.state import deduplication
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim.faults.holds import HOLDS, Hold, Place
 from tests.sim.faults.schedule import ADMIN_SECONDS, Faults
+from tests.sim.loop import world_time
 from tests.sim.world import World
 
 # The usual weight of each strike. The first four change the map.
 STRIKES = {
-    "split": 6.0,
+    "split": 3.0,
     "merge": 1.0,
     "move": 3.0,
     "leave": 0.3,
@@ -41,7 +42,10 @@ STRIKES = {
 OPPOSITES = {"split": "merge", "merge": "split", "move": "move back", "leave": "join"}
 MAP_CHANGES = {*OPPOSITES, *OPPOSITES.values()}
 STRIKES_PER_EPISODE = (2, 5)
-WAIT_SECONDS = 1.0  # An episode waits this long for its state to open, and for each change of the map.
+OPPOSITE_RATE = 0.6  # This share of the changes of the map is followed by its opposite.
+DIVIDE_RATE = 0.6  # The probability that a prepared participant attracts the episode's first split.
+OPEN_SECONDS = 0.6  # An episode waits this long for its state to open.
+WAIT_SECONDS = 1.0  # It waits this long for each change of the map.
 PAUSES_SECONDS = (0.03, 0.1, 0.4)
 REUNITE_RATE = 0.8  # After this share of the episodes, the splits among the target keys are undone.
 
@@ -141,12 +145,11 @@ class StrikingFaults(Faults):
             if hold.begins_with:
                 strike = rng.choice(hold.begins_with)
                 await self._strike(strike, place)
-            await self._until_open(hold)
+            if not await self._opens(hold) and not hold.begins_with:
+                await self._strike("move", place)  # Perhaps one group has all keys of the transactions.
+                await self._opens(hold)
         for _ in range(rng.randint(*STRIKES_PER_EPISODE)):
-            if strike in OPPOSITES and rng.random() < 0.6:
-                strike = OPPOSITES[strike]
-            else:
-                (strike,) = rng.choices(list(self._strikes), list(self._strikes.values()))
+            strike = self._draw_strike(strike, place)
             open_states = [hold.name for hold in holds if hold.is_open()]
             if await self._strike(strike, place):
                 self.counts.update(f"{strike} during {state}" for state in open_states)
@@ -156,13 +159,23 @@ class StrikingFaults(Faults):
                     hold.step()
             await asyncio.sleep(rng.choice(PAUSES_SECONDS[:2]))
 
-    async def _until_open(self, hold: Hold) -> None:
-        """Wait for the state, and a little longer, so that several clients may enter it."""
-        for _ in range(10):
-            was_open = hold.is_open()
-            await asyncio.sleep(WAIT_SECONDS / 10)
-            if was_open:
-                return
+    def _draw_strike(self, previous: str, place: Place) -> str:
+        rng = self.rng
+        if previous in OPPOSITES and rng.random() < OPPOSITE_RATE:
+            return OPPOSITES[previous]
+        if not self._boundary and place.prepared() and rng.random() < DIVIDE_RATE:
+            return "split"
+        return rng.choices(list(self._strikes), list(self._strikes.values()))[0]
+
+    async def _opens(self, hold: Hold) -> bool:
+        """Wait for the hold's state, and return whether it exists."""
+        deadline = world_time() + OPEN_SECONDS
+        while not hold.is_open():
+            if world_time() > deadline:
+                return False
+            await asyncio.sleep(0.02)
+        await asyncio.sleep(hold.gathering_seconds)
+        return True
 
     async def _strike(self, strike: str, place: Place) -> bool:
         """Return whether the strike has happened. A change of the map that takes long goes on by itself."""
