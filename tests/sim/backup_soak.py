@@ -83,7 +83,12 @@ class Machines(World):
     def __init__(self, seed: int, skews_ms: dict[int, int], compact_bytes: int) -> None:
         self.skews_ms = skews_ms
         settings = Settings(
-            controllers=1, replicas=len(skews_ms), shards=3, compact_bytes=compact_bytes, preflight=True
+            controllers=1,
+            replicas=len(skews_ms),
+            shards=3,
+            compact_bytes=compact_bytes,
+            preflight=True,
+            twins=True,
         )
         if has_fast_aging(seed):
             settings.aging = FAST_AGING
@@ -160,7 +165,7 @@ class Scenario:
             cause = error.exceptions[0] if isinstance(error, ExceptionGroup) else error
             cause.add_note("\n".join(self.story))
             raise cause from cause.__cause__
-        return self.counts
+        return self.counts + self.world.twins.counts
 
     # ---- The cluster's life
 

@@ -87,7 +87,8 @@ async def insert_forever(clerk: AsyncShardClerk, rng: Random, inserted: list[byt
 @checking_timeouts()
 async def scenario(seed: int, steps: int) -> Counter[str]:
     rng = Random(seed)
-    world = World(seed, Settings(replicas=3 if seed % 3 == 2 else 1, shards=12, auto=ON, preflight=True))
+    replicas = 3 if seed % 3 == 2 else 1
+    world = World(seed, Settings(replicas=replicas, shards=12, auto=ON, preflight=True, twins=True))
     await world.start_all()
     await world.join(*GIDS)
     work = Workload(seed, is_alone=False)
@@ -113,7 +114,8 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
     world.compare_replicas()
     world.check_leftovers()
     await world.close()
-    return faults.counts + world.invariants.balancing + Counter(operations=work.verify(), inserts=len(inserted))
+    counts = faults.counts + world.invariants.balancing + world.twins.counts
+    return counts + Counter(operations=work.verify(), inserts=len(inserted))
 
 
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:

@@ -72,6 +72,7 @@ class Scenario:
             compact_bytes=rng.choice([5000, 1 << 20]),
             migration=MigrationOptions(chunk_bytes=rng.choice([600, 2000]), freeze_items=rng.choice([2, 100])),
             preflight=rng.random() < 0.5,  # Without it, the requests are as if forced.
+            twins=True,
         )
         self.survival, self.work = Survival(rng), Workload(seed, is_alone=False)
         self.lost: set[int] = set()
@@ -87,7 +88,7 @@ class Scenario:
             await self._run()
         finally:
             world.check_failures()  # A failure inside a replica is the better explanation.
-        return self.counts + self.operator.counts
+        return self.counts + self.operator.counts + world.twins.counts
 
     async def _run(self) -> None:
         world, rng = self.world, self.rng

@@ -41,6 +41,7 @@ COUNTED_LANES = ("BULK_LANE", "LOAD_LANE", "TTL_LANE", "SPANNING_LANE", "BLOCKED
 def settings_of(rng: Random) -> Settings:
     return Settings(
         controllers=1,
+        twins=True,
         replicas=rng.choice([1, 3, 3]),
         shards=rng.choice([2, 4, 6]),
         network_faults=NetworkFaults(
@@ -112,7 +113,7 @@ async def scenario(seed: int, lanes: Lanes) -> Counter[str]:
     world.compare_replicas()
     world.check_leftovers()
     await world.close()
-    return counts
+    return counts + world.twins.counts
 
 
 def run_seed(seed: int) -> Counter[str]:

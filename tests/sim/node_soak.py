@@ -40,8 +40,9 @@ OPERATIONS_PER_SEED = 3
 async def scenario(seed: int, printing, operations, has_probes=False) -> Counter:
     rng = Random(seed)
     faults = NetworkFaults(loss=rng.choice((0.0, 0.0, 0.005)), repeat=0.01, long_delay=0.02)
+    compact_bytes = rng.choice((2000, 1 << 20))
     world = NodeWorld(
-        seed, Settings(network_faults=faults, compact_bytes=rng.choice((2000, 1 << 20)), preflight=True)
+        seed, Settings(network_faults=faults, compact_bytes=compact_bytes, preflight=True, twins=True)
     )
     if printing is not None:
         world.note = lambda text: printing(f"{world_time():8.3f} {text}")
@@ -74,7 +75,7 @@ async def scenario(seed: int, printing, operations, has_probes=False) -> Counter
     totals = {"operations checked": workload.verify(), "moves": len(rules.moves), "deletions": rules.deletions}
     totals |= {"foreign orders": rules.foreign_orders, "virtual seconds": round(world_time())}
     totals["times that all nodes were ready"] = world.all_ready_count
-    return history.counts + Counter(totals)
+    return history.counts + world.twins.counts + Counter(totals)
 
 
 def run_seed(seed: int, printing=None, operations=OPERATIONS, has_probes=False) -> Counter:

@@ -86,3 +86,4 @@ class Settings:
     preflight: bool = False  # The controllers run the preflight checks. Otherwise they allow every request.
     users: bool = False  # The replicas of groups keep copies of the users.
     corruption: bool = False  # The faults include corruption of files at rest: bit flips and bad sectors.
+    twins: bool = False  # Each group has a twin that is reopened often (`checks/twins.py`). Soaks set this.

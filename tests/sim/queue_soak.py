@@ -39,6 +39,7 @@ class Scenario:
         # `soak.py` covers the tiny Raft limits and the short sessions, which cost much CPU.
         settings = replace(
             type(drawn)(),
+            twins=True,
             controllers=1,
             replicas=3,
             shards=2,
@@ -73,7 +74,7 @@ class Scenario:
         await work.drain(auditor, SETTLE_SECONDS)
         await work.verify(auditor)
         await world.close()
-        return self.counts
+        return self.counts + world.twins.counts
 
     async def disturb(self, clerk: AsyncShardClerk) -> None:
         world, work, rng = self.world, self.work, self.rng

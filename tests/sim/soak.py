@@ -117,6 +117,7 @@ def settings_of(rng: Random) -> Settings:
         slow_parts=True,
         corruption=True,
         users=True,
+        twins=True,
     )
 
 
@@ -334,7 +335,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     outcome.counts["elections"] = world.invariants.elections
     outcome.counts["moves of a shard"] = world.invariants.moves
     outcome.counts["deaths at a sync"] = world.deaths
-    outcome.counts.update(world.tables)
+    outcome.counts.update(world.tables + world.twins.counts)
     outcome.counts.update(+world.invariants.balancing)
     for process in world.processes.values():
         outcome.counts.update(process.reads.counts)

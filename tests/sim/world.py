@@ -57,7 +57,8 @@ from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.checks.invariants import Invariants
-from tests.sim.cluster.engine import SimEngine, recover_image
+from tests.sim.checks.twins import Twins
+from tests.sim.cluster.engine import SimEngine, TwinEngine, recover_image
 from tests.sim.cluster.hosts import SimControllerHost, SimGroupHost
 from tests.sim.cluster.inspection import Inspection
 from tests.sim.cluster.trace import Trace
@@ -94,7 +95,8 @@ class World(Inspection):
         self.processes: dict[str, Process] = {}
         self.clerks: list[AsyncShardClerk] = []
         self.clerk_hosts: dict[str, Host] = {}
-        self.invariants = Invariants()
+        self.twins = Twins(seed, TwinEngine)
+        self.invariants = Invariants(self.twins if self.settings.twins else None)
         # This callback runs for a process that cannot start because its log is corrupt.
         self.on_refused: Callable[[Process], None] = lambda process: None
         self.deaths = 0  # This counts the processes that died of a disk fault or at a crash point.

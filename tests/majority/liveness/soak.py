@@ -280,6 +280,7 @@ async def start_world(seed: int, has_nodes: bool, timers: Timers = DEFAULT_TIMER
     """A cluster with four shards, whose moves need several chunks."""
     settings = Settings(
         preflight=True,
+        twins=True,
         migration=MigrationOptions(chunk_bytes=2 * FILLER_BYTES),
         session_ttl_ms=timers.session_ttl_ms,
         # With these bounds, even the short logs of a seed are flushed and compacted.
@@ -320,7 +321,7 @@ def run_seed(
         await disturb(run)
         await run.check(outlast.run_seconds if outlast else 0.0)
         await run.world.close()
-        return run.counts
+        return run.counts + world.twins.counts
 
     with loop.logging_disabled():
         return loop.run(main(), seed=seed)

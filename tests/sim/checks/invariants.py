@@ -19,6 +19,7 @@ from shardkv.shardctrler.server import BENCHMARK_ENDED
 from shardkv.shardctrler.shard_map import Config
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
+from tests.sim.checks.twins import Twins
 
 Gid = int
 Served = tuple[tuple[bytes, bytes], ...]
@@ -32,7 +33,8 @@ PENDING = 50_000  # This bounds the pending proposals and reads of one replica.
 class Invariants:
     """Checks all replicas of all groups throughout a run."""
 
-    def __init__(self) -> None:
+    def __init__(self, twins: Twins | None = None) -> None:
+        self._twins = twins
         self.elections = 0
         self.moves = 0  # This counts how often a group began to serve a shard.
         self._leaders: dict[tuple[Gid, Term], NodeId] = {}
@@ -64,6 +66,8 @@ class Invariants:
         for facts in (self._applied, self._commits, self._newest, self._served, self._states, self._config_num):
             facts.pop(gid, None)
         self.have_joined.discard(gid)
+        if self._twins is not None:
+            self._twins.forget(gid)
         if gid == 0:  # The controllers are forgotten, so the map starts afresh.
             self._configs.clear()
         self._leaders = {(of, term): node for (of, term), node in self._leaders.items() if of != gid}
@@ -77,6 +81,13 @@ class Invariants:
         apply = machine.apply
         history = self._applied.setdefault(gid, {})
 
+        def is_current() -> bool:
+            """If not, this process belongs to the previous group with this ID, and is shutting down."""
+            return self._applied.get(gid) is history
+
+        if self._twins is not None:
+            apply = self._twins.comparing(gid, machine, is_current)
+
         def watched(entries: Sequence[Entry]) -> list[bytes]:
             for entry in entries:
                 applied = (entry.term, entry.data)
@@ -85,8 +96,8 @@ class Invariants:
             assert entries[0].index == machine.applied.index + 1, "an entry was skipped or applied twice"
             replies = apply(entries)
             assert machine.applied.index == entries[-1].index
-            if self._applied.get(gid) is not history:
-                return replies  # This process belongs to the previous group with this ID, and is shutting down.
+            if not is_current():
+                return replies
             if isinstance(machine, ShardMachine):
                 machine.ownership.check()
                 self._check_shards(gid, machine)

@@ -79,6 +79,13 @@ def recover_image(disk: SimDisk) -> None:
             disk.put(STATE_FILE, image)
 
 
+class TwinEngine(MemoryEngine):
+    """The engine of a twin (`checks/twins.py`). It never crashes, so it needs no image."""
+
+    def ingest(self, table: Table, end: bytes, durable_index: Index) -> None:
+        self._pairs.update(unpack_table(table))
+
+
 class SimEngine(MemoryEngine):
     has_tables = True
 

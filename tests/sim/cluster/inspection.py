@@ -178,8 +178,8 @@ class Inspection:
                     assert kept, f"{process.address} still holds {key!r}"
 
     def compare_replicas(self) -> int:
-        """Compare replicas that have applied the same entries: their data must be equal. Returns how many were
-        compared.
+        """Compare the replicas of each group, and the controllers: after the same entries, their states must be
+        equal. Returns how many were compared.
         """
         states: dict[tuple[int, int], bytes] = {}
         compared = 0
@@ -192,8 +192,13 @@ class Inspection:
                 if at not in states:
                     check_timers(machine)
                     check_change_log(machine)
-                assert states.setdefault(at, state) == state, f"{process.address} differs at entry {at[1]}"
-                compared += 1
+            elif isinstance(process.server, ControllerServer):
+                machine = process.server.machine
+                at, state = (CONTROLLER, machine.applied.index), machine.dump()
+            else:
+                continue
+            assert states.setdefault(at, state) == state, f"{process.address} differs at entry {at[1]}"
+            compared += 1
         return compared
 
     async def check(self, gid: int, timeout: float = 30.0) -> GroupCheck:
