@@ -5,7 +5,7 @@ Most tests that use a simulated cluster are with their subject, as in `tests/clu
 `test_loop.py` checks that simulations are isolated, and `test_checker.py` tests the linearizability checker.
 
     the simulator         test_dialer, test_layout, test_loop, test_reach, test_repeatability, test_run_soaks,
-                          test_seeds, test_uplinks
+                          test_seeds, test_twins, test_uplinks
     the history checkers  test_checker, test_serializability
     seeds of a command    test_backups, test_large, test_lock_order, test_read_snapshots, test_tables,
                           test_versions
