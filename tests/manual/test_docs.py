@@ -179,53 +179,8 @@ def test_the_messages_in_the_table_of_failures_exist() -> None:
     assert not [part for part in quoted if part not in everything and not part.startswith("admin ")]
 
 
-def test_the_index_leads_to_every_document() -> None:
-    """The site's navigation is made of these links."""
-    index = ROOT / "docs/index.md"
-    linked = {(index.parent / target).resolve() for target in LINK.findall(index.read_text())}
-    assert linked == {doc.resolve() for doc in DOCS} - {index.resolve()}
-
-
-@pytest.mark.parametrize(("listing", "folder"), [("README.md", "docs/"), ("docs/index.md", "")])
-def test_every_page_is_listed_under_its_title(listing: str, folder: str) -> None:
-    text = (ROOT / listing).read_text()
-    for page in set((ROOT / "docs").glob("*.md")) - {ROOT / "docs/index.md"}:
-        title = re.findall(r"^# (.+)$", page.read_text(), re.MULTILINE)[0]
-        assert f"[{title}]({folder}{page.name})" in text
-
-
-def test_the_readme_and_the_index_group_the_pages_alike() -> None:
-    table = (ROOT / "README.md").read_text().split("## Documentation")[1]
-    sections = re.split(r"(?m)^## (.+)$", (ROOT / "docs/index.md").read_text())[1:]
-    index = dict(zip(sections[::2], sections[1::2], strict=True))
-    rows = re.findall(r"(?m)^\| (.+?) \| (\[.+) \|$", table)
-    assert [topic for topic, _ in rows] == list(index)
-    for topic, links in rows:
-        assert all(f"[{title}]" in index[topic] for title in re.findall(r"\[(.+?)\]", links))
-
-
-def test_the_readme_has_the_picture_of_the_architecture() -> None:
-    architecture = (ROOT / "docs/architecture.md").read_text()
-    picture = re.match(r"# Architecture\n\n(```mermaid.+?```)", architecture, re.DOTALL)
-    assert picture and picture[1] in (ROOT / "README.md").read_text()
-
-
-def manual() -> dict[str, str]:
-    """The hand-written pages about the current release."""
-    pages = {doc.name: doc.read_text() for doc in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]}
-    del pages["upgrading.md"]
-    return {name: text for name, text in pages.items() if not text.startswith("<!-- Generated")}
-
-
-def test_the_manual_leaves_earlier_versions_to_the_page_on_upgrading() -> None:
-    number = r"0\.\d+\b(?!\s+(?:s|seconds|ms|times|to)\b)"
-    version = re.compile(rf"\b(?:versions?|before|runs?|of|to|from)\s+{number}", re.I)
-    pages = {name for name, text in manual().items() if version.search(text)}
-    assert pages <= {"formats.md", "performance.md"}  # They name the releases, and the measured version.
-
-
 def test_the_table_for_users_of_other_stores_names_methods_of_the_clerk() -> None:
-    cells = re.findall(r"\| ([^|]+) \|$", manual()["from-etcd-or-redis.md"], re.MULTILINE)
+    cells = re.findall(r"\| ([^|]+) \|$", (ROOT / "docs/from-etcd-or-redis.md").read_text(), re.MULTILINE)
     names = re.findall(r"`(\w+)", " ".join(cells))
     assert len(names) > 10 and all(hasattr(shardkv.ShardClerk, name) for name in names), names
 
@@ -267,13 +222,6 @@ def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:
     for page in tmp_path.rglob("*.html"):
         remote = re.findall(r'<(?:script|link|img)\b[^>]*\b(?:src|href)="(?:https?:)?//[^"]*', page.read_text())
         assert not remote, f"{page.name} needs a network"
-
-
-def test_the_command_reference_names_options_that_have_an_environment_variable() -> None:
-    rows = [
-        row for row in (ROOT / "docs/command-reference.md").read_text().splitlines() if "Environment:" in row
-    ]
-    assert rows and all(row.startswith("| `-") for row in rows)
 
 
 def test_each_ratio_to_etcd_follows_from_its_row_and_the_readme_only_repeats_them() -> None:

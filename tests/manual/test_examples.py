@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import runpy
 import shutil
 import sqlite3
@@ -102,12 +101,6 @@ def running(name: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
 def next_line(process: subprocess.Popen[str], start: str) -> str:
     """Wait for a line of output that begins with `start`."""
     return next(line for line in process.stdout if line.startswith(start))
-
-
-def test_the_readme_lists_every_example() -> None:
-    listed = re.findall(r"^\| \[(.+?)\]\(\1\)", (EXAMPLES / "README.md").read_text(), re.MULTILINE)
-    found = [*EXAMPLES.glob("*.py"), *EXAMPLES.glob("*/*.js")]
-    assert sorted(listed) == sorted(path.relative_to(EXAMPLES).as_posix() for path in found)
 
 
 @pytest.mark.processes

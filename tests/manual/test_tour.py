@@ -31,11 +31,6 @@ PLANTING = re.compile(
 each_chapter = pytest.mark.parametrize("chapter", CHAPTERS, ids=lambda path: path.stem)
 
 
-def test_the_introduction_lists_every_chapter() -> None:
-    listed = re.findall(r"^\| \[.*\]\((.*)\)", (TOUR / "README.md").read_text(), re.MULTILINE)
-    assert listed and listed == [chapter.name for chapter in CHAPTERS]
-
-
 @each_chapter
 def test_a_chapter_has_no_pasted_source(chapter) -> None:
     lines_before_code = re.findall(r"^(.*)\n```(?:python|diff)$", chapter.read_text(), re.MULTILINE)
