@@ -89,6 +89,13 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
     rng = Random(seed)
     replicas = 3 if seed % 3 == 2 else 1
     world = World(seed, Settings(replicas=replicas, shards=12, auto=ON, preflight=True, twins=True))
+    try:
+        return await _scenario(world, rng, seed, steps)
+    finally:
+        world.check_failures()  # A failure inside a replica is the better explanation.
+
+
+async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter[str]:
     await world.start_all()
     await world.join(*GIDS)
     work = Workload(seed, is_alone=False)

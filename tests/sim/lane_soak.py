@@ -84,6 +84,13 @@ def counting_paths(counts: Counter[str]) -> Iterator[None]:
 async def scenario(seed: int, lanes: Lanes) -> Counter[str]:
     rng = Random(seed)
     world = World(seed, settings_of(rng))
+    try:
+        return await _scenario(world, rng, seed, lanes)
+    finally:
+        world.check_failures()  # A failure inside a replica is the better explanation.
+
+
+async def _scenario(world: World, rng: Random, seed: int, lanes: Lanes) -> Counter[str]:
     await world.start_all()
     await world.join(1, 2)
     await world.settle()

@@ -317,9 +317,12 @@ def run_seed(
         is_on_nodes = seed % 4 == 3 if has_nodes is None else has_nodes
         world = await start_world(seed, is_on_nodes, outlast or DEFAULT_TIMERS)
         run = LivenessRun(world, Random(seed))
-        await run.prepare()
-        await disturb(run)
-        await run.check(outlast.run_seconds if outlast else 0.0)
+        try:
+            await run.prepare()
+            await disturb(run)
+            await run.check(outlast.run_seconds if outlast else 0.0)
+        finally:
+            world.check_failures()  # A failure inside a replica is the better explanation.
         await run.world.close()
         return run.counts + world.twins.counts
 
