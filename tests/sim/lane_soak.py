@@ -41,6 +41,7 @@ COUNTED_LANES = ("BULK_LANE", "LOAD_LANE", "TTL_LANE", "SPANNING_LANE", "BLOCKED
 def settings_of(rng: Random) -> Settings:
     return Settings(
         controllers=1,
+        twins=True,
         replicas=rng.choice([1, 3, 3]),
         shards=rng.choice([2, 4, 6]),
         network_faults=NetworkFaults(
@@ -83,6 +84,13 @@ def counting_paths(counts: Counter[str]) -> Iterator[None]:
 async def scenario(seed: int, lanes: Lanes) -> Counter[str]:
     rng = Random(seed)
     world = World(seed, settings_of(rng))
+    try:
+        return await _scenario(world, rng, seed, lanes)
+    finally:
+        world.check_failures()  # A failure inside a replica is the better explanation.
+
+
+async def _scenario(world: World, rng: Random, seed: int, lanes: Lanes) -> Counter[str]:
     await world.start_all()
     await world.join(1, 2)
     await world.settle()
@@ -112,7 +120,7 @@ async def scenario(seed: int, lanes: Lanes) -> Counter[str]:
     world.compare_replicas()
     world.check_leftovers()
     await world.close()
-    return counts
+    return counts + world.twins.counts
 
 
 def run_seed(seed: int) -> Counter[str]:
