@@ -18,25 +18,29 @@ from tests.sim.environment.network import NetworkFaults
 from tests.sim.faults.strikes import StrikingFaults, short_session_pages
 from tests.sim.processes import Settings
 from tests.sim.seeds import run_command
+from tests.sim.snapshotting import Snapshotting
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, join_if_empty
 from tests.sim.workloads.expiry import Expiring
 from tests.sim.workloads.locks import Holding
-from tests.sim.workloads.mixed import Workload
-from tests.sim.workloads.spanning import Spanning
+from tests.sim.workloads.mixed import ALL, KINDS, Workload
+from tests.sim.workloads.spanning import LETTERS, Spanning
 from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.workloads.transactions import Transacting
+from tests.sim.workloads.versions import Versioning
 from tests.sim.workloads.watches import Watching
 from tests.sim.world import World
 
 STEPS = 120
 STEP_SECONDS = 0.25
 FAULT_SHARE = 0.06  # This share of the steps begins a fault of `faults/schedule.py`.
-FURTHER_WORKLOADS = (Transacting, Expiring, Watching, Holding, Transacting)
+FURTHER_WORKLOADS = (Transacting, Expiring, Watching, Holding, Versioning)
+# Range deletions are frequent, because the journal of a migration must list the keys that they find.
+WEIGHTS = [4.0 if kind == "erase" else weight for kind, weight in zip(KINDS, ALL, strict=True)]
 
 
 def settings_of(rng: Random) -> Settings:
     migrations = [
-        MigrationOptions(300, 10, 5),
+        MigrationOptions(300, 10, 5, catch_up_period_seconds=0.2),
         MigrationOptions(300, 10, 5, min_bytes_for_tables=0, table_pages=2),
         MigrationOptions(),
     ]
@@ -47,9 +51,10 @@ def settings_of(rng: Random) -> Settings:
         network_faults=NetworkFaults(repeat=rng.choice([0, 0.05]), long_delay=rng.choice([0, 0.1])),
         compact_bytes=rng.choice([20_000, 1 << 20]),
         migration=rng.choice(migrations),
-        session_ttl_ms=rng.choice([4000, DEFAULT_TTL_MS, DEFAULT_TTL_MS]),
+        session_ttl_ms=rng.choice([3000, DEFAULT_TTL_MS, DEFAULT_TTL_MS]),
         process_death=0.5,
         preflight=True,
+        twins=True,
     )
 
 
@@ -59,9 +64,8 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
     world = World(seed, settings_of(rng))
     try:
         return await _scenario(world, rng, seed, steps)
-    except (Exception, asyncio.CancelledError):
+    finally:
         world.check_failures()  # A failure inside a replica is the better explanation.
-        raise
 
 
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter[str]:
@@ -70,13 +74,18 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter
     await world.wait_for_levels()
     spanning, work = Spanning(seed), Workload(seed, is_alone=False)
     further = FURTHER_WORKLOADS[seed % len(FURTHER_WORKLOADS)](seed)
-    work.pause_factor = further.pause_factor = 8.0
+    work.keys, work.weights = [letter + b"/key" for letter in LETTERS], WEIGHTS
+    work.counters = [key + b"/n" for key in work.keys]
+    work.pause_factor = further.pause_factor = 12.0
+    snapshotting = Snapshotting(seed, spanning, pause_seconds=2.0)
     spanning.start_all([world.clerk(rng.choice([2.0, 20.0])) for _ in range(4)], world.host_of)
     clerk = world.clerk(20.0)
     work.start(clerk, 2, world.host_of(clerk))
     further.start(clerk, world.host_of(clerk))
+    if seed % 3 == 0:
+        snapshotting.start(clerk, world.host_of(clerk))
 
-    faults = StrikingFaults(world, rng, spanning.keys, hold_rate=0.0)
+    faults = StrikingFaults(world, rng, sorted(spanning.keys + work.keys), hold_rate=0.0)
     for _ in range(steps):
         await asyncio.sleep(STEP_SECONDS)
         faults.begin_episode()
@@ -87,7 +96,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter
 
     await world.settle(SETTLE_SECONDS)
     async with asyncio.timeout(SETTLE_SECONDS):
-        await asyncio.gather(spanning.stop(), work.stop(), further.stop())
+        await asyncio.gather(spanning.stop(), work.stop(), further.stop(), snapshotting.stop())
         auditor = world.clerk()
         counts = faults.counts + await spanning.verify(auditor)
         await further.verify(auditor)
@@ -98,7 +107,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter
     world.compare_replicas()
     world.check_leftovers()
     await world.close()
-    return counts
+    return counts + snapshotting.counts + world.twins.counts
 
 
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:

@@ -11,7 +11,7 @@ The counts name each strike with the state that was open when it began.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import pairwise
@@ -23,6 +23,7 @@ from shardkv.server import participant_collector
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config, inside, shortest_separator
 from shardkv.state import deduplication
+from shardkv.state.ownership import State
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim.faults.holds import HOLDS, Hold, Place
 from tests.sim.faults.schedule import ADMIN_SECONDS, Faults
@@ -37,16 +38,19 @@ STRIKES = {
     "leave": 0.3,
     "restart": 1.5,
     "new leader": 1.0,
-    "little space": 0.5,
+    "little space": 1.0,
+    "long wait": 0.7,
 }
 OPPOSITES = {"split": "merge", "merge": "split", "move": "move back", "leave": "join"}
 MAP_CHANGES = {*OPPOSITES, *OPPOSITES.values()}
 STRIKES_PER_EPISODE = (2, 5)
 OPPOSITE_RATE = 0.6  # This share of the changes of the map is followed by its opposite.
 DIVIDE_RATE = 0.6  # The probability that a prepared participant attracts the episode's first split.
+STALL_RATE = 0.4  # The probability that a frozen shard attracts a strike after which its target gives up.
 OPEN_SECONDS = 0.6  # An episode waits this long for its state to open.
 WAIT_SECONDS = 1.0  # It waits this long for each change of the map.
 PAUSES_SECONDS = (0.03, 0.1, 0.4)
+LONG_WAIT_SECONDS = 4.0  # This outlasts the timeouts of a migration, and the sessions of some seeds.
 REUNITE_RATE = 0.8  # After this share of the episodes, the splits among the target keys are undone.
 
 
@@ -70,15 +74,11 @@ class StrikingFaults(Faults):
         rng: Random,
         keys: Sequence[bytes],
         hold_rate: float,
-        without: Collection[str] = (),
         change_rate: float = 0.0,
     ) -> None:
         """`keys` are the targets. `hold_rate` is the share of the steps that also begin an episode."""
-        super().__init__(world, rng, without, change_rate)
+        super().__init__(world, rng, change_rate=change_rate)
         self._keys, self._hold_rate = keys, hold_rate
-        self._strikes = {
-            name: weight for name, weight in STRIKES.items() if name.replace(" ", "_") not in without
-        }
         self._episode: asyncio.Task[None] | None = None
         self._boundary = b""  # The key of this episode's last split or merge.
         self._source = 0  # The group from which the last move or leave has taken the shard.
@@ -165,7 +165,10 @@ class StrikingFaults(Faults):
             return OPPOSITES[previous]
         if not self._boundary and place.prepared() and rng.random() < DIVIDE_RATE:
             return "split"
-        return rng.choices(list(self._strikes), list(self._strikes.values()))[0]
+        is_frozen = any(descriptor.state is State.FROZEN for _, descriptor in place.copies())
+        if is_frozen and rng.random() < STALL_RATE:
+            return "long wait" if previous == "little space" else "little space"
+        return rng.choices(list(STRIKES), list(STRIKES.values()))[0]
 
     async def _opens(self, hold: Hold) -> bool:
         """Wait for the hold's state, and return whether it exists."""
@@ -180,6 +183,9 @@ class StrikingFaults(Faults):
     async def _strike(self, strike: str, place: Place) -> bool:
         """Return whether the strike has happened. A change of the map that takes long goes on by itself."""
         self.world.note(f"strike: {strike}")
+        if strike == "long wait":
+            await asyncio.sleep(LONG_WAIT_SECONDS)
+            return True
         if strike not in MAP_CHANGES:
             return self._strike_a_replica(strike, place)
         change = self._begin(self._change_map(strike, place))
@@ -187,10 +193,10 @@ class StrikingFaults(Faults):
         return bool(done) and change.result()
 
     def _strike_a_replica(self, strike: str, place: Place) -> bool:
-        leaders = [process for process, _ in place.copies()]
-        if not leaders:
+        copies = place.copies()
+        if not copies:
             return False
-        leader = self.rng.choice(leaders)
+        leader, _ = self.rng.choice(copies)
         members = self.world.of(leader.gid)
         match strike:
             case "restart":
@@ -202,9 +208,10 @@ class StrikingFaults(Faults):
                 return len(members) > 1
             case "little space":
                 self.on_logs_lost()
-                for process in members:
+                targets = [each for each, descriptor in copies if descriptor.state is State.PULLING]
+                for process in self.world.of(targets[0].gid) if targets else members:
                     self.world.set_space(process, Space.LOW)
-                    self._for_a_while(4.0, partial(self.world.set_space, process, Space.ENOUGH))
+                    self._for_a_while(8.0, partial(self.world.set_space, process, Space.ENOUGH))
         return True
 
     async def _change_map(self, strike: str, place: Place) -> bool:

@@ -42,6 +42,7 @@ class Workload:
         self.counters = [key + b"/n" for key in self.keys[::3]]
         self.history: list[Operation] = []
         self.unknown = 0
+        self.weights: Sequence[float] = ALL  # The weight of each of `KINDS`, for the callers that write.
         self.pause_factor = 1.0  # This factor scales the pauses between calls.
         # Further errors that the scenario allows. They must mean that the operation was not executed.
         self.rejections: tuple[type[ShardKVError], ...] = ()
@@ -76,7 +77,7 @@ class Workload:
         turn = 0
         while not self._stop:
             turn += 1
-            await self._one(clerk, b"%d.%d;" % (number, turn), READS if number % 3 == 2 else ALL)
+            await self._one(clerk, b"%d.%d;" % (number, turn), READS if number % 3 == 2 else self.weights)
             await asyncio.sleep(self.rng.uniform(0, 0.04) * self.pause_factor)
 
     async def _one(self, clerk: AsyncShardClerk, token: bytes, weights: Sequence[float]) -> None:

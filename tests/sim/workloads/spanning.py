@@ -1,7 +1,7 @@
 """Concurrent cross-group transactions whose keys and ranges a split can divide, and witnesses of their locks.
 
 The transactions of `transactions.py` conflict so often that few are prepared at once. Here each caller writes
-only keys of its own, which alternate with those of the others. So all callers can be prepared together, with
+mostly keys of its own, which alternate with those of the others. So all callers can be prepared together, with
 keys on both sides of one boundary. Each of two first letters has these keys:
 
     d0/CALLER, d1/CALLER   A transaction appends to both.
@@ -35,6 +35,7 @@ from tests.sim.workloads.transactions import Reads, Transacting
 
 LETTERS = (b"0", b"]")  # `Workload` has keys with these letters too.
 CALLERS = 5
+CONFLICT_RATE = 0.1  # This share of the transactions writes the keys of any caller.
 PAUSE_SECONDS = 0.6  # The longest pause between two calls.
 READ_SECONDS = 0.2  # A witness does not wait longer for a locked key.
 TTL_SECONDS = 1e8  # No key expires, even if a clock is wrong by a year.
@@ -78,9 +79,10 @@ class Spanning(Transacting):
         rng, token, reads = self._rng, f"{name};".encode(), Reads()
         letter, other_letter = rng.sample(LETTERS, 2)
         reading = rng.choice(["nothing", "the keys", "the range", "the range"])
-        written = _own_keys(letter, caller)
+        owner = rng.randrange(CALLERS) if rng.random() < CONFLICT_RATE else caller
+        written = _own_keys(letter, owner)
         if reading == "nothing" or rng.random() < 0.5:
-            written += _own_keys(other_letter, caller)
+            written += _own_keys(other_letter, owner)
 
         async def transact() -> None:
             async with clerk.transaction() as tx:
@@ -89,8 +91,13 @@ class Spanning(Transacting):
                     reads.update({key: pairs.get(key) for key in _witnessed_keys(other_letter)})
                 elif reading == "the keys":
                     reads.update(await tx.get_many(_witnessed_keys(other_letter)))
-                for key in written:
-                    tx.append(key, token)
+                if rng.random() < 0.3:  # Only participants that compare and put take the fast path.
+                    reads.update(await tx.get_many(written))
+                    for key in written:
+                        tx.put(key, (reads[key] or b"") + token)
+                else:
+                    for key in written:
+                        tx.append(key, token)
                 if rng.random() < 0.2:  # Participants with TTLs have their own format and rules.
                     tx.expire(rng.choice(written), rng.choice([TTL_SECONDS, None]))
 
@@ -105,8 +112,8 @@ class Spanning(Transacting):
         token = f"{name};".encode()
         if await self._record(name, clerk.append(key, token), {}, {key: token}):
             await asyncio.sleep(0.001)  # For the checker, a call overlaps one that returns at the same time.
-            keys = [min(appends) for reads, appends in self._running.values() if appends and key in reads]
-            await asyncio.gather(*(self._read(clerk, key, name) for key in keys))
+            keys = {min(appends) for reads, appends in self._running.values() if key in reads and appends}
+            await asyncio.gather(*(self._read(clerk, key, name) for key in sorted(keys)))
 
     async def _read(self, clerk: AsyncShardClerk, key: bytes, name: str) -> None:
         reads = Reads()
