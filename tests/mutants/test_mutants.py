@@ -70,7 +70,7 @@ from tests.raft import (
 from tests.server import test_group_commit, test_migration, test_reply_limits, test_watches
 from tests.server import test_transactions as steps
 from tests.shardctrler import test_controller
-from tests.sim import lock_order, loop, lost_groups, raft_soak, raft_walk, snapshotting, soak
+from tests.sim import lock_order, loop, lost_groups, raft_soak, raft_walk, snapshotting, soak, strike_soak
 from tests.sim.models import migration_chain
 from tests.sim.raft import operators
 from tests.sim.workloads import watches as watching
@@ -109,6 +109,10 @@ def cluster_scenario(seed: int) -> None:
         loop.run(soak.scenario(seed), limit=soak.LIMIT_SECONDS)
 
 
+def strikes_scenario(seed: int) -> None:
+    strike_soak.run_seed(seed)
+
+
 def watchers_scenario(seed: int) -> None:
     loop.run(watching.scenario(seed), limit=soak.LIMIT_SECONDS)
 
@@ -136,7 +140,7 @@ def lost_groups_scenario(seed: int) -> None:
     loop.run(lost_groups.scenario(seed), limit=lost_groups.LIMIT_SECONDS)
 
 
-SLOW = (cluster_scenario, lost_groups_scenario, watchers_scenario)
+SLOW = (cluster_scenario, lost_groups_scenario, strikes_scenario, watchers_scenario)
 
 
 # ---- How a mutant is found
@@ -458,6 +462,8 @@ MUTANTS: dict[Patch, Finder] = {
     transactions.prefixes_restrict_only_the_primary_key: invariant(
         steps.test_a_transaction_cannot_reach_outside_the_prefixes_of_its_user
     ),
+    transactions.a_merge_commits_in_the_order_of_memory: walk(strikes_scenario, 30),
+    transactions.a_split_loses_half_of_a_range_lock: walk(strikes_scenario, 30),
     # ---- Read snapshots
     snapshots.a_barrier_is_released_early: walk(snapshots_scenario, 60, first_seed=2),
     snapshots.an_expired_barrier_counts: walk(snapshots_scenario, 60, first_seed=8),

@@ -420,7 +420,9 @@ class SimNetwork:
 
         # The interface guarantees that a request is delivered at most once.
         request_arrives = partial(unless_held, arrive, is_reply=False)
-        self.transmit(source, target, request_arrives, once=True, lost=broke, size=len(payload), is_bulk=is_bulk)
+        self.transmit(
+            source, target, request_arrives, once=True, lost=broke, size=len(payload), is_bulk=is_bulk
+        )
         deadline, silent_since = loop.time() + timeout, loop.time()
 
         def look() -> None:

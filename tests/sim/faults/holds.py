@@ -6,7 +6,6 @@ it. A hold makes it last until `strikes.py` has done its work. Each hold concern
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
 
 from shardkv.state.ownership import ShardDescriptor, State
@@ -228,9 +227,9 @@ class SessionCopy(Hold):
 
 
 # Each kind of hold has its usual weight.
-HOLDS: dict[Callable[[Place, Random], Hold], float] = {
+HOLDS: dict[type[Hold], float] = {
     Decisions: 4.0,
-    OtherVotes: 3.0,
+    OtherVotes: 4.0,
     OwnVotes: 1.0,
     WriteReplies: 2.0,
     Chunks: 2.0,

@@ -30,7 +30,7 @@ from tests.sim.faults.schedule import ADMIN_SECONDS, Faults
 from tests.sim.loop import world_time
 from tests.sim.world import World
 
-# The usual weight of each strike. The first four change the map.
+# The usual weight of each strike. Those in `OPPOSITES` change the map.
 STRIKES = {
     "split": 3.0,
     "merge": 1.0,

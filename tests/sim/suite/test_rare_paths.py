@@ -1,10 +1,11 @@
-"""The workloads of `lane_soak.py` and `grpc_callers.py` reach the rare paths for which they exist."""
+"""The workloads of `lane_soak.py`, `strike_soak.py` and `grpc_callers.py` reach the rare paths for which they exist."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim import grpc_callers, lane_soak
+from tests.sim import grpc_callers, lane_soak, strike_soak
+from tests.sim.faults.holds import HOLDS
 
 pytestmark = pytest.mark.costly
 
@@ -25,6 +26,16 @@ def test_a_few_seeds_reach_all_paths_of_the_lanes() -> None:
     missing = set(RARE_PATHS)
     for seed in range(1, 10, 2):
         missing -= set(lane_soak.run_seed(seed))
+        if not missing:
+            break
+    assert not missing
+
+
+def test_a_few_seeds_strike_during_every_held_state() -> None:
+    """A hold recognizes its messages by their method and content, so a change of those could disable it."""
+    missing = {hold.name for hold in HOLDS}
+    for seed in range(1, 11):
+        missing -= {name.partition(" during ")[2] for name in strike_soak.run_seed(seed)}
         if not missing:
             break
     assert not missing

@@ -78,7 +78,7 @@ class Spanning(Transacting):
         """Write at one letter, and read, write or do both at the other."""
         rng, token, reads = self._rng, f"{name};".encode(), Reads()
         letter, other_letter = rng.sample(LETTERS, 2)
-        reading = rng.choice(["nothing", "the keys", "the range", "the range"])
+        (reading,) = rng.choices(["nothing", "the keys", "the range"], [2, 1, 5])
         owner = rng.randrange(CALLERS) if rng.random() < CONFLICT_RATE else caller
         written = _own_keys(letter, owner)
         if reading == "nothing" or rng.random() < 0.5:
