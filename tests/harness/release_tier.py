@@ -38,6 +38,7 @@ PATTERNS = (
     r"mutants/test_(queues|versions).py::test_the_violation_is_found",
     r"state/test_transaction_parts.py::test_a_random_walk_finds_the_mutant",
     r"sim/suite/test_(reach.py::|twins.py::test_a_soak_counts)",
+    r"sim/suite/test_rare_paths.py::test_a_few_seeds_strike",
     r"sim/suite/test_versions.py::test_a_few_seeds_have_every_kind_of_event",
     r"manual/test_tour.py::test_the_simulator_finds_the_planted_bug_and_passes_without_it\[4",
     r"cli/test_bench_commands.py::test_a_migration_benchmark_runs_all_of_its_steps",

@@ -65,9 +65,7 @@ from tests.sim.workloads.watches import Watching
 from tests.sim.world import World
 
 STEPS = 50
-HOLD_RATE = (
-    0.25  # This share of the steps also begins an episode of `faults/strikes.py`, unless one is running.
-)
+HOLD_RATE = 0.25  # This share of the steps also begins an episode of `faults/strikes.py`, if none is running.
 SETTLE_SECONDS = 60.0
 CALM_SECONDS = 1.5
 LIMIT_SECONDS = 3000.0

@@ -124,7 +124,7 @@ class StrikingFaults(Faults):
             await asyncio.wait([self._begin(self._reunite(place.key))], timeout=WAIT_SECONDS)
 
     async def _reunite(self, key: bytes) -> None:
-        """Merge the shards of the target keys with this key's first letter, so that splits divide them again."""
+        """Merge the shards of the targets with this key's first letter, so that splits can divide them."""
         world = self.world
         related = [each for each in self._keys if each[:1] == key[:1]]
         first, last = min(related), max(related)

@@ -1,4 +1,4 @@
-"""The workloads of `lane_soak.py`, `strike_soak.py` and `grpc_callers.py` reach the rare paths for which they exist."""
+"""`lane_soak.py`, `strike_soak.py` and `grpc_callers.py` reach the rare paths for which they exist."""
 
 from __future__ import annotations
 
