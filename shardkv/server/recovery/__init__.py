@@ -30,7 +30,8 @@ The source of a migration, about its target:
 
 - "It serves the shard, so I may delete my copy." If the source has not done that yet, the target copies the
   shard again. If a later owner has the keys, the target skips the migration. Otherwise they are reassigned:
-  to the newest copy that is left, or to an empty shard.
+  to the newest copy that is left, or to an empty shard. A lagging replica of the source may still show the
+  deleted copy, so the target does not rely on such a replica when it deletes a copy of its own.
 - "It has abandoned this attempt, or given up." The target deletes its partial copy once it knows of a complete
   one, and continues with an attempt that the source accepts, and for which it is not frozen yet. It reports
   neither to a source while it may have passed the shard on.

@@ -12,7 +12,7 @@ from shardkv.shardctrler.shard_map import Config, Gid
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.projection import Projection
 from shardkv.wire.kv.key_ranges import KeyRanges
-from shardkv.wire.status import ReplicaStatus, Span
+from shardkv.wire.status import ReplicaStatus, ShardStatus, Span
 
 
 class _Copy(NamedTuple):
@@ -22,11 +22,25 @@ class _Copy(NamedTuple):
     is_served: bool
 
 
+def _is_as_in_map(row: ShardStatus, status: ReplicaStatus, config: Config) -> bool:
+    """Whether the replica has learned the whole map, and that leaves nothing to do for this shard."""
+    return status.config_num == config.num and not row.waiting and not row.peer
+
+
+def without_changing_shards(status: ReplicaStatus, config: Config) -> ReplicaStatus:
+    """The status with only those shards that the group still has, however far the replica lags behind.
+
+    `config` must be from after the recovery. Only a later change of the map can take these shards away.
+    """
+    rows = {id: row for id, row in status.shards.items() if _is_as_in_map(row, status, config)}
+    return status | ReplicaStatus(shards=rows)
+
+
 def _copies_in(statuses: Iterable[ReplicaStatus], config: Config) -> Iterator[_Copy]:
     for status in statuses:
         for id, row in status.shards.items():
             span, in_map = row.span, config.by_id.get(id)
-            is_as_in_map = status.config_num == config.num and not row.waiting and not row.peer
+            is_as_in_map = _is_as_in_map(row, status, config)
             if span is None and in_map is not None and is_as_in_map:  # Older servers report no boundaries.
                 span = in_map.start, in_map.end
             if span is not None and row.state in STATES_WITH_DATA:
@@ -36,14 +50,15 @@ def _copies_in(statuses: Iterable[ReplicaStatus], config: Config) -> Iterator[_C
 class ForeignCopies:
     """The complete copies of shards that other groups have reported.
 
-    A status may be outdated. But a group deletes a copy only once a newer one exists, so the conclusion that
-    some group has newer data than ours stays true.
+    Each of them must have existed after the recovery. A group deletes a copy only once a newer one exists, so
+    the conclusion that some group has newer data than ours then stays true. An earlier copy proves nothing,
+    because it may have migrated to this group, and been lost with the end of its log.
     """
 
     def __init__(
         self, statuses: Collection[ReplicaStatus], leaders: Iterable[ReplicaStatus], config: Config
     ) -> None:
-        """`statuses` are the latest ones, of any replica. `leaders` show what the groups serve."""
+        """`statuses` show only such copies. `leaders` show what the groups serve, and may be older."""
         self._copies = list(_copies_in((each for each in statuses if not each.may_be_outdated), config))
         self.spans = [copy.span for copy in _copies_in(statuses, config)]
         rows = (item for status in statuses for item in status.shards.items())

@@ -7,7 +7,8 @@ doubt:
 1. It deletes its partial copies. It asks the target of each outgoing migration to do the same, and to *confirm*
    that it has never installed the shard. From then on, only this group's new log can complete that migration.
    Keys without a known complete copy stay in doubt instead, because a partial one may be all that is left.
-2. It skips the migrations whose keys have reached a later owner, and deletes its outdated copies of them.
+2. It skips the migrations whose keys have reached a later owner, and deletes its outdated copies of them. That
+   owner's copy must have existed after the recovery. Otherwise ours may be the last one, and stays in doubt.
 3. It freezes the outgoing shards that are still in doubt, and opens the gate for all others. A shard that is
    in doubt but not outgoing cannot be frozen, so it keeps the gate closed.
 
@@ -28,11 +29,21 @@ from shardkv.raft.protocol.membership import majority
 from shardkv.raft.replica import Replica
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.peers import CALL_SECONDS, PeerClient
-from shardkv.server.recovery.doubts import ForeignCopies, arrivals_before, differences_from_map
+from shardkv.server.recovery.doubts import (
+    ForeignCopies,
+    arrivals_before,
+    differences_from_map,
+    without_changing_shards,
+)
 from shardkv.server.recovery.gate import MigrationId, RecoveryGate
 from shardkv.server.recovery.tail import Takeover
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.locating.whereabouts import partners_of, poll_groups
+from shardkv.shardctrler.locating.whereabouts import (
+    STATUS_TIMEOUT_SECONDS,
+    partners_of,
+    poll_group,
+    poll_groups,
+)
 from shardkv.shardctrler.recovery.rebuild import PendingMigration
 from shardkv.shardctrler.shard_map import Config, Gid, Group, Move, ShardId
 from shardkv.state import commands
@@ -307,9 +318,30 @@ class Reconciler:
                 groups |= await self.controller.locate(sorted(departed))
             statuses |= await poll_groups(self.dialer, [groups[gid] for gid in sorted(gids & groups.keys())])
         leaders = {gid: status for gid, status in statuses.items() if status.is_leader}
-        self._found.silent_groups = sorted(others - leaders.keys())
         self._found.leaders = {gid: old for gid, old in self._found.leaders.items() if gid in others} | leaders
-        return ForeignCopies(statuses.values(), self._found.leaders.values(), config)
+
+        # Any replica may lag behind, so a shard that is still changing counts only in a current status.
+        unchanging = {gid: without_changing_shards(status, config) for gid, status in statuses.items()}
+        changing = [each for gid, each in leaders.items() if len(unchanging[gid].shards) < len(each.shards)]
+        replies = await asyncio.gather(*map(self._current_status, changing))
+        current = {status.gid: status for status in replies if status is not None}
+        unproven_leaders = {status.gid for status in changing} - current.keys()
+        self._found.silent_groups = sorted((others - leaders.keys()) | unproven_leaders)
+        return ForeignCopies((unchanging | current).values(), self._found.leaders.values(), config)
+
+    async def _current_status(self, leader: ReplicaStatus) -> ReplicaStatus | None:
+        """A status with all entries that the leader's group had committed before this call, or None.
+
+        The leader may be deposed, or still be replaying its log. So it must first pass a read barrier, which
+        precedes every request with `restart`. This one names no migration, and so has no other effect.
+        """
+        barrier = pb.ServesRequest(restart=True).SerializeToString()
+        result = await call_once(self.dialer, leader.leader, "shard.serves", barrier, CALL_SECONDS)
+        if result.code is not Code.OK:
+            return None
+        status = await poll_group(self.dialer, Group(leader.gid, (leader.leader,)), STATUS_TIMEOUT_SECONDS)
+        has_kept_leading = status is not None and status.is_leader and status.term == leader.term
+        return status if has_kept_leading else None
 
     async def _skip_superseded_migrations(self, copies: ForeignCopies) -> None:
         """Take the remaining steps of these migrations without any data. Each may begin a queued one."""
