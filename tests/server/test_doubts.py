@@ -4,7 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from shardkv.server.recovery.doubts import ForeignCopies, differences_from_map
+from shardkv.server.recovery.doubts import ForeignCopies, differences_from_map, without_changing_shards
+from shardkv.wire.status import ReplicaStatus, ShardStatus
 
 
 @pytest.mark.parametrize(
@@ -22,3 +23,14 @@ def test_a_stuck_shard_that_the_group_lacks_is_disputed_with_the_keys_of_the_map
     projection = SimpleNamespace(assigned={}, extents={}, stuck=stuck)
     config = SimpleNamespace(in_order=[SimpleNamespace(id=7, start=b"a", end=b"m", holder=2)])
     assert differences_from_map(projection, 1, config) == differences
+
+
+@pytest.mark.parametrize(("config_num", "kept"), [(3, {1}), (2, set())])
+def test_any_replica_proves_only_the_shards_that_the_latest_map_leaves_alone(config_num, kept):
+    rows = {
+        1: ShardStatus(state="SERVING"),
+        2: ShardStatus(state="SERVING", waiting=1),
+        3: ShardStatus(state="FROZEN", peer=1),
+    }
+    status = ReplicaStatus(shards=rows, config_num=config_num)
+    assert without_changing_shards(status, SimpleNamespace(num=3)).shards.keys() == kept

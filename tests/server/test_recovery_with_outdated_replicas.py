@@ -6,12 +6,16 @@ Group `n` begins with shard `n`, and has three replicas. `KEYS` are in shard 1.
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state.values import HEADER_BYTES
+from shardkv.wire.calls import ok_reply
+from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.faults.disasters import Operator, Survivor
@@ -181,3 +185,16 @@ def test_an_older_copy_goes_by_itself_once_a_leader_confirms_a_newer_one_that_is
         assert await values(world) == {NEW}
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("role", "term", "is_current"), [("leader", 5, True), ("follower", 5, False), ("leader", 6, False)]
+)
+def test_a_status_is_not_current_if_the_leader_may_have_restarted_since_the_barrier(role, term, is_current):
+    async def call(address, method, payload, timeout):
+        return ok_reply(ReplicaStatus(gid=2, role=role, term=term).encode() if method == "kv.status" else b"")
+
+    reconciler = SimpleNamespace(dialer=SimpleNamespace(call=call))
+    before = ReplicaStatus(gid=2, role="leader", leader="g2-1:1", term=5)
+    status = loop.run(Reconciler._current_status(reconciler, before))
+    assert (status is not None) == is_current
