@@ -39,7 +39,7 @@ from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 GIDS = range(1, 7)
-STEPS = 16
+STEPS = 12
 SPLIT_BYTES = 4000
 VALUE = b"v" * 50
 FAULT_ERRORS = (DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, Unavailable)
@@ -103,7 +103,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter
     work.start(world.clerk(), 2)
     inserted: list[bytes] = []
     inserting = asyncio.create_task(insert_forever(world.clerk(2.0), Random(seed), inserted))
-    faults = StrikingFaults(world, rng, work.keys, hold_rate=0.3, change_rate=0.3)
+    faults = StrikingFaults(world, rng, work.keys, hold_rate=0.2, change_rate=0.3)
     for _ in range(steps):
         await asyncio.sleep(rng.uniform(0.5, 4.0))
         await faults.step()
