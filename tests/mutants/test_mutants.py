@@ -462,8 +462,8 @@ MUTANTS: dict[Patch, Finder] = {
     transactions.prefixes_restrict_only_the_primary_key: invariant(
         steps.test_a_transaction_cannot_reach_outside_the_prefixes_of_its_user
     ),
-    transactions.a_merge_commits_in_the_order_of_memory: walk(strikes_scenario, 30),
-    transactions.a_split_loses_half_of_a_range_lock: walk(strikes_scenario, 30),
+    transactions.a_merge_commits_in_the_order_of_memory: walk(strikes_scenario, 30, first_seed=21),
+    transactions.a_split_loses_half_of_a_range_lock: walk(strikes_scenario, 30, first_seed=21),
     # ---- Read snapshots
     snapshots.a_barrier_is_released_early: walk(snapshots_scenario, 60, first_seed=2),
     snapshots.an_expired_barrier_counts: walk(snapshots_scenario, 60, first_seed=8),
