@@ -32,11 +32,14 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     node_soak.py           a cluster of nodes
     backup_soak.py         backups, the archiver and restores
     balance_soak.py        concurrent splits, merges and moves
+    strike_soak.py         changes of the map and restarts while short-lived states are held open
     lane_soak.py           bursts and loads in all lanes of a clerk
     queue_soak.py          a work queue
     disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
     raft_soak.py           one Raft group, with its log on a disk
+    run_soaks.py           many seeds of each soak, for `make sim-soak`
+    reach.py               the branches that those seeds do not take, for `make sim-reach`
     trace_hashes.py        the hashes by which two runs of these soaks are compared
 
     raft_walk.py           random walks over bare Raft cores

@@ -28,7 +28,7 @@ from shardkv.shardctrler.balance.options import OPTIONS
 from shardkv.shardctrler.balance.state import OFF, ON
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
-from tests.sim.faults.schedule import Faults
+from tests.sim.faults.strikes import StrikingFaults, short_session_pages
 from tests.sim.processes import Settings
 from tests.sim.seeds import (
     run_command,
@@ -39,7 +39,7 @@ from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 GIDS = range(1, 7)
-STEPS = 16
+STEPS = 12
 SPLIT_BYTES = 4000
 VALUE = b"v" * 50
 FAULT_ERRORS = (DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, Unavailable)
@@ -87,7 +87,15 @@ async def insert_forever(clerk: AsyncShardClerk, rng: Random, inserted: list[byt
 @checking_timeouts()
 async def scenario(seed: int, steps: int) -> Counter[str]:
     rng = Random(seed)
-    world = World(seed, Settings(replicas=3 if seed % 3 == 2 else 1, shards=12, auto=ON, preflight=True))
+    replicas = 3 if seed % 3 == 2 else 1
+    world = World(seed, Settings(replicas=replicas, shards=12, auto=ON, preflight=True, twins=True))
+    try:
+        return await _scenario(world, rng, seed, steps)
+    finally:
+        world.check_failures()  # A failure inside a replica is the better explanation.
+
+
+async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter[str]:
     await world.start_all()
     await world.join(*GIDS)
     work = Workload(seed, is_alone=False)
@@ -95,7 +103,7 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
     work.start(world.clerk(), 2)
     inserted: list[bytes] = []
     inserting = asyncio.create_task(insert_forever(world.clerk(2.0), Random(seed), inserted))
-    faults = Faults(world, rng, change_rate=0.3)
+    faults = StrikingFaults(world, rng, work.keys, hold_rate=0.2, change_rate=0.3)
     for _ in range(steps):
         await asyncio.sleep(rng.uniform(0.5, 4.0))
         await faults.step()
@@ -113,12 +121,13 @@ async def scenario(seed: int, steps: int) -> Counter[str]:
     world.compare_replicas()
     world.check_leftovers()
     await world.close()
-    return faults.counts + world.invariants.balancing + Counter(operations=work.verify(), inserts=len(inserted))
+    counts = faults.counts + world.invariants.balancing + world.twins.counts
+    return counts + Counter(operations=work.verify(), inserts=len(inserted))
 
 
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
-    with loop.logging_disabled(), small_shards_and_slow_moves(Random(seed)):
+    with loop.logging_disabled(), small_shards_and_slow_moves(Random(seed)), short_session_pages(seed):
         return loop.run(scenario(seed, steps), limit=LIMIT_SECONDS, seed=seed)
 
 

@@ -280,6 +280,7 @@ async def start_world(seed: int, has_nodes: bool, timers: Timers = DEFAULT_TIMER
     """A cluster with four shards, whose moves need several chunks."""
     settings = Settings(
         preflight=True,
+        twins=True,
         migration=MigrationOptions(chunk_bytes=2 * FILLER_BYTES),
         session_ttl_ms=timers.session_ttl_ms,
         # With these bounds, even the short logs of a seed are flushed and compacted.
@@ -316,11 +317,14 @@ def run_seed(
         is_on_nodes = seed % 4 == 3 if has_nodes is None else has_nodes
         world = await start_world(seed, is_on_nodes, outlast or DEFAULT_TIMERS)
         run = LivenessRun(world, Random(seed))
-        await run.prepare()
-        await disturb(run)
-        await run.check(outlast.run_seconds if outlast else 0.0)
+        try:
+            await run.prepare()
+            await disturb(run)
+            await run.check(outlast.run_seconds if outlast else 0.0)
+        finally:
+            world.check_failures()  # A failure inside a replica is the better explanation.
         await run.world.close()
-        return run.counts
+        return run.counts + world.twins.counts
 
     with loop.logging_disabled():
         return loop.run(main(), seed=seed)

@@ -19,17 +19,18 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from random import Random
-from types import SimpleNamespace
+from typing import Any
 
 from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, ReplyCallback, Unreachable
-from shardkv.wire.rpc.dialer import CONNECT_SECONDS, start_call_of
+from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
@@ -48,7 +49,7 @@ SILENT_SECONDS = PING_SECONDS + MIN_PONG_TIMEOUT_SECONDS
 # A Raft message with this method takes the link's other stream, and so waits behind no other message.
 BYPASS = "raft bypass"
 PACKET_BYTES = 1500  # A larger message arrives in pieces, so its receiver sees that it is in transit.
-IS_BULK = contextvars.ContextVar("IS_BULK", default=False)  # Whether this task makes a bulk call.
+IS_BULK = contextvars.ContextVar("IS_BULK", default=False)  # Whether this context makes a bulk call.
 Note = Callable[[str, str, str, bytes], None]
 
 
@@ -63,6 +64,19 @@ class NetworkFaults:
     long_delay: float = 0.0
     # The probability that a bit of a Raft batch flips in transit, undetected by TCP's checksum.
     flip: float = 0.0
+
+
+@dataclass
+class CallMessage:
+    """The request or the reply of a call, at the end of its way."""
+
+    caller: str
+    server: str
+    method: str
+    request: bytes
+    is_reply: bool
+    deliver: Callable[[], None]
+    break_connection: Callable[[], None]
 
 
 @dataclass
@@ -110,6 +124,8 @@ class SimNetwork:
         self.on_messages: Callable[[str, str, Sequence[Envelope]], None] = lambda source, target, batch: None
         # This hook sees every message that arrives.
         self.on_arrival: Note = lambda what, source, target, payload: None
+        # If this hook returns True, it has taken the message, which it may deliver later or never.
+        self.hold_back: Callable[[CallMessage], bool] | None = None
         self._processes: dict[str, _Process] = {}
         # For each call being served, this holds the server, the caller, and the callback for a broken
         # connection.
@@ -371,6 +387,12 @@ class SimNetwork:
                 self._streams.add((source, target))
                 answer.set_result(payload)
 
+        def unless_held(deliver: Callable[[], None], is_reply: bool) -> None:
+            if self.hold_back is None or not self.hold_back(
+                CallMessage(source, target, method, payload, is_reply, deliver, broke)
+            ):
+                deliver()
+
         async def serve(process: _Process, number: int) -> None:
             assert process.handler is not None
             try:
@@ -381,9 +403,8 @@ class SimNetwork:
             finally:
                 del self._serving[number]
             if process.host.alive and (source, target) not in self.revoked_links:
-                self.transmit(
-                    target, source, lambda: reply(result), lost=broke, size=len(result), is_bulk=is_bulk
-                )
+                reply_arrives = partial(unless_held, partial(reply, result), is_reply=True)
+                self.transmit(target, source, reply_arrives, lost=broke, size=len(result), is_bulk=is_bulk)
 
         def arrive() -> None:
             process = self._processes.get(target)
@@ -398,7 +419,10 @@ class SimNetwork:
                 self._serving[number] = task, target, source, broke
 
         # The interface guarantees that a request is delivered at most once.
-        self.transmit(source, target, arrive, once=True, lost=broke, size=len(payload), is_bulk=is_bulk)
+        request_arrives = partial(unless_held, arrive, is_reply=False)
+        self.transmit(
+            source, target, request_arrives, once=True, lost=broke, size=len(payload), is_bulk=is_bulk
+        )
         deadline, silent_since = loop.time() + timeout, loop.time()
 
         def look() -> None:
@@ -433,6 +457,41 @@ def three_sites(one_way: float) -> Callable[[str, str], float]:
     return lambda source, target: one_way if site(source) != site(target) else one_way / 100
 
 
+class _CallWithoutTask:
+    """Runs a call's coroutine from callbacks, and passes its result to `done`.
+
+    A task would begin one loop iteration later, and report its result in yet another. The coroutine may await
+    anything, but cannot use `asyncio.timeout`.
+    """
+
+    def __init__(self, call: Coroutine[Any, Any, bytes], done: ReplyCallback) -> None:
+        self._call, self._done = call, done
+        self.context = contextvars.copy_context()  # Only the coroutine runs in this context, and not `done`.
+
+    def start(self) -> None:
+        if (reply := self._advance()) is not None:
+            # Even a call that fails at once is completed later, so `done` never runs inside `start_call`.
+            asyncio.get_running_loop().call_soon(self._done, reply)
+
+    def _resume(self, _: object = None) -> None:
+        if (reply := self._advance()) is not None:
+            self._done(reply)
+
+    def _advance(self) -> bytes | Unreachable | None:
+        """Run the coroutine until it ends, and return its result, or until it waits, and return None."""
+        try:
+            awaited = self.context.run(self._call.send, None)
+        except StopIteration as end:
+            return end.value
+        except Unreachable as error:
+            return error
+        if awaited is None:  # This is how `asyncio.sleep(0)` yields.
+            asyncio.get_running_loop().call_soon(self._resume)
+        else:
+            awaited.add_done_callback(self._resume)
+        return None
+
+
 class SimDialer:
     """The `Dialer` of one simulated process."""
 
@@ -457,21 +516,30 @@ class SimDialer:
         self._connected.add(address)
         return reply
 
+    def start_call(
+        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
+    ) -> None:
+        """As in `TcpDialer`, the request leaves at once, and the reply goes to `done` without a task.
+
+        The call still passes through `call`, here and in the network, because scenarios intercept it there.
+        """
+        _CallWithoutTask(self.call(address, method, payload, timeout), done).start()
+
     def start_bulk_call(
         self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
     ) -> None:
-        async def call(*arguments) -> bytes:
-            IS_BULK.set(True)  # Unlike an argument, this passes through the subclasses that override `call`.
-            return await self.call(*arguments)
-
-        start_call_of(SimpleNamespace(call=call))(address, method, payload, timeout, done)
+        call = _CallWithoutTask(self.call(address, method, payload, timeout), done)
+        # Unlike an argument, a context variable passes through the subclasses that override `call`.
+        call.context.run(IS_BULK.set, True)
+        call.start()
 
     async def _look_up(self, address: str, timeout: float) -> float:
         """Resolve a host as a dial does, and return how long that took."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
-            await asyncio.wait_for(self.resolver.resolve(host_of(address)), timeout)
+            # A timeout needs a task, which `start_call` does not have.
+            await loop.create_task(asyncio.wait_for(self.resolver.resolve(host_of(address)), timeout))
         except OSError as error:  # This includes the timeout.
             raise Unreachable(f"{address}: cannot connect: {str(error) or NO_REPLY}", was_sent=False) from None
         return loop.time() - began
