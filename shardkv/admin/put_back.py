@@ -12,6 +12,7 @@ from shardkv.admin.session import Session
 from shardkv.backup.history.last_holders import HeldRange
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.restoring.incident_advice import (
+    advising_covered_time,
     check_single_failure,
     explaining_rejection,
     how_to_restore_consistently,
@@ -114,15 +115,19 @@ class PutBackRun:
         )
         lossy = [each for each in incidents if each.backup.id == manifest.id and not each.has_kept_all]
         # The incidents come oldest first, and of two that strike one group, the first counts.
-        failures_ms = {each.incident.group: each.before_ms for each in reversed(lossy)}
+        failures_ms = {
+            each.incident.group: None if each.is_behind_backup else min(each.before_ms, end_ms)
+            for each in reversed(lossy)
+        }
         return RestorePoint(cluster, manifest, end_ms, failures_ms)
 
     async def _rebuild(self, work: Restore, timeline: Timeline, point: RestorePoint) -> list[HeldRange]:
         async with catalog.reading(self._store, point.manifest):
             if self._request.is_before_loss:
-                return await work.rebuild(
-                    point.manifest, point.time_ms, self._request.key_range, point.failures_ms
-                )
+                async with advising_covered_time(timeline, point, self._request.put_back_command):
+                    return await work.rebuild(
+                        point.manifest, point.time_ms, self._request.key_range, point.failures_ms
+                    )
             async with explaining_rejection(timeline, point, work.is_drained):
                 return await work.rebuild(point.manifest, point.time_ms)
 

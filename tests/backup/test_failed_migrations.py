@@ -83,6 +83,48 @@ def test_a_lost_group_comes_back_up_to_its_own_gap_although_another_was_archived
     simulate("join:3 backup round write round gap:1 round", check)
 
 
+@pytest.mark.parametrize("failures", ["lose:1 lose:2", "lag:1 lag:2"])
+def test_a_failed_groups_entries_count_although_its_watermark_is_older_than_the_backup(failures):
+    async def check(scenario):
+        store = scenario.store
+        stale = {name: data for name, data in store.objects.items() if re.search(r"/1-\w+/watermark", name)}
+        for word in (*failures.split(), "write"):
+            await scenario.step(word)
+        await scenario.clerk.put("Z", "This write dates the failure of group 2.")
+        await scenario.step("round")
+        await scenario.fail_and_repair()
+        store.objects |= stale  # The archiver could write the segments of group 1, but not its watermark.
+        await scenario.put_back()
+        assert await scenario.values() == [1] * len(KEYS)
+
+    simulate("join:3 round backup", check)
+
+
+def test_a_refusal_because_of_a_healthy_groups_gap_advises_commands_that_work():
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        refused = await scenario.operator.type("backup", "put-back", "URL", "--before-loss")
+        assert refused.exit_code == 1 and "Give only the range of the lost keys" in refused.output
+        await scenario.run(re.search(r"or run `shardkv (.*?)`", refused.output)[1])
+        assert await scenario.values() == [1] * len(KEYS)
+        await scenario.clerk.delete_range(b"", b"")
+        await scenario.put_back()
+        assert await scenario.values() == [2] * len(KEYS)
+
+    simulate("write round gap:2 write round round lose:1", check)
+
+
+def test_a_group_whose_archive_is_behind_the_backup_comes_from_the_backup_beside_another_failure():
+    async def check(scenario):
+        scenario.survivors[1].lose_others()
+        await scenario.clerk.put("zz", "Only the archive has this write of group 2.")
+        await scenario.fail_and_repair()
+        assert "earlier incident" not in await scenario.put_back()
+        assert await scenario.values() == [1] * len(KEYS)
+
+    simulate("lag:1 write backup lag:2", check)
+
+
 def test_a_later_gap_does_not_hide_the_values_that_a_lost_target_got_from_its_source():
     async def check(scenario):
         await scenario.fail_and_repair()

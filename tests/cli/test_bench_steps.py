@@ -109,6 +109,7 @@ def test_a_multiple_of_the_capacity_adds_tasks_but_no_threads(steps, options, ca
         ("--rate 2x", 1000, 1000),
         ("--rate 100 --seconds 4", 250, 150),
         ("--rate 100 --ops 500", 300, 200),
+        ("--rate 1000 --ops 500", 300, 200),
         ("", 300, None),
     ],
 )

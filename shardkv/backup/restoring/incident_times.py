@@ -72,7 +72,7 @@ class DatedIncident:
         if point.manifest not in self.incident.earlier:
             return True
         if self.incident.recovery:
-            log_ms = point.failures_ms.get(self.incident.group, point.time_ms)
+            log_ms = point.failures_ms.get(self.incident.group, point.time_ms) or point.manifest.time_ms
             return self.after_ms is not None and self.after_ms <= log_ms
         return self.before_ms < point.time_ms and self.incident.group not in holders
 

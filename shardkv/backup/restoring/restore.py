@@ -100,7 +100,7 @@ class Restore:
         manifest: Manifest,
         at_ms: int | None,
         lost_range: tuple[bytes, bytes] | None = None,
-        failures_ms: Mapping[ArchivedGroup, int] | None = None,
+        failures_ms: Mapping[ArchivedGroup, int | None] | None = None,
     ) -> list[HeldRange]:
         """Rebuild all groups. Returns each range of keys with its holder. Raises BackupError.
 
@@ -112,7 +112,6 @@ class Restore:
         failures_ms = failures_ms or {}
         if at_ms == manifest.time_ms:
             at_ms = None  # The backup itself shows that time, so no archive is needed.
-        until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
         archived = {} if at_ms is None else await archive.list_series(self._store, manifest.cluster)
         group_backups = {
             ArchivedGroup(gid, group_backup.incarnation): group_backup
@@ -120,23 +119,25 @@ class Restore:
         }
         for name in sorted({*group_backups, *archived}):
             group_backup = group_backups.get(name)
-            log_ms = min(until, failures_ms.get(name, until))
-            needs_log = log_ms != manifest.time_ms
-            log = await self._list_log(manifest, name, archived.get(name, []), log_ms) if needs_log else None
+            log_ms = failures_ms.get(name, at_ms)
+            log = (
+                None if log_ms is None else await self._list_log(manifest, name, archived.get(name, []), log_ms)
+            )
             if group_backup is None and (log is None or _ends_before(log, manifest)):
                 continue  # The group had left before the backup, so `backup delete` may be pruning its log.
             group = self._add_group(name)
             if group_backup is not None:
                 await group.load(self._store, manifest.id, group_backup, self._on_loaded)
                 await self._replay_tail(group, group_backup)
-            if needs_log:
+            if at_ms is not None and log_ms is not None:
                 log = await self._end_before_gap(group, log or ArchivedLog(), log_ms)
-                await self._read_history(group, log, manifest, until)
+                await self._read_history(group, log, manifest, at_ms)
         committed: Committed = set()
         if at_ms is not None:
             committed = await self._replay_archive(at_ms)
             for source in list(self._groups.values()):
                 await self._rebuild_released_shards(source, manifest)
+        until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
         ranges = self._held_ranges(f"at {format_time(until)}")
         self._resolve_transactions(ranges, committed, until)
         return ranges

@@ -42,7 +42,8 @@ class RestorePoint:
     time_ms: int
     # For `put-back --before-loss`, the last archived time of each group that has lost entries. If several have
     # failed, `time_ms` is the latest of these, and may lie in another one's gap or after its recovery.
-    failures_ms: Mapping[ArchivedGroup, int] = field(default_factory=dict, hash=False)
+    # A group has None if its archive does not continue the backup.
+    failures_ms: Mapping[ArchivedGroup, int | None] = field(default_factory=dict, hash=False)
 
 
 async def choose_restore_point(
