@@ -90,7 +90,8 @@ def test_a_failed_groups_entries_count_although_its_watermark_is_older_than_the_
         stale = {name: data for name, data in store.objects.items() if re.search(r"/1-\w+/watermark", name)}
         for word in (*failures.split(), "write"):
             await scenario.step(word)
-        await scenario.clerk.put("Z", "This write dates the failure of group 2.")
+        other = next(each for each in (await scenario.world.config()).in_order if each.gid == 2)
+        await scenario.clerk.put(other.start, "This write dates the failure of group 2.")
         await scenario.step("round")
         await scenario.fail_and_repair()
         store.objects |= stale  # The archiver could write the segments of group 1, but not its watermark.

@@ -129,6 +129,9 @@ def test_an_interrupted_run_counts_the_operations_of_a_stall(steps, options, end
 
 
 def test_a_run_that_has_ended_by_itself_has_no_waiting_operations(steps):
+    results = results_of(operations=100)
+    results.seconds = 10.0
+    steps.run.side_effect = [results]
     assert "still waiting" not in run_bench("--rate", "100").stderr
 
 

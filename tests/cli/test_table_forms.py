@@ -87,6 +87,11 @@ def test_the_first_row_may_have_the_name_of_the_keys_column(text):
     assert "both name the key's column" in note
 
 
+def test_a_surplus_cell_below_the_first_row_is_not_blamed_on_a_title():
+    with pytest.raises(BadRecord, match="cell 3 is under a column without a name"):
+        rows_of("id,state\n1,NY\n2,ID,surplus\n")
+
+
 @pytest.mark.parametrize(("rows_above", "warns"), [(99, True), (100, False)])
 def test_only_a_row_near_the_top_that_names_the_keys_column_gets_a_warning(rows_above, warns):
     assert bool(notes_of("id,state\n" + "1,NY\n" * rows_above + "b,ID\n")) == warns

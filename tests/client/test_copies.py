@@ -56,6 +56,15 @@ def test_a_copy_outlives_the_original_and_closes_the_core_when_it_is_dropped(new
     assert loop_call.call_args.args[1] == core.close
 
 
+def test_a_copy_is_reset_by_a_fork_and_then_closes_the_core_that_it_opens(new_clerk):
+    with new_clerk() as clerk, new_clerk() as other:
+        copied = copy.copy(clerk)
+        assert any(each is copied for each in driver._drivers.values())
+        with patch.object(copied, "_last_core", other._core), patch.object(copied, "_start_closing") as close:
+            copied.__del__()
+        close.assert_called_once()
+
+
 def test_a_copy_of_an_async_clerk_outlives_the_original():
     async def main():
         async with copy.copy(AsyncShardClerk(["c:1"], dialer=OneGroup())) as clerk:
