@@ -27,7 +27,7 @@ SEEDS = {
     "node": 0,
     "queue": 0,
     "raft": 0,
-    "strike": 2,
+    "strike": 1,
     "version": 1,
 }
 
