@@ -229,7 +229,8 @@ class Faults:
         if leaders:
             self._transfer_from(self.rng.choice(leaders))
 
-    def _transfer_from(self, leader: Process) -> None:
+    def _transfer_from(self, leader: Process) -> bool:
+        """Return whether the chosen replica is another one."""
         replica = leader.raft
         to = self.rng.choice(sorted(replica.core.membership.voters))
         try:
@@ -241,6 +242,7 @@ class Faults:
             role = replica.core.role
             assert isinstance(role, Leader)
             assert role.progress[to].health.state_lost or role.progress[to].health.closed_to_clients
+        return to != leader.replica
 
     # ---- The network
 

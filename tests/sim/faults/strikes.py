@@ -204,8 +204,7 @@ class StrikingFaults(Faults):
                 self.world.kill(process)
                 self._for_a_while(0.2, partial(self.world.start_soon, process))
             case "new leader":
-                self._transfer_from(leader)
-                return len(members) > 1
+                return self._transfer_from(leader)
             case "little space":
                 self.on_logs_lost()
                 targets = [each for each, descriptor in copies if descriptor.state is State.PULLING]
