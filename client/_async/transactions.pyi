@@ -1,3 +1,0 @@
-# This module has moved. The stub is for type checkers: see `shardkv/_former_paths.py`.
-
-from shardkv.client.txn.api import *  # noqa: F403
