@@ -62,7 +62,7 @@ def build_wheel(directory: Path) -> Path:
     source = directory / "source"
     for folder in (*PACKAGES, "deploy"):
         shutil.copytree(ROOT / folder, source / folder, symlinks=True, ignore=shutil.ignore_patterns("*.pyc"))
-    for file in ("pyproject.toml", "README.md", "LICENSE"):
+    for file in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / file, source)
     command = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", directory, source]
     subprocess.run(command, cwd=directory, check=True, stdout=subprocess.DEVNULL)
