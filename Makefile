@@ -1,5 +1,5 @@
 # These targets install, run, test and benchmark shardkv. `make help` lists them, each with the comment above it
-# that begins with `## `.
+# that begins with `## `. A line that begins with `### ` is a heading of that list.
 
 # Given these arguments, a Python exits with 0 if the servers can run on it.
 IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
@@ -31,15 +31,48 @@ PIP_PINNED := $(PIP) --constraint requirements/dev.txt --no-build-isolation
 # In this environment, `from client import ShardClerk` and `python -m bench.quick` work from any directory.
 ADD_CHECKOUT_TO_PATH := import os, site; print(os.getcwd(), file=open(site.getsitepackages()[0] + "/checkout.pth", "w"))
 
+### Every day
+
 ## Run a cluster on this machine, until you press Ctrl-C. This is the default.
 # `make up UP="--port 7500"` passes options on; `shardkv up --help` lists them.
 up: run
 	$(BIN)/shardkv up $(UP)
 
+## Run the linters and the quick tier of the tests.
+# The quick tier has the cheap in-process tests, a few simulations, and each command against a real cluster.
+# The linters run beside the tests, because they use only one core.
+test: $(VENV)/.quick
+	$(MAKE) --no-print-directory -j 2 unit lint proto-check
+
+# Collecting the tests compiles them once, which each worker would otherwise do. It uses only one core, so
+# `make test` runs the linters meanwhile.
+$(VENV)/.compiled: $(VENV)/.quick
+	-$(BIN)/python -m pytest --tier quick --collect-only >/dev/null
+	touch $@
+
+## Run the quick tier of the tests, without the linters.
+unit: $(VENV)/.compiled
+	$(BIN)/python -m pytest -n 2 --dist worksteal --tier quick --hypothesis-profile quick
+
+## Run ruff and mypy, and check the generated pages and the blocking client.
+lint: $(VENV)/.quick
+	$(BIN)/ruff check $(SRC)
+	$(BIN)/ruff format --check $(SRC)
+	$(BIN)/python -m scripts.unasync --check
+	$(BIN)/python docs/generate.py --check
+	$(BIN)/python -m mypy
+
+## Regenerate the reference pages and the tour's excerpts from the source.
+reference: venv
+	$(BIN)/python docs/generate.py
+
+### Setting up
+
 ## List these targets.
 help:
-	@awk -F: '/^## / { summary = substr($$0, 4) } \
-	  /^[a-z-]+:/ && summary { printf "%-18s%s\n", $$1, summary; summary = "" }' $(MAKEFILE_LIST)
+	@awk -F: '/^### / { printf "%s%s:\n", gap, substr($$0, 5); gap = "\n" } \
+	  /^## / { summary = substr($$0, 4) } \
+	  /^[a-z-]+:/ && summary { printf "  %-18s%s\n", $$1, summary; summary = "" }' $(MAKEFILE_LIST)
 
 ## Install only what a cluster and its web page need.
 run: $(VENV)/.run
@@ -81,17 +114,34 @@ pins:
 	$(COMPILE) --extra dev --output-file requirements/dev.txt
 	$(COMPILE) --extra test-quick --extra lint --constraint requirements/dev.txt --output-file requirements/quick.txt
 
-# Collecting the tests compiles them once, which each worker would otherwise do. It uses only one core, so
-# `make test` runs the linters meanwhile.
-$(VENV)/.compiled: $(VENV)/.quick
-	-$(BIN)/python -m pytest --tier quick --collect-only >/dev/null
+## Remove the environment and the build output, but not the data of `make up`.
+# `rm -r data` deletes that data.
+clean:
+	rm -rf $(VENV) build *.egg-info
+
+### Generated files
+
+## Build the manual as an offline site in build/site.
+# The first run downloads Mermaid, which draws the diagrams.
+docs: $(VENV)/.docs
+	$(BIN)/python docs/site/fetch_mermaid.py
+	$(BIN)/python -m sphinx --quiet --fail-on-warning --keep-going -c docs/site . build/site
+	@echo "open build/site/index.html"
+
+$(VENV)/.docs: $(VENV)/.run
+	$(PIP_PINNED) -e '.[docs]'
 	touch $@
 
-## Run the linters and the quick tier of the tests.
-# The quick tier has the cheap in-process tests, a few simulations, and each command against a real cluster.
-# The linters run beside the tests, because they use only one core.
-test: $(VENV)/.quick
-	$(MAKE) --no-print-directory -j 2 unit lint proto-check
+## Regenerate the protobuf code.
+# Generated code is committed, so that installing needs no compiler.
+proto: venv
+	$(BIN)/python proto/generate.py .
+
+## Check that the protobuf code is current.
+proto-check: $(VENV)/.quick
+	$(BIN)/python proto/generate.py --check .
+
+### Further tests
 
 ## Run the slow tier of the tests. PART=1/4 runs the first of four parts.
 # This tier has real clusters and disks, old releases, the browser, packages and the manual's examples.
@@ -115,41 +165,20 @@ test-compat: venv
 ## Do the same as `make unit`.
 test-quick: unit
 
-## Run ruff and mypy, and check the generated pages and the blocking client.
-lint: $(VENV)/.quick
-	$(BIN)/ruff check $(SRC)
-	$(BIN)/ruff format --check $(SRC)
-	$(BIN)/python -m scripts.unasync --check
-	$(BIN)/python docs/generate.py --check
-	$(BIN)/python -m mypy
+## Plant small bugs in the lines changed since BASE, and print the survivors.
+# A survivor is a bug that no in-process test finds. FILES limits the bugs to some files and folders, and without
+# BASE selects all of their lines. MUTANTS and SEED choose the sample. TESTS names the test files or folders to
+# use, instead of all. The first run is slow, because it measures the coverage of each test. After a change to a
+# shared fixture, delete build/mutate/ to measure again.
+mutate: venv
+	$(BIN)/python -m scripts.mutate $(if $(BASE),--base $(BASE)) $(if $(FILES),--files $(FILES)) \
+	  $(if $(MUTANTS),--mutants $(MUTANTS)) $(if $(SEED),--seed $(SEED)) $(if $(TESTS),--tests $(TESTS))
 
-## Run the quick tier of the tests, without the linters.
-unit: $(VENV)/.compiled
-	$(BIN)/python -m pytest -n 2 --dist worksteal --tier quick --hypothesis-profile quick
+## List the in-process tests that run the source file FILE, nearest first.
+tests-for: venv
+	$(BIN)/python -m scripts.mutate --tests-for $(or $(FILE),$(error name a source file, as in FILE=raft/wal.py))
 
-## Regenerate the reference pages and the tour's excerpts from the source.
-reference: venv
-	$(BIN)/python docs/generate.py
-
-## Build the manual as an offline site in build/site.
-# The first run downloads Mermaid, which draws the diagrams.
-docs: $(VENV)/.docs
-	$(BIN)/python docs/site/fetch_mermaid.py
-	$(BIN)/python -m sphinx --quiet --fail-on-warning --keep-going -c docs/site . build/site
-	@echo "open build/site/index.html"
-
-$(VENV)/.docs: $(VENV)/.run
-	$(PIP_PINNED) -e '.[docs]'
-	touch $@
-
-## Regenerate the protobuf code.
-# Generated code is committed, so that installing needs no compiler.
-proto: venv
-	$(BIN)/python proto/generate.py .
-
-## Check that the protobuf code is current.
-proto-check: $(VENV)/.quick
-	$(BIN)/python proto/generate.py --check .
+### Simulations and faults
 
 SOAK_OPTIONS = --first $(FIRST_SEED) $(if $(SEEDS),--seeds $(SEEDS)) $(if $(SOAK_SECONDS),--seconds $(SOAK_SECONDS)) \
   $(if $(SOAKS),--only $(SOAKS)) $(if $(WORKERS),--workers $(WORKERS))
@@ -182,24 +211,36 @@ mutants: venv
 celery-faults: venv
 	$(BIN)/python -m pytest -n 2 -m "soak or processes" tests/celery/test_against_redis.py
 
-## Plant small bugs in the lines changed since BASE, and print the survivors.
-# A survivor is a bug that no in-process test finds. FILES limits the bugs to some files and folders, and without
-# BASE selects all of their lines. MUTANTS and SEED choose the sample. TESTS names the test files or folders to
-# use, instead of all. The first run is slow, because it measures the coverage of each test. After a change to a
-# shared fixture, delete build/mutate/ to measure again.
-mutate: venv
-	$(BIN)/python -m scripts.mutate $(if $(BASE),--base $(BASE)) $(if $(FILES),--files $(FILES)) \
-	  $(if $(MUTANTS),--mutants $(MUTANTS)) $(if $(SEED),--seed $(SEED)) $(if $(TESTS),--tests $(TESTS))
-
-## List the in-process tests that run the source file FILE, nearest first.
-tests-for: venv
-	$(BIN)/python -m scripts.mutate --tests-for $(or $(FILE),$(error name a source file, as in FILE=raft/wal.py))
-
 ## Kill, pause and partition real processes under load, for CHAOS_SECONDS.
 # Shards migrate meanwhile. It then checks the history of clerks and HTTP callers for linearizability and strict
 # serializability.
 chaos: venv
 	$(BIN)/python -m tests.chaos.run --seconds $(CHAOS_SECONDS)
+
+## Run the scenarios of bench/acceptance.py with real processes and input.
+# It takes minutes.
+acceptance: venv
+	$(BIN)/python -m bench.acceptance
+
+### Other versions and platforms
+
+## Run versions-lowest, and then versions-newest.
+versions:
+	$(MAKE) --no-print-directory versions-lowest
+	$(MAKE) --no-print-directory versions-newest
+
+## Test with the lowest allowed versions of all dependencies.
+versions-lowest:
+	.ci/versions lowest build/lowest $(PYTHON)
+
+## Test with the newest dependencies on the newest Python.
+versions-newest:
+	.ci/versions newest build/newest
+
+## Download and compile in advance what versions-newest needs.
+# It may run beside any other target.
+prepare-versions:
+	.ci/versions --prepare newest build/newest
 
 ## Build the image, and test docs/containers.md on a Kubernetes control plane.
 # It needs root and micromamba, and installs the rest. PROCEDURE=majority runs only the tests with that word in
@@ -208,10 +249,12 @@ containers: venv
 	$(BIN)/python -m tests.containers.kubernetes --build-only
 	$(BIN)/python -m pytest --exitfirst -vv --durations 0 -m containers -k "$(PROCEDURE)" tests/containers
 
-## Run the scenarios of bench/acceptance.py with real processes and input.
-# It takes minutes.
-acceptance: venv
-	$(BIN)/python -m bench.acceptance
+## Run the client and the data commands for Windows under wine.
+# `.ci/wine` lists what it needs.
+wine: run
+	.ci/wine build/wine
+
+### Benchmarks
 
 ## Measure the throughput and latency of a temporary local cluster.
 bench: venv
@@ -256,31 +299,3 @@ bench-large: venv
 # Each replica gets a fixed CPU share, which needs a writable cgroup.
 bench-scale-out: venv
 	$(BIN)/python -m bench.scale_out
-
-## Run versions-lowest, and then versions-newest.
-versions:
-	$(MAKE) --no-print-directory versions-lowest
-	$(MAKE) --no-print-directory versions-newest
-
-## Test with the lowest allowed versions of all dependencies.
-versions-lowest:
-	.ci/versions lowest build/lowest $(PYTHON)
-
-## Test with the newest dependencies on the newest Python.
-versions-newest:
-	.ci/versions newest build/newest
-
-## Download and compile in advance what versions-newest needs.
-# It may run beside any other target.
-prepare-versions:
-	.ci/versions --prepare newest build/newest
-
-## Run the client and the data commands for Windows under wine.
-# `.ci/wine` lists what it needs.
-wine: run
-	.ci/wine build/wine
-
-## Remove the environment and the build output, but not the data of `make up`.
-# `rm -r data` deletes that data.
-clean:
-	rm -rf $(VENV) build *.egg-info
