@@ -52,7 +52,7 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
 from shardkv.wire.calls import Dialer
-from shardkv.wire.rpc.dialer import TcpDialer, start_call_of
+from shardkv.wire.rpc._optional_members import has_real_time, set_cluster, start_call_of
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
 
@@ -92,7 +92,7 @@ class ClerkCore:
         self._overflow = Overflow(
             MAX_OUTSTANDING, self.operations.outstanding, self.locate, self.clocks.unreachable
         )
-        if isinstance(dialer, TcpDialer):  # A simulated network has a time of its own.
+        if has_real_time(dialer):
             self.clocks.wall_clock = time.time
         self.reservations = ReservationClient(
             start_call_of(dialer), self._router, rng, self._wait_for_map, self.operations.last_writes
@@ -336,6 +336,5 @@ class ClerkCore:
                 self._loading = None
                 return
         self.clocks.observe(CONTROLLER, self._controller.clock_ms)
-        if hasattr(self._dialer, "cluster"):
-            self._dialer.cluster = self._controller.cluster
+        set_cluster(self._dialer, self._controller.cluster)
         self.dispatcher.route_all(list(self.operations.outstanding))

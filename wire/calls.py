@@ -71,7 +71,7 @@ class WatchStalled(Unreachable):
 
 
 class Dialer(Protocol):
-    """An RPC client that can call any address."""
+    """An RPC client that can call any address. `wire/rpc/_optional_members.py` lists what else it may have."""
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         """Send a call, and return the peer's reply. Raises Unreachable within `timeout` seconds.

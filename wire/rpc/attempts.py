@@ -20,10 +20,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from math import inf
-from typing import Protocol
 
 from shardkv.wire.calls import Dialer, Unreachable
-from shardkv.wire.rpc.dialer import rtt_lookup_of
+from shardkv.wire.rpc._optional_members import ObservingDialer as ObservingDialer
+from shardkv.wire.rpc._optional_members import is_connected as is_connected
+from shardkv.wire.rpc._optional_members import rtt_lookup_of
+from shardkv.wire.rpc._optional_members import seconds_since_transfer as seconds_since_transfer
 from shardkv.wire.rpc.lookups import timeout_text, wait_for_lookup
 from shardkv.wire.rpc.stream import TIMER_SLACK_SECONDS
 from shardkv.wire.util.tasks import cancel
@@ -37,29 +39,6 @@ MAX_ATTEMPT_SECONDS = 900.0
 
 class Stalled(Unreachable):
     """An attempt has reached its stall timeout."""
-
-
-class ObservingDialer(Protocol):
-    """A `Dialer` that reports the state of its streams. With any other, a stall timeout is a fixed one."""
-
-    def is_connected(self, address: str) -> bool:
-        """Whether a stream to `address` has completed its handshake. If there is none, one is dialled."""
-
-    def seconds_since_transfer(self, address: str) -> float:
-        """How long ago a large record was last in transit to or from `address`. It may be infinite."""
-
-
-def is_connected(dialer: Dialer, address: str) -> bool:
-    """See `ObservingDialer`."""
-    # Hot path: on Python 3.11, `isinstance` with a protocol lists its members anew each time.
-    if not (hasattr(dialer, "is_connected") and hasattr(dialer, "seconds_since_transfer")):
-        return True  # So no replica ever counts as absent.
-    return bool(dialer.is_connected(address))
-
-
-def seconds_since_transfer(dialer: Dialer, address: str) -> float:
-    """See `ObservingDialer`."""
-    return dialer.seconds_since_transfer(address) if hasattr(dialer, "seconds_since_transfer") else inf
 
 
 def is_absent(dialer: Dialer, address: str, replicas: Collection[str]) -> bool:

@@ -21,7 +21,7 @@ from enum import IntEnum, auto
 from itertools import chain, zip_longest
 from typing import Any
 
-from shardkv.wire.calls import Dialer
+from shardkv.wire.rpc._optional_members import candidates_of as candidates_of
 
 STAGGER_SECONDS = 0.1  # An attempt runs alone for this long, unless it fails sooner. This is the RFC's minimum.
 # After a failed handshake, the silent addresses get this long, plus twice the time that the failure took.
@@ -44,11 +44,6 @@ class Candidate(str):
         candidate.address = address
         candidate.ip = ip
         return candidate
-
-
-def candidates_of(dialer: Dialer, address: str) -> Sequence[Candidate]:
-    """The candidates of an address that the dialer has called. There are none unless it has several."""
-    return dialer.candidates(address) if hasattr(dialer, "candidates") else ()
 
 
 def by_family(candidates: Collection[Candidate]) -> list[list[Candidate]]:

@@ -18,21 +18,27 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from socket import gaierror
-from typing import Any, Protocol, runtime_checkable
+from typing import Any
 
 from shardkv.wire.calls import (
     BACKGROUND_CALLS,
     CertificateRejected,
     Code,
     ConnectionBroken,
-    Dialer,
     HandshakeFailed,
     ReplyCallback,
-    StartCall,
     Unreachable,
     reject,
 )
 from shardkv.wire.rpc import abandoned_replicas
+from shardkv.wire.rpc._optional_members import CallbackDialer as CallbackDialer
+from shardkv.wire.rpc._optional_members import RttLookup as RttLookup
+from shardkv.wire.rpc._optional_members import WithdrawingDialer as WithdrawingDialer
+from shardkv.wire.rpc._optional_members import adopt_founding_of as adopt_founding_of
+from shardkv.wire.rpc._optional_members import rtt_lookup_of as rtt_lookup_of
+from shardkv.wire.rpc._optional_members import start_bulk_call_of as start_bulk_call_of
+from shardkv.wire.rpc._optional_members import start_call_of as start_call_of
+from shardkv.wire.rpc._optional_members import withdraw_unsent_of as withdraw_unsent_of
 from shardkv.wire.rpc.blocking_stream import BlockingStream
 from shardkv.wire.rpc.candidates import MAX_DENIALS, Candidate, Failure, Stage, interleaved, race
 from shardkv.wire.rpc.handshake import Channel, ClientHandshake, FoundingId, HandshakeRejected
@@ -818,6 +824,8 @@ BULK_SUFFIX = " bulk"
 class TcpDialer:
     """A `Dialer` for TCP, with one `Connection` for each address, and a second one for bulk calls."""
 
+    has_real_time = True  # See `_optional_members.has_real_time`.
+
     def __init__(
         self,
         cluster: str = "",
@@ -894,7 +902,7 @@ class TcpDialer:
             connection.withdraw_unsent()
 
     def confirm_group(self, address: str, group: int) -> None:
-        """See `lookups.confirm_group`."""
+        """See `_optional_members.confirm_group`."""
         connection = self._connections.get(address)
         replica = None if connection is None else connection.connected_replica
         if connection is not None and replica is not None and replica[0] != group:
@@ -905,11 +913,11 @@ class TcpDialer:
         return self._connection(address).rtt()
 
     def is_connected(self, address: str) -> bool:
-        """See `attempts.ObservingDialer`."""
+        """See `_optional_members.ObservingDialer`."""
         return self._connection(address).is_connected()
 
     def seconds_since_transfer(self, address: str) -> float:
-        """See `attempts.ObservingDialer`."""
+        """See `_optional_members.ObservingDialer`."""
         return self._connection(address).seconds_since_transfer()
 
     def candidates(self, address: str) -> Sequence[Candidate]:
@@ -999,76 +1007,3 @@ class TcpDialer:
         for address, connection in list(self._connections.items()):
             await connection.close()
             self._connections.pop(address, None)
-
-
-@runtime_checkable
-class CallbackDialer(Protocol):
-    """A `Dialer` that can pass replies to a callback.
-
-    `hasattr` would also accept a user's wrapper with `__getattr__`, and the calls would bypass its `call`.
-    """
-
-    def start_call(
-        self, address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback
-    ) -> None: ...
-
-
-@runtime_checkable
-class WithdrawingDialer(Protocol):
-    """A `Dialer` that can withdraw calls that were not sent yet."""
-
-    def withdraw_unsent(self, address: str) -> None: ...
-
-
-RttLookup = Callable[[str], float]
-"""Returns the network RTT to an address in seconds, without the server's processing time, or 0 if it is
-unknown.
-"""
-
-
-def rtt_lookup_of(dialer: Dialer) -> RttLookup:
-    """Return the dialer's RTT lookup, or one that always returns 0."""
-    return dialer.rtt if hasattr(dialer, "rtt") else lambda address: 0.0
-
-
-def adopt_founding_of(dialer: Dialer) -> Callable[[str], None]:
-    """Return the dialer's `adopt_founding`, or a function that does nothing."""
-    return getattr(dialer, "adopt_founding", lambda address: None)
-
-
-def withdraw_unsent_of(dialer: Dialer) -> Callable[[str], None]:
-    """Return the dialer's `withdraw_unsent`, or a function that does nothing."""
-    return dialer.withdraw_unsent if isinstance(dialer, WithdrawingDialer) else lambda address: None
-
-
-def start_bulk_call_of(dialer: Dialer) -> StartCall:
-    """Return the dialer's `start_bulk_call`, or else the same as `start_call_of`."""
-    return getattr(dialer, "start_bulk_call", None) or start_call_of(dialer)
-
-
-def start_call_of(dialer: Dialer) -> StartCall:
-    """Return a function that calls through `dialer` with a callback.
-
-    If the dialer supports callbacks, this avoids a task per call, which costs a lone caller two loop
-    iterations.
-    """
-    if isinstance(dialer, CallbackDialer):
-        return dialer.start_call
-    # The event loop has only weak references to tasks, so keep strong ones.
-    tasks: set[asyncio.Task[bytes]] = set()
-
-    def start_call(address: str, method: str, payload: bytes, timeout: float, done: ReplyCallback) -> None:
-        def on_done(task: asyncio.Task[bytes]) -> None:
-            tasks.discard(task)
-            if task.cancelled():
-                return
-            error = task.exception()
-            if error is not None and not isinstance(error, Unreachable):
-                raise error
-            done(error if error is not None else task.result())
-
-        task = asyncio.ensure_future(dialer.call(address, method, payload, timeout))
-        tasks.add(task)
-        task.add_done_callback(on_done)
-
-    return start_call

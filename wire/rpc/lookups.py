@@ -11,14 +11,12 @@ from contextlib import suppress
 from math import inf
 
 from shardkv.wire.calls import Unreachable
+from shardkv.wire.rpc._optional_members import confirm_group as confirm_group
+from shardkv.wire.rpc._optional_members import lookup_seconds_of
+from shardkv.wire.rpc._optional_members import resolver_of as resolver_of
 from shardkv.wire.rpc.candidates import Candidate
-from shardkv.wire.rpc.resolver import NO_REPLY, LookupFailure, Resolver, is_ip_address
+from shardkv.wire.rpc.resolver import NO_REPLY, LookupFailure, is_ip_address
 from shardkv.wire.util.address import host_of
-
-
-def resolver_of(dialer: object) -> Resolver | None:
-    resolver = getattr(dialer, "resolver", None)
-    return resolver if isinstance(resolver, Resolver) else None
 
 
 def prefetch(dialer: object, addresses: Iterable[str]) -> None:
@@ -26,14 +24,6 @@ def prefetch(dialer: object, addresses: Iterable[str]) -> None:
     resolver = resolver_of(dialer)
     if resolver is not None:
         resolver.prefetch(dict.fromkeys(map(host_of, addresses)))
-
-
-def confirm_group(dialer: object, addresses: Iterable[str], group: int) -> None:
-    """Look up each name again at which another group has answered, and close its stream if it has moved."""
-    confirm = getattr(dialer, "confirm_group", None)
-    if confirm is not None:
-        for address in addresses:
-            confirm(address, group)
 
 
 def needs_lookups(dialer: object, addresses: Iterable[str]) -> bool:
@@ -74,7 +64,7 @@ async def wait_for_lookup(dialer: object, address: str, deadline: float) -> None
     not use that time up. Servers and clerks do not wait, because they repeat their calls. `deadline` is a time
     of the event loop.
     """
-    resolver, seconds = resolver_of(dialer), getattr(dialer, "lookup_seconds", 0.0)
+    resolver, seconds = resolver_of(dialer), lookup_seconds_of(dialer)
     if resolver is None or not seconds or isinstance(address, Candidate):
         return
     host = host_of(address)

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from shardkv.wire.calls import Dialer
-from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.rpc._optional_members import disconnect_if_idle_of
 from shardkv.wire.util.platform import open_file_limit
 
 BURST_CALLS = 32  # This many calls begin at once, so a small cluster has no delay.
@@ -29,7 +29,7 @@ class FanOut:
     """Admits the calls of one round in the order of their arrival."""
 
     def __init__(self, dialer: Dialer) -> None:
-        self._dialer = dialer
+        self._disconnect = disconnect_if_idle_of(dialer)
         self._max_connections = int(DESCRIPTOR_FRACTION * open_file_limit())
         self._slots = asyncio.Semaphore(self._max_connections)  # These are for connections that do not stay.
         self._queue = asyncio.Lock()
@@ -44,9 +44,9 @@ class FanOut:
                 self._admitted += len(addresses)
                 if self._admitted > BURST_CALLS:
                     await asyncio.sleep(STAGGER_SECONDS)
-                if isinstance(self._dialer, TcpDialer) and self._admitted > self._max_connections:
+                if self._disconnect is not None and self._admitted > self._max_connections:
                     for _ in range(min(len(addresses), self._max_connections)):
                         await cleanup.enter_async_context(self._slots)
                     for address in addresses:
-                        cleanup.push_async_callback(self._dialer.disconnect_if_idle, address)
+                        cleanup.push_async_callback(self._disconnect, address)
             yield
