@@ -12,6 +12,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from random import Random
 
 from shardkv.client.change_history.pager import PastChange
@@ -48,8 +49,15 @@ from shardkv.gateway.snapshots import GatewaySnapshots
 from shardkv.wire.calls import Dialer
 from shardkv.wire.kv.frames import NO_SESSION, Limits
 from shardkv.wire.kv.transactions import Body
-from shardkv.wire.rpc.dialer import start_bulk_call_of
-from shardkv.wire.rpc.lookups import confirm_group
+from shardkv.wire.rpc._optional_members import (
+    candidates_of,
+    confirm_group,
+    is_connected,
+    resolver_of,
+    rtt_lookup_of,
+    seconds_since_transfer,
+    start_bulk_call_of,
+)
 from shardkv.wire.security.auth import Login
 
 # The error code for each exception. The first matching class applies.
@@ -121,6 +129,11 @@ class BorrowedDialer:
     def __init__(self, dialer: Dialer) -> None:
         self.call = dialer.call
         self.start_bulk_call = start_bulk_call_of(dialer)
+        self.rtt = rtt_lookup_of(dialer)
+        self.is_connected = partial(is_connected, dialer)
+        self.seconds_since_transfer = partial(seconds_since_transfer, dialer)
+        self.candidates = partial(candidates_of, dialer)
+        self.resolver = resolver_of(dialer)
         self._dialer = dialer
 
     def confirm_group(self, address: str, group: int) -> None:

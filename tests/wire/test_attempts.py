@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from shardkv.gateway.clerks import BorrowedDialer
 from shardkv.wire.calls import Code, Unreachable, ok_reply, reject
 from shardkv.wire.rpc import attempts, stream
 from shardkv.wire.rpc.attempts import SKIP_SECONDS, Stalled, attempt, is_absent, is_connected
@@ -97,6 +98,12 @@ async def test_a_reply_that_is_arriving_is_not_abandoned(dialer, replicas):
     replicas[A].bytes_per_second = RATE
     assert len(await attempt(dialer, A, "get", b"%d" % (5 * RATE), 1.0)) == 5 * RATE
     assert dialer.seconds_since_transfer(A) == inf
+
+
+@on_cables
+async def test_a_gateway_waits_for_an_arriving_reply_on_the_dialer_of_its_process(dialer, replicas):
+    replicas[A].bytes_per_second = RATE
+    assert len(await attempt(BorrowedDialer(dialer), A, "get", b"%d" % (5 * RATE), 1.0)) == 5 * RATE
 
 
 @on_cables

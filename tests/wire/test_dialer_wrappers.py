@@ -54,7 +54,6 @@ WRAPPERS = {
             "adopt_founding cluster disconnect_if_idle": "The owner manages the cluster id and the connections.",
             "lookup_seconds open_blocking": "A gateway is neither a command nor a blocking caller.",
             "has_real_time": "The wall clock is only a hint to the gateway's clerk.",
-            "rtt is_connected seconds_since_transfer candidates resolver": "This is an omission.",
         },
     ),
     "LocalDialer": (
