@@ -50,6 +50,7 @@ from shardkv.shardctrler.nodes.options import OPTIONS, SUPERVISORS
 from shardkv.shardctrler.nodes.state import RUNNING
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, ok_reply, reject
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.rpc._optional_members import rtt_lookup_of
 from shardkv.wire.rpc.acceptor import DescriptorBudget, UserRules
 from shardkv.wire.rpc.attempts import is_connected, seconds_since_transfer
 from shardkv.wire.rpc.candidates import candidates_of
@@ -401,7 +402,7 @@ class _DenialAsFailure:
         self._dialer = dialer
         self.candidates = partial(candidates_of, dialer)
         self.resolver = resolver_of(dialer)
-        # These two make it an `ObservingDialer`, without which no broken link would be noticed.
+        self.rtt = rtt_lookup_of(dialer)
         self.is_connected = partial(is_connected, dialer)
         self.seconds_since_transfer = partial(seconds_since_transfer, dialer)
 

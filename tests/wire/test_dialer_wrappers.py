@@ -43,7 +43,6 @@ WRAPPERS = {
             "withdraw_unsent cluster open_blocking has_real_time": "Only clerks use them.",
             "lookup_seconds": "Only commands set it.",
             "confirm_group adopt_founding disconnect_if_idle": "No call of a node's agent uses them.",
-            "rtt": "This is an omission: the timeout of a heartbeat ignores the distance.",
         },
     ),
     "BorrowedDialer": (
