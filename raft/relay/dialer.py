@@ -17,6 +17,7 @@ from shardkv.raft.relay.request import PROBE, RelayedCall, Route
 from shardkv.raft.replica import Replica, all_addresses
 from shardkv.wire.calls import Code, Dialer, HandshakeFailed, Unreachable
 from shardkv.wire.rpc import attempts, lookups
+from shardkv.wire.rpc._optional_members import disconnect_if_idle_of
 from shardkv.wire.rpc.candidates import Candidate, candidates_of
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS, adopt_founding_of, rtt_lookup_of
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -65,6 +66,7 @@ class RelayingDialer:
         self._rtt = rtt_lookup_of(dialer)
         self.resolver = lookups.resolver_of(dialer)
         self.adopt_founding = adopt_founding_of(dialer)
+        self.disconnect_if_idle = disconnect_if_idle_of(dialer)
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         """See `Dialer`. A direct call that waits for a stream may be withdrawn, and sent again on a route."""

@@ -33,7 +33,6 @@ WRAPPERS = {
             "start_call start_bulk_call": "Calls must pass through `call`, which chooses the route.",
             "withdraw_unsent cluster open_blocking has_real_time": "Only clerks use them.",
             "lookup_seconds": "Only commands set it.",
-            "disconnect_if_idle": "This is an omission.",
         },
     ),
     "_DenialAsFailure": (
