@@ -21,6 +21,10 @@ StorageError
 
 from __future__ import annotations
 
+from math import ceil
+
+from shardkv.wire.calls import busy_text
+
 
 class RaftError(Exception):
     """This replica did not execute a request, or the outcome is unknown."""
@@ -36,6 +40,18 @@ class NotLeader(RaftError):
 
 class Busy(RaftError):
     """A bounded queue is full. Nothing was queued."""
+
+    def __init__(self, *args: object, retry_after: float = 0.0) -> None:
+        super().__init__(*args)
+        self.retry_after = retry_after  # Seconds until a retry can succeed, or 0 if there is no estimate.
+
+    @classmethod
+    def after(cls, reason: str, seconds: float) -> Busy:
+        """The error for a request that may be repeated after `seconds`.
+
+        A reply carries only the text, so that has the delay too. Both are rounded up to milliseconds.
+        """
+        return cls(busy_text(reason, seconds), retry_after=ceil(seconds * 1000) / 1000)
 
 
 class OutOfSpace(RaftError):

@@ -29,7 +29,7 @@ from shardkv.shardctrler.locating.whereabouts import poll_group
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.rejections import AdminRejection
 from shardkv.shardctrler.shard_map import Config, Group, Move, Shard, inside
-from shardkv.wire.calls import CHANGE_MUST_WAIT, Dialer, busy_text
+from shardkv.wire.calls import CHANGE_MUST_WAIT, Dialer
 from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util import backoff
 
@@ -85,7 +85,7 @@ class SplitMergeGate:
             if not reason and config.num == num and not self._proposals_in_flight:
                 return
             if loop.time() + delay >= deadline:
-                raise Busy(busy_text(CHANGE_MUST_WAIT + (reason or "the map is changing"), 2 * delay))
+                raise Busy.after(CHANGE_MUST_WAIT + (reason or "the map is changing"), 2 * delay)
             await asyncio.sleep(delay)
             delay = backoff.next_delay(delay, BACKOFF_SECONDS)
 

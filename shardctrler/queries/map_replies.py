@@ -19,7 +19,7 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.queries.reply_pacer import ReplyPacer
 from shardkv.shardctrler.queries.visibility import KeyVisibility
 from shardkv.shardctrler.shard_map import Config, Retention
-from shardkv.wire.calls import busy_text, ok_reply
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.rpc.fairness import OWNER, FairLock
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.steps import run_in_steps
@@ -139,7 +139,7 @@ class MapReplies:
                 await self._turn.acquire(OWNER.get())
         except TimeoutError:
             reason = "the controller is sending the shard map to many other clients"
-            raise Busy(busy_text(reason, OPTIONS.max_queue_seconds)) from None
+            raise Busy.after(reason, OPTIONS.max_queue_seconds) from None
 
     async def _paced(self, encoded: _EncodedMap, visibility: KeyVisibility) -> bytes:
         await self._pacer.admit(encoded.size_bytes)
@@ -172,7 +172,7 @@ class MapReplies:
         if self._replayed is None or self._replayed.num != num:
             if self._replayed is not None and not self._replayed.task.done():
                 reason = "the controller is replaying another old configuration"
-                raise Busy(busy_text(reason, OPTIONS.replay_retry_seconds))
+                raise Busy.after(reason, OPTIONS.replay_retry_seconds)
             self._replayed = _Replay(num, asyncio.get_running_loop().create_task(self._replay(num)))
         return await shielded(self._replayed.task)
 

@@ -15,13 +15,7 @@ from shardkv.gateway.principal import PRINCIPAL
 from shardkv.raft.errors import Busy, NotLeader, OutOfSpace, RaftError
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.server import ControllerServer
-from shardkv.wire.calls import (
-    Code,
-    Dialer,
-    Reason,
-    parse_reply,
-    retry_after,
-)
+from shardkv.wire.calls import Code, Dialer, Reason, parse_reply
 from shardkv.wire.rpc.retries import call_once
 from shardkv.wire.security.auth import Login
 from shardkv.wire.util import backoff
@@ -122,8 +116,11 @@ class ControllerService:
             raise NotLeader
         if result.rejection.reason is Reason.ASSERTION_REJECTED:
             raise _not_leader(leader)
-        if code in (Code.BUSY, Code.OUT_OF_SPACE):  # The caller gets the same error as from the leader itself.
-            raise Busy(text) if code is Code.BUSY else OutOfSpace(text)
+        # The caller gets the same error as from the leader itself.
+        if code is Code.BUSY:
+            raise Busy(text, retry_after=result.rejection.retry_after)
+        if code is Code.OUT_OF_SPACE:
+            raise OutOfSpace(text)
         # A leader of another release may have accepted the same request.
         raise CallFailed(FINAL_CODES.get(code, ErrorCode.UNKNOWN), text, scope=Scope.CALL)
 
@@ -150,7 +147,7 @@ def _failure(error: ValueError | RaftError, otherwise: ErrorCode) -> CallFailed:
     if isinstance(error, ValueError):
         return CallFailed(ErrorCode.INVALID, f"malformed request: {error}")
     if isinstance(error, Busy):
-        seconds = retry_after(str(error)) or OPTIONS.backoff_seconds[1]
+        seconds = error.retry_after or OPTIONS.backoff_seconds[1]
         return CallFailed.not_queued(ErrorCode.BUSY, str(error), seconds)
     if isinstance(error, OutOfSpace):
         return CallFailed.not_queued(ErrorCode.OUT_OF_SPACE, str(error))

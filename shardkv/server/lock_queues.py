@@ -38,7 +38,7 @@ from shardkv.state.change_buffer import ChangesGone
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.values import value_in
-from shardkv.wire.calls import busy_text, ok_reply
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import HOLD, RELEASE, Limits
 from shardkv.wire.kv.lock_queue import (
@@ -241,7 +241,7 @@ class LockQueues(Service):
             if not self._slots.try_acquire(owner):
                 if not queue.waiters:
                     self._drop_queue(queue)
-                raise Busy(busy_text(f"{self._slots.used:,} callers wait for locks at this group", 1.0))
+                raise Busy.after(f"{self._slots.used:,} callers wait for locks at this group", 1.0)
             waiter = queue.waiters[request.waiter] = Waiter(request.waiter, owner)
             self._expect_return(queue, waiter)
         return queue, waiter
@@ -249,7 +249,7 @@ class LockQueues(Service):
     def _add_queue(self, name: bytes, slots: int) -> LockQueue:
         size = max(1, slots) * (len(name) + self._options.key_overhead_bytes)
         if self._key_bytes + size > self._options.max_key_bytes:
-            raise Busy(busy_text(f"callers wait for {len(self._by_key):,} keys at this group", 1.0))
+            raise Busy.after(f"callers wait for {len(self._by_key):,} keys at this group", 1.0)
         if not self.queues:
             machine = self._machine
             self._term, self._steps, self._index = self._replica.term, machine.steps, machine.change_buffer.last

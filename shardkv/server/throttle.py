@@ -31,7 +31,6 @@ from zlib import crc32
 
 from shardkv.raft.errors import Busy
 from shardkv.server.service import Service, StatusRequest
-from shardkv.wire.calls import busy_text
 from shardkv.wire.kv.frames import FRAME, NO_SESSION, SECTION, FrameHeader
 from shardkv.wire.rpc.held_calls import holding_call
 from shardkv.wire.status import ReplicaStatus, SlowedWrites
@@ -187,7 +186,7 @@ class WriteThrottle(Service):
         self._slowed_until[bucket.reason, bucket.shard] = self._now()
         text = "overloaded: " + REJECTIONS[bucket.reason].format(shard=bucket.shard)
         # The reason may end at any moment, so a long retry-after would fail calls needlessly.
-        return Busy(busy_text(text, min(excess_seconds, SHORT_WAIT_SECONDS)))
+        return Busy.after(text, min(excess_seconds, SHORT_WAIT_SECONDS))
 
     async def hold_reply(self, holds: Iterable[Hold]) -> None:
         """Wait after the frame's commit. The holds overlap with it and with each other."""

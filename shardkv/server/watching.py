@@ -40,7 +40,7 @@ from shardkv.state.change_log_reader import PAGE_BYTES
 from shardkv.state.machine import ShardMachine
 from shardkv.state.values import value_in, version_in
 from shardkv.storage.tombstones import TooManyTombstones
-from shardkv.wire.calls import Code, busy_text, ok_reply, reject
+from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import MalformedFrame
 from shardkv.wire.kv.watches import Span, WatchCursor, WatchSegment, WatchUpdate, pack_updates, unpack_poll
@@ -186,7 +186,7 @@ class WatchService(Service):
         is its turn. Raises Busy.
         """
         if len(self.polls) >= MAX_WAITING_POLLS:
-            raise Busy(busy_text(f"{MAX_WAITING_POLLS:,} watchers wait at this replica", 1.0))
+            raise Busy.after(f"{MAX_WAITING_POLLS:,} watchers wait at this replica", 1.0)
         buffer = self._machine.change_buffer
         loop = asyncio.get_running_loop()
         if not self.polls:  # Nothing was scanned while nobody waited, and the past needs no scan.

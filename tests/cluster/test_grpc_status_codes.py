@@ -114,6 +114,15 @@ async def test_every_controller_reports_an_overloaded_leader_alike(world: World)
 
 
 @in_world(groups=(1,), replicas=1, controllers=3)
+async def test_every_controller_passes_on_the_delay_of_a_busy_leader(world: World) -> None:
+    (await world.leader(0)).server.admin = mock.AsyncMock(side_effect=Busy.after("overloaded", 1.2341))
+    for process in world.of(0):
+        with pytest.raises(CallFailed, match=r"^overloaded; come back in 1235 ms$") as failed:
+            await controller_at(world, process.server).Admin(pin(), Context())
+        assert failed.value.retry_after == 1.235
+
+
+@in_world(groups=(1,), replicas=1, controllers=3)
 async def test_a_forwarded_admin_request_may_have_been_applied_before_its_error(world: World) -> None:
     leader = await world.leader(0)
     await asyncio.sleep(1)

@@ -15,7 +15,6 @@ from shardkv.server.reads.operations import MAX_MULTI_GET_KEYS, FrameRead
 from shardkv.state.machine import ShardMachine
 from shardkv.state.read_sets import items_of_section, sample_of_reads
 from shardkv.storage.prefetch import TRIAL_KEYS
-from shardkv.wire.calls import busy_text
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
 from shardkv.wire.util.time_slice import TimeSlice
 
@@ -42,7 +41,7 @@ async def prefetch_slice(  # Hot path: runs per slice.
         async with asyncio.timeout_at(deadline if deadline < inf else None):
             await prefetcher.prefetch(items, SLICE_BYTES)
     except TimeoutError:
-        raise Busy(busy_text("overloaded: reads wait too long for the disk", DISK_BUSY_SECONDS)) from None
+        raise Busy.after("overloaded: reads wait too long for the disk", DISK_BUSY_SECONDS) from None
     # A small cache may drop the first keys while the last are loading, and then the slice is slow after all.
     read.budget.slice_time = TimeSlice(now_ms)
 

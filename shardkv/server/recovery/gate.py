@@ -7,7 +7,6 @@ from collections.abc import Set
 from shardkv.raft.errors import Busy
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler.shard_map import KeyRange, ShardId
-from shardkv.wire.calls import busy_text
 from shardkv.wire.kv.key_ranges import EVERY_KEY, KeyRanges
 
 RETRY_SECONDS = 0.1  # The retry-after of a call that the gate rejects.
@@ -56,7 +55,7 @@ class RecoveryGate:
         """Raise NotLeader or Busy unless clients may use the shards that the state machine serves."""
         if self._replica.membership.is_recovering and not self.admits_clients:
             self._replica.check_leader()
-            raise Busy(busy_text(CLOSED, RETRY_SECONDS))
+            raise Busy.after(CLOSED, RETRY_SECONDS)
 
     def holds_back(self, keys: KeyRange) -> bool:
         """Whether only the reconciler may take steps in the migrations of these keys."""

@@ -28,7 +28,7 @@ from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
 from shardkv.state.txn.participant import PREPARED
-from shardkv.wire.calls import BUCKETS, busy_text, ok_reply
+from shardkv.wire.calls import BUCKETS, ok_reply
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
 from shardkv.wire.kv.snapshots import Action, Outcome, Peer, SnapshotReply, SnapshotRequest
@@ -185,7 +185,7 @@ class SnapshotService(Service):
             raise self._busy(f"{owner} has {options.max_open_per_user} open snapshots, which is the limit")
 
     def _busy(self, reason: str) -> Busy:
-        return Busy(busy_text(reason, self._options.retry_seconds))
+        return Busy.after(reason, self._options.retry_seconds)
 
     def _check_leader(self) -> None:
         self._replica.check_running()
