@@ -7,7 +7,9 @@
     `DeadlineSweeper`   times it out
 
 As admission control, more than `MAX_OUTSTANDING` operations at a time raise `Busy` (but see `Overflow`).
-The other features are added by `extended_core.py`.
+
+An operation is one read, write or transaction. Watches, locks and read snapshots also make RPCs of their own,
+which bypass these parts. The subclass in `extended_core.py` adds them.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class ClerkCore:
     def __init__(
         self, controllers: Sequence[str], dialer: Dialer, rng: Random, after_callers: AfterCallers | None = None
     ) -> None:
-        """`after_callers` defers a flush until callers that just got results have submitted again.
+        """`after_callers` delays the next frame until callers that just got results have submitted again.
 
         The default is the loop's `call_soon`, which runs after the callers' tasks.
         """
@@ -114,13 +116,13 @@ class ClerkCore:
             self.operations, self._router, self.dispatcher, self._controller, dialer, rng, self._before_sweep
         )
         self._loading: asyncio.Task[None] | None = None
-        self.direct: DirectPath[Any] | None = None  # The blocking driver sets this.
+        self.direct: DirectPath[Any] | None = None  # Only the blocking clerk sets this.
         self._closing: asyncio.Task[None] | None = None
         self._forks = forks.generation
         self._closed = False
         self._is_giving_up = False  # Whether `close` has begun, and `_give_up_holdings` has not ended.
 
-    # ---- For the drivers
+    # ---- For the blocking and the async clerk
 
     def submit(self, operation: Operation, traffic_class: int) -> None:  # Hot path: runs per operation.
         """Start an operation, whose `waiter` gets the result or any later error.
@@ -138,7 +140,8 @@ class ClerkCore:
                 "wait until some are done"
             )
         if self.direct is not None and self.direct.attempts:
-            self.direct.link()  # Calls on the direct path began earlier, so order them first.
+            # Blocking callers have sent these from their own threads. They began earlier, so order them first.
+            self.direct.link()
         operations.add(operation, traffic_class)
         if self.deadlines.timer is None:
             self.deadlines.start()
@@ -219,21 +222,21 @@ class ClerkCore:
         await self._router.close()
         await self._dialer.close()
 
-    # ---- The steps of `close` that features fill in (`extended_core.py`)
+    # ---- The steps of `close` that `extended_core.py` overrides
 
     async def _end_streams(self) -> None:
-        """End what callers may wait on without a deadline."""
+        """End the watches, on which callers may wait without a deadline."""
 
     async def _end_calls(self) -> None:
-        """End the calls to servers that are not operations."""
+        """End the RPCs that bypass the `OperationTable`, such as those of read snapshots."""
 
     async def _give_up_holdings(self) -> None:
-        """Give up the keys that the clerk holds. `submit_upkeep` and `submit_internal` still work."""
+        """Release the clerk's leases, such as its locks. `submit_upkeep` and `submit_internal` still work."""
 
-    # ---- For the coordinator and the features
+    # ---- For the transaction coordinator, locks and queues
 
     def submit_upkeep(self, transaction: TransactionOperation) -> None:
-        """Like `submit`, for a transaction that renews or gives up held keys. `close` may still send one."""
+        """Like `submit`, for a transaction that renews or releases leases. `close` may still send one."""
         if self._is_giving_up and self._router.config is not None:
             self.operations.add(transaction, WRITE_TRAFFIC)
             self.deadlines.start()
@@ -242,14 +245,14 @@ class ClerkCore:
             self.submit(transaction, WRITE_TRAFFIC)
 
     def submit_internal(self, operation: Operation, traffic_class: int = PARTICIPANT_TRAFFIC) -> None:
-        """Submit a part of a transaction, or a lease operation.
+        """Submit a two-phase commit's request to one participant, or an operation on a lease.
 
-        This never raises Busy, because the transaction or the acquisition was already admitted.
+        This never raises Busy, because the transaction or the request for the lease was already admitted.
         """
         self.operations.outstanding[operation] = traffic_class
         if operation.deadline < self.deadlines.next_part_deadline or self.deadlines.timer is None:
             self.deadlines.start(part_deadline=operation.deadline)
-        shard, gid = self._router.lookup(operation.key)  # Hot path: runs twice per part.
+        shard, gid = self._router.lookup(operation.key)  # Hot path: runs twice per participant.
         batcher = self.dispatcher.batchers.get((gid, traffic_class))
         if batcher is None or operation.lane_bits or self.dispatcher.lanes.has_learned:
             self.dispatcher.route(operation, traffic_class)
@@ -258,7 +261,10 @@ class ClerkCore:
             batcher.enqueue(operation)
 
     def time_out_part(self, part: Operation) -> None:
-        """End an overdue part of a transaction without waiting for the sweep. No write is parked on a part."""
+        """Time out an overdue request to a participant now, and not at the next periodic check of deadlines.
+
+        No later write waits for such a request, so none needs to be sent.
+        """
         self.deadlines.withdraw_and_time_out(part, unparked=[])
 
     def finish_transaction(self, transaction: Operation) -> None:
@@ -294,7 +300,7 @@ class ClerkCore:
         return await self._controller.query(None, timeout, is_firm=True)
 
     async def _wait_for_map(self, timeout: float) -> None:
-        """Wait for the first shard map, in a call that is not an operation. Raises ShardKVError."""
+        """Wait for the first shard map, for an RPC that bypasses the `OperationTable`. Raises ShardKVError."""
         if self._router.config is not None:
             return
         deadline = self.loop.time() + timeout

@@ -328,7 +328,7 @@ TABLE = (
     Call("kv.snapshot", ServerKind.GROUP, Permission.READ),  # It takes, refreshes or closes a read snapshot.
     Call("kv.snapshot_read", ServerKind.GROUP, Permission.READ),
     Call("kv.queue", ServerKind.GROUP, Permission.WRITE, is_long_poll=True),  # It waits for a lock.
-    # It waits for a turn at contended keys.
+    # It waits until a transaction has priority on contended keys.
     Call("kv.reserve", ServerKind.GROUP, Permission.WRITE, is_long_poll=True),
     Call("kv.status", ServerKind.GROUP, Permission.USER, nodes_too=True),  # Processes call it for the web page.
     Call("kv.transfer", ServerKind.GROUP, Permission.ADMIN, nodes_too=True),  # Controllers call it too.

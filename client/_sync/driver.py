@@ -699,7 +699,7 @@ class Relay:
         self._is_check_scheduled = False
 
     def add(self, caller: ThreadWaiter) -> None:  # Hot path: runs per operation.
-        """Wake this caller when its turn comes. This runs on the background thread."""
+        """Wake this caller after those before it. This runs on the background thread."""
         chain = self.chain
         if chain:
             chain.append(caller)
