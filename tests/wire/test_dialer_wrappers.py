@@ -49,7 +49,7 @@ WRAPPERS = {
         {
             "start_call": "The fallback only costs a task, and a gateway forwards its frames with `call`.",
             "withdraw_unsent": "It would fail the waiting calls of the dialer's owner too.",
-            "adopt_founding cluster disconnect_if_idle": "The owner manages the cluster id and the connections.",
+            "adopt_founding cluster disconnect_if_idle": "The owner manages the cluster id and connections.",
             "lookup_seconds open_blocking": "A gateway is neither a command nor a blocking caller.",
             "has_real_time": "The wall clock is only a hint to the gateway's clerk.",
         },
