@@ -29,13 +29,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import inf
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from shardkv.wire.calls import Dialer, ReplyCallback, StartCall, Unreachable
 from shardkv.wire.rpc.resolver import Resolver
-
-if TYPE_CHECKING:
-    from shardkv.wire.rpc.candidates import Candidate
 
 
 @runtime_checkable
@@ -132,6 +129,22 @@ def is_connected(dialer: Dialer, address: str) -> bool:
 def seconds_since_transfer(dialer: Dialer, address: str) -> float:
     """See `ObservingDialer`."""
     return dialer.seconds_since_transfer(address) if hasattr(dialer, "seconds_since_transfer") else inf
+
+
+class Candidate(str):
+    """A `host:port` that is dialled only at one of its IP addresses. The certificate must be for the host.
+
+    No text is ever parsed into one. A redirect could otherwise send the login for one server through a relay.
+    """
+
+    address: str
+    ip: str
+
+    def __new__(cls, address: str, ip: str) -> Candidate:
+        candidate = super().__new__(cls, f"{address} ({ip})")
+        candidate.address = address
+        candidate.ip = ip
+        return candidate
 
 
 def candidates_of(dialer: Dialer, address: str) -> Sequence[Candidate]:
