@@ -71,7 +71,7 @@ class WatchStalled(Unreachable):
 
 
 class Dialer(Protocol):
-    """An RPC client that can call any address."""
+    """An RPC client that can call any address. `wire/rpc/_optional_members.py` lists what else it may have."""
 
     async def call(self, address: str, method: str, payload: bytes, timeout: float) -> bytes:
         """Send a call, and return the peer's reply. Raises Unreachable within `timeout` seconds.
@@ -328,7 +328,7 @@ TABLE = (
     Call("kv.snapshot", ServerKind.GROUP, Permission.READ),  # It takes, refreshes or closes a read snapshot.
     Call("kv.snapshot_read", ServerKind.GROUP, Permission.READ),
     Call("kv.queue", ServerKind.GROUP, Permission.WRITE, is_long_poll=True),  # It waits for a lock.
-    # It waits for a turn at contended keys.
+    # It waits until a transaction has priority on contended keys.
     Call("kv.reserve", ServerKind.GROUP, Permission.WRITE, is_long_poll=True),
     Call("kv.status", ServerKind.GROUP, Permission.USER, nodes_too=True),  # Processes call it for the web page.
     Call("kv.transfer", ServerKind.GROUP, Permission.ADMIN, nodes_too=True),  # Controllers call it too.
