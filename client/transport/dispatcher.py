@@ -55,6 +55,9 @@ BATCHER_OPTIONS = BatcherOptions()
 REROUTE_SECONDS = 0.05
 # Up to this many keys, looking each one up is faster than checking them all against the primary key's shard.
 FEW_KEYS = 8
+# Every kind of operation with a lower number is routed by its key alone, so one comparison finds the fast path.
+# The kinds from here on include reverse scans, transactions and writes with TTLs, which need further checks.
+_FIRST_CHECKED_KIND = RANGE_BACK
 
 
 class Dispatcher:
@@ -89,7 +92,7 @@ class Dispatcher:
         if size > self._limits.max_operation_bytes and not operation.sent:
             self._wait_for_limits(operation)
             return
-        if operation.kind >= RANGE_BACK:
+        if operation.kind >= _FIRST_CHECKED_KIND:
             found = (
                 self._locate(operation)
                 if traffic_class != PARTICIPANT_TRAFFIC
