@@ -47,7 +47,7 @@ from shardkv.client.operations import (
 from shardkv.client.requests import Request
 from shardkv.client.transport.result_sizes import ResultSizes
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
-from shardkv.wire.kv.frames import EXPIRE, WITH_TTL, Status
+from shardkv.wire.kv.frames import EXPIRE, LAST_RESULT, WITH_TTL
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import PREPARES
 
@@ -145,7 +145,7 @@ class LaneSelector:
         """Learn from the results of reads, and return whether one of them was unexpectedly large."""
         was_surprised = False
         for read, status, value in zip(reads, statuses, values, strict=True):
-            if status > Status.CAS_FAILED or read.lane_bits & BULK_LANE:
+            if status > LAST_RESULT or read.lane_bits & BULK_LANE:
                 continue  # It has no result, or its lane does not depend on that.
             is_large = len(value) > MAX_SMALL_BYTES
             if is_large and read.kind not in self._result_sizes:

@@ -52,6 +52,7 @@ from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     FIRST_BUSY,
     FIRST_UNRECORDED,
+    LAST_RESULT,
     MalformedFrame,
     SectionReply,
     SectionStatus,
@@ -386,7 +387,7 @@ class ReplyHandler:
         self._flow.completed += len(members)
         if reply.addresses:  # A served section has them only if they are `frames.SLOWED`.
             self._clerk.on_slowed(shard)
-        if max(reply.statuses) <= Status.CAS_FAILED:  # The fast path: every operation has a result.
+        if max(reply.statuses) <= LAST_RESULT:  # The fast path: every operation has a result.
             self.last_served_at = self._flow.last_reply_at
             self._operations.complete(members, reply.statuses, reply.values)
         else:
@@ -401,7 +402,7 @@ class ReplyHandler:
         delayed: dict[int, list[Operation]] = {}
         throttled: dict[int, list[Operation]] = {}
         for operation, status, value in zip(members, reply.statuses, reply.values, strict=True):
-            if status <= Status.CAS_FAILED:
+            if status <= LAST_RESULT:
                 self.last_served_at = self._flow.last_reply_at
                 self._operations.complete([operation], bytes([status]), [value])
             elif status == Status.WRONG_SHARD:

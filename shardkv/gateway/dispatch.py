@@ -520,7 +520,7 @@ class _Execution:
         may_reissue = Status.SESSION_EXPIRED in reply.statuses and self._reissue(target.gid, shard, clock_ms)
         # Hot path: runs per operation.
         for operation, status, value in zip(members, reply.statuses, reply.values, strict=True):
-            if status <= Status.CAS_FAILED:  # OK, NOT_FOUND and CAS_FAILED are results, and not errors.
+            if status <= frames.LAST_RESULT:  # OK, NOT_FOUND and CAS_FAILED are results, and not errors.
                 operation.is_done = True
                 operation.error = None
                 operation.status = status

@@ -461,7 +461,7 @@ class Transaction:
 
     def _reply_from(self, verdict: Verdict, reply: pb.TxnReply) -> pb.TxnReply:
         """Complete a reply that has the reads and results. Raises CallFailed if a write was impossible."""
-        if verdict.status > Status.CAS_FAILED:
+        if verdict.status > frames.LAST_RESULT:
             if verdict.status == Status.LOCKED:
                 raise _conflict()
             raise CallFailed.from_status(verdict.status)

@@ -19,6 +19,7 @@ from shardkv.wire.kv.frames import (
     FIRST_VERSION,
     FRAME,
     GET,
+    LAST_RESULT,
     MAGIC,
     MAX_OPERATIONS,
     MAX_SECTIONS,
@@ -30,7 +31,6 @@ from shardkv.wire.kv.frames import (
     WRITE,
     Limits,
     MalformedFrame,
-    Status,
 )
 
 # A frame with more operations or bytes amortizes the cost of its own log entry. With this limit, a merged frame
@@ -157,7 +157,6 @@ _READ = struct.Struct(FRAME.format + SECTION.format[1:] + "BII")
 # The reply of a call begins with its code (`wire.calls.Code`).
 _REPLY = struct.Struct("<B" + REPLY.format[1:] + REPLY_SECTION.format[1:] + "BI")
 _REPLY_BYTES = _REPLY.size
-_LAST_RESULT = int(Status.CAS_FAILED)  # The highest status that is a result. All higher ones are rejections.
 
 
 def pack_single(  # Hot path: runs per operation.
@@ -202,7 +201,7 @@ def unpack_single_result(reply: bytes) -> tuple[int, tuple[int, bytes]] | None: 
     if len(reply) < _REPLY_BYTES:
         return None
     code, clock_ms, sections, rejection, _, address_bytes, count, _, status, size = _REPLY.unpack_from(reply)
-    if code or rejection or address_bytes or sections != 1 or count != 1 or status > _LAST_RESULT:
+    if code or rejection or address_bytes or sections != 1 or count != 1 or status > LAST_RESULT:
         return None
     if len(reply) != _REPLY_BYTES + size:
         return None
