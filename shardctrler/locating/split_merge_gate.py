@@ -1,9 +1,10 @@
-"""Delays a split or merge until the shard's migration has finished, so that no key becomes unreachable.
+"""Proposes admin requests, such as a move, at the controllers' leader. Only a split or merge waits first.
 
-During a migration, the source serves the shard under its old id, and has no record of splits and merges at the
-target. Clients would request an id that no group serves yet. So the controllers' leader first queries the
-shard's group. The reply is about the latest configuration, so it is valid only if no other change has been
-applied since, or is being proposed.
+It waits until the shard's migration has finished, so that no key becomes unreachable. During a migration, the
+source serves the shard under its old id, and has no record of splits and merges at the target. Clients would
+request an id that no group serves yet. So the controllers' leader first queries the shard's group. The reply is
+about the latest configuration, so it is valid only if no other change has been applied since, or is being
+proposed.
 
 Requests with `force` do not wait. The migration can then no longer be cancelled. Until it has ended, a clerk
 needs seconds to find the keys (`client/transport/reported_shards.py`), and one before 0.11 does not find them.
