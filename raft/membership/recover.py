@@ -74,8 +74,9 @@ async def force_single_voter(
             unproven=before.unproven.union(unproven(tail)),
         )
         entry = Entry(recovered.last_index + 1, term, EntryKind.MEMBERSHIP, single_voter.encode())
-        extra_command = command(entries)
-        new = [entry, Entry(entry.index + 1, term, EntryKind.COMMAND, extra_command)][: 1 + bool(extra_command)]
+        new = [entry]
+        if extra_command := command(entries):
+            new.append(Entry(entry.index + 1, term, EntryKind.COMMAND, extra_command))
         await wal.append(HardState(term, id), new)
         return entry.index, before
     finally:
