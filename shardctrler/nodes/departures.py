@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine
@@ -17,6 +18,13 @@ from shardkv.shardctrler.nodes.retention import (
 from shardkv.shardctrler.shard_map import Gid
 
 
+class _Unused(NamedTuple):
+    """The period in which at most an archiver has needed a departed group."""
+
+    since: float
+    last_index: int  # The group's applied index at that time. An archiver must read its log up to there.
+
+
 class Departure:
     """A group that has left the map, and still runs."""
 
@@ -25,7 +33,7 @@ class Departure:
         self._options = options
         self.obstacle = NOT_NEEDED  # Why it cannot be deleted, as of the last call of `record`.
         self.unarchived_seconds = 0.0  # For how long only an archiver has needed it.
-        self._unused: tuple[float, int] | None = None  # Since when nothing uses it, and its last entry then.
+        self._unused: _Unused | None = None
         # The map's number when the group was first seen empty. No later change takes a shard from it, so the
         # groups need to know only this map. While shards keep moving, they may never all have the latest.
         self._emptied_num: int | None = None
@@ -48,12 +56,17 @@ class Departure:
         if self.obstacle == UNARCHIVED:
             self.unarchived_seconds += elapsed
 
-        since, last_index = self._unused or (now, own.applied_index if own else 0)
-        is_overdue = self.unarchived_seconds >= self._options.archiver_seconds
-        awaited_index = 0 if is_overdue else last_index  # An archiver that takes too long counts as gone.
-        awaited_num = self._emptied_num or config_num
-        self.obstacle = retention_reason(self._gid, reports, awaited_num, awaited_index, archiver)
+        unused = self._unused or _Unused(since=now, last_index=own.applied_index if own else 0)
+        # An archiver that takes too long counts as gone.
+        is_archiver_gone = self.unarchived_seconds >= self._options.archiver_seconds
+        self.obstacle = retention_reason(
+            self._gid,
+            reports,
+            config_num=self._emptied_num or config_num,
+            last_index=0 if is_archiver_gone else unused.last_index,
+            archiver=archiver,
+        )
         # Any other reason is a use of the group, after which the timer begins again.
-        self._unused = (since, last_index) if self.obstacle in (NOT_NEEDED, UNARCHIVED) else None
-        if not self.obstacle and now - since < self._options.departed_seconds:
+        self._unused = unused if self.obstacle in (NOT_NEEDED, UNARCHIVED) else None
+        if not self.obstacle and now - unused.since < self._options.departed_seconds:
             self.obstacle = PlannerLine("an archiver may still read its log")
