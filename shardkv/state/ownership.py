@@ -1,35 +1,12 @@
 """The shard migration state machine: a transition table, and a queue of events for each shard. Pure.
 
-Each shard has a *descriptor* at the group. A shard moves along a chain of owners A → B → C, one migration
-(*epoch*) after the other. Changes of the shard map become events in the descriptor's queue. An event fires when
-the descriptor's state has a transition for it, and waits otherwise. So a shard that is stuck behind a dead
-group delays no other shard.
+A group keeps a `ShardDescriptor` for each shard. Changes of the shard map become events in its queue. An event
+fires when the descriptor's state has a transition for it, and waits otherwise. So a shard moves from A to B to
+C one migration after the other, and a shard that is stuck behind a dead group delays no other shard.
 
-Migration is pull-based: groups query each other, and never command. The source serves until it *freezes*
-the shard. It keeps its copy until the target confirms that it has served this epoch. That reply comes
-from applied state, and stays true, because `served_epoch` only grows.
-
-A source that has frozen the shard serves it again only after another such irrevocable reply: the target has
-logged that it abandoned this *attempt* to copy the shard (it starts over with the next one), or that it gave up
-the whole migration, because the map returns the shard. A target that has installed the shard does neither, and
-a target that gave up does not install. A source that has not frozen needs no such reply: when the map returns
-the shard, it just continues to serve.
-
-A source cannot take back a shard that the map has passed on from the target to a third group. If that target is
-lost before the source has frozen, the map *voids* the rest of the chain (`shardctrler/recovery/loss.py`). Each
-group then rewrites its queue as if the map had returned the shard at once.
-
-Two groups may have the same id: the first one left or lost its disks, and then the second one joined. Each must
-follow only the map changes that concern itself. So a group is identified by its id and the configuration in
-which it joined. `joins` has this group's own joins, as claimed from the controllers (`shardctrler/machine.py`).
-A group learns no configuration before its first claim, begins with the join that it has claimed, and learns a
-later join of its id only after claiming that one too. So a group that lost its disks has no descriptors, and
-serves nothing.
-
-A descriptor is stored for ever, because a peer may ask about its migration at any later time. But once the
-shard has left or was merged, it is a *former* shard: its descriptor leaves the memory, and is only looked up.
-
-A group that loses the end of its log breaks these promises, and `shardkv/server/recovery/` repairs that.
+Migration is pull-based: groups query each other, and never command. The source serves until it freezes the
+shard. It keeps its copy until the target confirms that it has served the shard after this migration. That reply
+comes from applied state, and stays true, because `served_epoch` only grows. For failures, see `Ownership.thaw`.
 
 `TRANSITIONS` is the table, and the diagram in `docs/tour/6-migration.md` is drawn from it.
 """
@@ -268,7 +245,11 @@ class DescriptorStore(Protocol):
 
 @dataclass(slots=True)
 class FormerShards:
-    """The shards whose descriptors are only in the store. Without a store, there are none."""
+    """The shards that have left or were merged, and whose descriptors are in the store but not in memory.
+
+    A descriptor is stored for ever, because a peer may ask about its migration at any later time. Without a
+    store, there are no such shards.
+    """
 
     store: DescriptorStore | None = None
     count: int = 0
@@ -436,7 +417,14 @@ class Ownership:
         return True
 
     def may_learn(self, change: Change) -> bool:
-        """Whether a change may be applied: we have claimed a join, and also any join of our id in it."""
+        """Whether a change may be applied: we have claimed a join, and also any join of our id in it.
+
+        Two groups may have the same id: the first one left or lost its disks, and then the second one joined.
+        Each must follow only the map changes that concern itself. So a group is identified by its id and the
+        configuration in which it joined. The controllers confirm which joins are its own (`joins`, and `Claims`
+        in `shardctrler/machine.py`), and it begins with the first of them. So a group that lost its disks has
+        no descriptors, and serves nothing.
+        """
         joins_our_id = any(group.gid == self.gid for group in change.joined)
         return self.joins[0] > 0 and (not joins_our_id or change.num <= self.joins[1])
 
@@ -489,6 +477,11 @@ class Ownership:
 
     def _void(self, chain: VoidedChain, num: int) -> None:
         """Drop our part in the shard's migrations after `chain.epoch`. A copy that has begun will be given up.
+
+        A source cannot take back a shard that the map has passed on from the target to a third group. If that
+        target is lost before the source has frozen, the map cancels these later migrations
+        (`shardctrler/recovery/loss.py`). Each group then rewrites its queue as if the map had returned the
+        shard at once.
 
         Only groups that have such a part change, and the controllers have checked that all of them are at
         `Feature.VOIDED_CHAINS`. So no replica that ignores the chain derives another state.
@@ -569,6 +562,12 @@ class Ownership:
         """The source serves again, because the target is at `attempt` and will never install an earlier one.
 
         The journal stays: the next copy replays all of it, with the values that the keys have by then.
+
+        A frozen source serves again only after an irrevocable reply: the target has logged that it starts the
+        copy over (`abandon`), or that it cancels the whole migration because the map returns the shard
+        (`give_up`, `take_back`). A target that has installed the shard does neither, and one that gave up does
+        not install. A group that loses the end of its log breaks such promises, and `shardkv/server/recovery/`
+        repairs that.
         """
         descriptor = self.descriptors.get(shard)
         if (
