@@ -270,9 +270,9 @@ class Session:
 # earlier writes to all of its keys, and later writes to these keys wait for it. A commit in `GUARDED_LANE` does
 # not wait, because all writes that were called before its transaction have finished (`txn/reservations.py`).
 #
-# If the outcome of a transaction is unknown, any process can query it later. The *claim* contains the sequence
-# number under which the shard remembers the transaction. So the clerk never acknowledges that number, and
-# continues in a new session.
+# If the outcome of a transaction is unknown, any process can query it later. The error's `Claim` contains the
+# sequence number under which the shard remembers the transaction. So the clerk never acknowledges that number,
+# and continues in a new session.
 
 
 class InSeveralGroups(ShardKVError):

@@ -1,8 +1,7 @@
 """Applies committed entries in order, without blocking the event loop for long.
 
-The *core* is the Raft state machine without I/O (`protocol/`). It hands out its work in batches, as in etcd,
-and each is a `Ready`. A *run* is the entries of one call of `apply`. A *slice* is the runs between two returns
-to the event loop, and ends after `SLICE_MS`.
+The Raft core (`protocol/`) hands out its work in `Ready` batches, as in etcd. One call of `apply` takes a run
+of consecutive entries. The runs between two returns to the event loop are one time slice, of about `SLICE_MS`.
 
 Normally the entries of a `Ready` are applied at once. But a service may have them wait while it loads what they
 will read, and a slow run of entries is applied in slices of time. Meanwhile the core delivers no further

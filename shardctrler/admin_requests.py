@@ -32,7 +32,7 @@ from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel
 
 # The reply to a change of the accounts waits at most this long for the processes to enforce it. That is
-# enough for a process to pass over a frozen controller.
+# enough for a process to pass over a hung controller.
 MAX_USERS_WAIT_SECONDS = 2.0
 # It waits for at most this fraction of the caller's timeout, of which the checks may have used the most.
 USERS_WAIT_FRACTION = 0.25
@@ -155,7 +155,7 @@ class AdminRequests:
         return reply
 
     async def propose_node_join(self, request: pb.AdminRequest) -> bytes:
-        """Propose a step of the nodes' planner in which groups join. Raises RaftError."""
+        """Propose the join of groups that the controllers have started on their own. Raises RaftError."""
         await self._redistributor.add_placement(request)
         try:
             await self._host.preflight(request)
@@ -166,8 +166,9 @@ class AdminRequests:
     async def _allow_relocation(self, request: pb.AdminRequest) -> bool:
         """Return whether to record a departed group's new addresses. Raises AdminRejection, RaftError.
 
-        The planner replaces replicas by itself, which should not rule out a rollback. So the level stays while
-        the known addresses have a majority of the voters: one of those then runs whenever the group serves.
+        The controllers replace replicas by themselves, which should not rule out a rollback. So the level stays
+        while the known addresses have a majority of the voters: one of those then runs whenever the group
+        serves.
         """
         group = self._machine.plan_relocation(request)
         if group is None:
@@ -201,7 +202,7 @@ class AdminRequests:
         )
 
     async def _renew_secret_first(self) -> str:
-        """Renew the cluster secret, because a caller who could read it is about to lose admin permissions.
+        """Renew the servers' shared secret, because a caller who could read it will no longer be an admin.
 
         This happens before the request, because the requester may be the one who loses them. Returns the reason
         if the secret was not renewed.

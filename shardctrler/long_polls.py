@@ -14,7 +14,7 @@ MAX_WAIT_MS = 60_000  # The longest wait that a request may specify.
 # The maximum number of concurrent long polls, shared fairly among users. Further ones are rejected as busy.
 MAX_LONG_POLLS = 20_000
 RETRY_AFTER_SECONDS = 1.0  # A caller that is rejected as busy should retry after this time.
-ELECTION_SECONDS = 1.0  # A stalled voter waits this long for a leader before it rejects a long poll.
+ELECTION_SECONDS = 1.0  # A voter that cannot follow the log waits this long before it rejects a long poll.
 
 
 class LongPolls:

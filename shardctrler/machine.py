@@ -2,8 +2,8 @@
 the same log.
 
 The state is the shard map with its whole history, the accounts, the balancer's state (`balance/state.py`), and
-the incarnation that has claimed each join of a group (`Claims`). Client sessions deduplicate retries (Raft
-thesis §6.3), so a request is applied exactly once. A request that is invalid in the current state gets a
+which group was meant whenever a group number joined the map (`Claims`). Client sessions deduplicate retries
+(Raft thesis §6.3), so a request is applied exactly once. A request that is invalid in the current state gets a
 rejection as its reply.
 """
 
@@ -55,20 +55,20 @@ from shardkv.wire.util.proto_fields import as_field, encode_with
 from shardkv.wire.util.steps import ITEMS_PER_STEP, Steps, map_batches, run_at_once
 
 EXPORT_FORMAT = 1
-MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of a stream record.
+MAX_CHANGE_BYTES = 32 << 20  # A change is sent in one piece, so it is limited to half of the largest RPC.
 
 # The controllers' feature levels (`upgrades/feature_levels.py`). They are stored in the log, so none of them
 # may change.
 HISTORY_LEVEL = 1  # Each change of the map records its time and its user.
-DRAIN_LEVEL = 2  # The balancer's state records which moves drained a slow group.
+DRAIN_LEVEL = 2  # The balancer's state records which moves took shards off a slow group.
 REBUILD_LEVEL = 3  # The map can be rebuilt from the groups.
 LOSS_LEVEL = 4  # A group that has lost all of its disks can leave, and its shards begin empty elsewhere.
 MOVE_RATE_LEVEL = 5  # The rate of migrations can be limited.
-NODES_LEVEL = 6  # The state can have nodes. It has them only if `shardkv init` has founded the cluster.
-POLICY_LEVEL = 7  # The state has revoked certificates and a retention rule.
-PLACEMENT_LEVEL = 8  # The leader can choose the moves of a redistribution, and a loss can void migrations.
+NODES_LEVEL = 6  # The state lists the machines that run `shardkv node`, if `shardkv init` made the cluster.
+POLICY_LEVEL = 7  # The state has revoked certificates, and the prefixes of `shardkv admin retain`.
+PLACEMENT_LEVEL = 8  # The leader can choose which shards move, and moves past a lost group can be cancelled.
 WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.py`).
-REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can be reassigned.
+REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can get a new owner without a migration.
 RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
 # An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
 # LEVEL right after its first entry.
@@ -159,7 +159,7 @@ class ControllerMachine(InMemoryMachine):
         return {gid for gid in left if gid in self._last_addresses and gid not in self.config.groups}
 
     def claims(self) -> list[pb.Claim]:
-        """All joins of all groups, and the incarnation of each."""
+        """Each time that a group has joined the map, with the random number that identifies that group."""
         return [
             pb.Claim(gid=gid, joined=join.num, incarnation=join.incarnation, lost=join.is_lost)
             for gid, join in self._claims
@@ -172,7 +172,7 @@ class ControllerMachine(InMemoryMachine):
         return not is_done and now_ms < request.issued_ms + self.clock.ttl_ms
 
     def is_history_of(self, group: pb.Claim, since: int) -> bool:
-        """Whether this history is the one that the group has followed up to configuration `since`.
+        """Whether the group has followed our history of the map, and no other, up to configuration `since`.
 
         Each join is claimed by one incarnation, and no other history has the same claims. So the claims are the
         identity of the controllers' history.
@@ -182,7 +182,7 @@ class ControllerMachine(InMemoryMachine):
             return False
         if self.in_doubt:
             # The newest changes may be lost. So a group that has reached the end of this history counts as
-            # foreign until the map is rebuilt.
+            # following another one until the map is rebuilt.
             return since < self.config.num
         return since <= self.config.num
 
@@ -194,7 +194,7 @@ class ControllerMachine(InMemoryMachine):
     def awaits_claim(self, group: pb.Claim) -> bool:
         """Whether the group has claimed a join of this history, but the history lacks that claim.
 
-        Either the group did not reply when the map was rebuilt, or a recovery has lost the claim.
+        Either the group did not reply when the map was rebuilt, or `shardkv recover` has lost the claim.
         """
         join = self._claims.join_of(group.gid, group.joined)
         if join is None or join.is_lost:
@@ -208,10 +208,10 @@ class ControllerMachine(InMemoryMachine):
 
     @property
     def founder_level(self) -> int:
-        """A level that the release which founded the cluster is known to support, or 0.
+        """A level that the release which created the cluster is known to support, or 0.
 
         The controllers' state does not name that release. But a cluster gets its first groups when it is
-        founded, and the releases that mark their groups' incarnations are those with `POLICY_LEVEL`.
+        created, and only the releases with `POLICY_LEVEL` set the bits that `begins_at_newest_level` tests.
         """
         claimed = [join.incarnation for _, join in self._claims if join.incarnation not in (0, ANY_INCARNATION)]
         return POLICY_LEVEL if claimed and all(map(begins_at_newest_level, claimed)) else 0
@@ -234,7 +234,7 @@ class ControllerMachine(InMemoryMachine):
         except AdminRejection:
             return  # The entry gets its rejection when it is applied.
         yield
-        # A snapshot may overtake the entry during any pause.
+        # A snapshot may overtake the entry at any `yield`.
         if change is not None and self.applied.index < entry.index:
             prepared = yield from prepare_change(self.config, self._with_addresses(change))
             if self.applied.index < entry.index:
@@ -365,7 +365,7 @@ class ControllerMachine(InMemoryMachine):
         self.nodes.record_rejoin([group.gid for group in change.joined], group_count)
 
     def _apply_operation(self, operation: pb.Act) -> None:
-        """Apply an operation of the balancer, which makes one or two changes. Raises AdminRejection."""
+        """Apply a split, move or merge of the balancer, in one or two changes. Raises AdminRejection."""
         self._check_not_in_doubt()
         plan = plan_operation(self.config, operation, self.auto, self._next_shard, self.clock_ms)
         for step in plan.steps:
@@ -378,7 +378,7 @@ class ControllerMachine(InMemoryMachine):
         self.auto.record(replace(plan.record, num=self.config.num, kind=kind, wall_ms=self._wall_ms))
 
     def _apply_node_change(self, request: pb.AdminRequest) -> bytes:
-        """Apply a step of the nodes' planner, or an admin's request about nodes. Raises AdminRejection."""
+        """Apply a change of the machines or their replicas, automatic or by an admin. Raises AdminRejection."""
         change = nodes_pb2.NodeChange.FromString(request.nodes)
         self._check_level(NODES_LEVEL)
         if self.level > NODES_LEVEL and not self.nodes.founding:
@@ -591,7 +591,7 @@ class ControllerMachine(InMemoryMachine):
             )
 
     def export(self) -> Steps[pb.ExportedState]:
-        """All that a backup needs of the controllers, as of the first step."""
+        """All that a backup needs of the controllers, as of before the first `yield`."""
         config = config_to_pb(self.config, without_shards=True)
         config.claims.extend(self.claims())  # They identify the cluster even after all groups were replaced.
         state = pb.ExportedState(
@@ -657,7 +657,7 @@ class ControllerMachine(InMemoryMachine):
         return b"".join(run_at_once(self.dump_in_steps(texts)))
 
     def dump_in_steps(self, texts: bool = True) -> Steps[list[bytes]]:
-        # Entries may be applied between the steps, so all parts are captured before the first pause.
+        # Entries may be applied at any `yield`, so all parts are captured before the first one.
         state = self._small_fields(texts)
         dumping_history = self.history.dump()
         operations = self.auto.operations.copy()
@@ -743,7 +743,7 @@ class ControllerMachine(InMemoryMachine):
 
 
 def joining_groups(request: pb.AdminRequest) -> list[Gid]:
-    """The groups that an operator or the nodes' planner adds with this request."""
+    """The groups that an operator or the automatic placement of replicas adds with this request."""
     planned = nodes_pb2.NodeChange.FromString(request.nodes).joins
     return [*planned, *(group.gid for group in request.join.groups)]
 
@@ -754,7 +754,7 @@ def is_redistribution(request: pb.AdminRequest) -> bool:
 
 
 def recovered_command(machine: ControllerMachine) -> bytes:
-    """The stamped command that `shardkv recover` logs. It records that the newest changes may be lost."""
+    """The timestamped command that `shardkv recover` logs. It records that the newest changes may be lost."""
     return STAMP.pack(machine.clock_ms, 0) + pb.AdminRequest(recovered=True).SerializeToString()
 
 
@@ -873,16 +873,17 @@ def _unpinned_shard(config: Config, auto: BalancerState, id: ShardId) -> Shard:
     return shard
 
 
-# ---- Claims
+# ---- Claims of joins
 #
 # The map identifies a group by its number, but a number can come back without its data: all disks of the group
 # were lost and its replicas start on new ones, or the group left and other replicas joined with its number. So
-# the replicated state of each group begins with a random number, its *incarnation*, and the first incarnation
-# that claims a join gets it. The outcome never changes, so a group may log it and rely on it.
+# the replicated state of each group begins with a random number, its incarnation. A group claims a join by
+# sending that number to the controllers, and the first to do so gets it. The outcome never changes, so a group
+# may log it and rely on it.
 #
-# A *join* is one admission of a group to the map, identified by the configuration in which it happened. The
-# joins of one incarnation are consecutive: once another incarnation has claimed a later join of the number, the
-# earlier incarnation cannot claim any more joins.
+# A join is identified by the configuration that added the group to the map. The joins of one incarnation are
+# consecutive: once another incarnation has claimed a later join of the number, the earlier incarnation cannot
+# claim any more joins.
 
 
 # The placeholder incarnation of a group that did not reply when the map was rebuilt (`recovery/rebuild.py`).
@@ -931,7 +932,7 @@ class Claims:
             return num
         if ours and not num:
             return ours[0]
-        # The joins of one incarnation are consecutive. So it may claim only those after the last foreign join,
+        # The joins of one incarnation are consecutive. So it may claim only those after another's last join,
         # and none at all if its own joins lie before that one.
         foreign = [
             join for join in joins if join.is_lost or join.incarnation not in (0, ANY_INCARNATION, incarnation)

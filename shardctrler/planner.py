@@ -31,7 +31,7 @@ from shardkv.wire.util.address import split_address
 from shardkv.wire.util.text import plural
 
 MAX_SPLIT_KEY_BYTES = 4096
-# The limits of a retention rule. Every join repeats the rule, so it must stay small.
+# The limits of `shardkv admin retain`. Every join repeats its prefixes, so they must stay small.
 MAX_RETAINED_PREFIXES, MAX_RETAINED_PREFIX_BYTES, MIN_RETAINED_BYTES = 64, 256, 1_000_000
 
 # The group to which each of some shards moves.
@@ -222,7 +222,7 @@ def _even_moves(config: Config, live: dict[Gid, Group], placement: Placement | N
     moves = plan(holders(config), live) if placement is None else _follow_placement(config, live, placement)
     for shard in config.by_id.values():
         if shard.gid == NO_GROUP and shard.id not in moves:
-            moves[shard.id] = shard.holder  # Its holder has joined again, so no data has to migrate.
+            moves[shard.id] = shard.holder  # The group with its data has joined again, so nothing migrates.
     return _moves(config, live, moves)
 
 
@@ -250,14 +250,14 @@ def _moves(config: Config, live: dict[Gid, Group], targets: Placement) -> tuple[
 def _move(config: Config, shard: Shard, target: Group | None) -> Move:
     source = None
     if shard.holder:
-        # If the holder has left, the map may have only its number. Its addresses are in the change with
-        # which it left, and the groups store them with the shard.
+        # If the group with the data has left, the map may have only its number. Its addresses are in the change
+        # with which it left, and the groups store them with the shard.
         source = config.groups.get(shard.holder) or Group(shard.holder, ())
     return Move(shard.id, shard.start, shard.end, source, target)
 
 
 def retain(config: Config, prefixes: Sequence[bytes], minutes: int, max_bytes: int) -> Change:
-    """Replace the retention rule, or clear it without prefixes. A repeated rule is sent to the groups again."""
+    """Replace the prefixes whose past changes the groups keep. Even the same ones are sent to them again."""
     if not prefixes:
         return Change(config.num + 1, retention=Retention())
     if len(prefixes) > MAX_RETAINED_PREFIXES or max(map(len, prefixes)) > MAX_RETAINED_PREFIX_BYTES:

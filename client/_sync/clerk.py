@@ -9,10 +9,10 @@ Any number of threads may share a clerk.
 The class statement below lists the parts of a clerk. Its paths are those of the handwritten sources in
 `client/`, from which the blocking ones are generated. To see how a call works, begin with `put` in `keys.py`.
 
-*Clerk* is the term of MIT 6.824 for the client library of a replicated service. Each call becomes an operation,
-which the driver passes to the clerk's *core* (`core.py`). The core routes it to the Raft group that has the
-key, batches it with other operations for that group, and retries it. `operations.py` explains why writes take
-effect only once, and in order for each key. docs/client.md explains errors, timeouts and cancelled calls.
+Each call becomes an operation, which the driver passes to the clerk's core (`core.py`). The core routes it to
+the Raft group that has the key, batches it with other operations for that group, and retries it.
+`operations.py` explains why writes take effect only once, and in order for each key. docs/client.md explains
+errors, timeouts and cancelled calls.
 
 GENERATED from `client/clerk.py` by `scripts/unasync.py`: edit that file, not this one.
 """

@@ -1,8 +1,8 @@
 """Claims: how a worker keeps its jobs, and how it gives them up.
 
 A work queue is made of ordinary keys, which clients change by conditional transactions. A *worker* takes jobs
-from one queue for the application (the *program*), through a client object (the *clerk*). `worker.py` takes the
-jobs, `store.py` sends the transactions, and `keys.py` names the three keys of a job:
+from one queue for the application (the *program*), through a clerk. `worker.py` takes the jobs, `store.py`
+sends the transactions, and `keys.py` names the three keys of a job:
 
     JOB    payload  The job's data.
     JOB/c  claim    An empty value with a TTL, which the worker renews while it has the job.

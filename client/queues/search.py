@@ -1,8 +1,8 @@
 """How a worker finds free jobs, and how it waits for one.
 
 A job's key begins with its due time, which is its *position* (`keys.py`), so the *head* of the queue has the
-oldest jobs. A job is *free* if it is due and has no *claim*: a key that reserves it for one worker, and expires
-after the queue's TTL unless that worker renews it. The tuning values (`SEARCH`) are in `options.py`.
+oldest jobs. A job is *free* if it is due and no worker has claimed it. A job's claim expires after the queue's
+TTL unless its worker renews it. The tuning values (`SEARCH`) are in `options.py`.
 
 Scans and watches give only hints. A transaction decides who gets a job (`worker.py`), so a wrong hint costs a
 request, and a missed one costs time until the next scan from the head of the queue.

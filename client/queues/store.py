@@ -1,8 +1,8 @@
 """A queue's reads and transactions. They run on the event loop of the clerk's core.
 
-The *clerk* is the program's client object, and its *core* (`client/core.py`) routes and retries its requests.
-Workers (`worker.py`) cannot use the clerk's own methods, which belong to the program's threads. `keys.py`
-describes the three keys of a job: its payload, its claim and its stamp.
+The clerk's core (`client/core.py`) routes and retries the requests. Workers (`worker.py`) cannot use the
+clerk's own methods, which belong to the program's threads. `keys.py` describes the three keys of a job: its
+payload, its claim and its stamp.
 """
 
 from __future__ import annotations

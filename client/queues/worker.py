@@ -1,8 +1,9 @@
 """Taking jobs: a worker picks free jobs, and claims them in one optimistic transaction.
 
-A job has up to three keys (`keys.py`): its payload, a *claim* that expires unless its worker renews it, and a
-*stamp* that counts its attempts. It is *free* if it is due and has no claim. To *bury* a job is to move it to a
-separate list, which no worker reads. `store.py` sends the requests, and `options.py` has the tuning values.
+A job has up to three keys (`keys.py`): its payload, a worker's claim that expires unless its worker renews it,
+and a *stamp* that counts its attempts. It is *free* if it is due and has no claim. To *bury* a job is to move
+it to a separate list, which no worker reads. `store.py` sends the requests, and `options.py` has the tuning
+values.
 
 1. Scan for the oldest free jobs (`search.py`). Pick one of the first few batches at random, so that workers
    rarely want the same jobs.

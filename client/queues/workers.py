@@ -1,6 +1,6 @@
 """The workers behind one `Queue` object: one for each process and event loop that takes jobs with it.
 
-A worker (`worker.py`) belongs to one *core*, the part of a client that runs on one event loop. It is of no
+A worker (`worker.py`) belongs to one `ClerkCore`, the part of a clerk that runs on one event loop. It is of no
 use in a forked child, or after that loop has ended, so the next call creates another one.
 """
 

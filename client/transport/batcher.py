@@ -1,4 +1,4 @@
-"""The batcher: it queues a clerk's operations of one lane for one group, and sends them in frames.
+"""The batcher: it queues a clerk's operations for one group, and sends them in frames.
 
 It resembles the record accumulator of a Kafka producer, but has no linger timer. The operations that queue up
 while earlier frames are in flight become the next frame, so the frame of a lone caller has one operation and
@@ -64,7 +64,7 @@ class Batcher:
     ) -> None:
         """`withdraw_at` fails the calls that still wait for a connection to an address.
 
-        Only a bulk lane has `small_calls` (see `FlowControl`).
+        Only a batcher for large calls has `small_calls` (see `FlowControl`).
         """
         self._clerk = clerk
         self._gid = gid
@@ -75,8 +75,8 @@ class Batcher:
         self._withdraw_at = withdraw_at
         self._loop = asyncio.get_running_loop()
         self._clock = self._loop.time
-        # Reads have no sequence numbers, but they name a session, so a server recognizes a blocked read's
-        # retry.
+        # Reads have no sequence numbers, but they name a session, so a server recognizes the retry of one that
+        # met a locked key.
         self._reader_id = clerk.operations.session_of(NO_SHARD).id if kind == frames.READ else frames.NO_SESSION
         self.queue: deque[Operation] = deque()
         self.flow = FlowControl(options, small_calls)
@@ -88,7 +88,7 @@ class Batcher:
         self.last_shard = NO_SHARD  # A shard of the last frame that was sent.
         self._is_first_frame = True
         self._is_flush_scheduled = False
-        self._is_pacing = False  # Whether the next frame to a slow group must wait (`_begin_pacing`).
+        self._is_pacing = False  # Whether the next frame must wait (`_begin_pacing`).
 
     def close(self) -> None:
         """Ignore all further replies."""
@@ -190,7 +190,7 @@ class Batcher:
             self._begin_pacing()
 
     def _begin_pacing(self) -> None:
-        """Space out the frames to a slow group, or the first few calls after a sync would use up all slots."""
+        """Space out frames if commits are slow, or the first calls after a sync would fill the send window."""
         if not self._is_pacing:
             self._is_pacing = True
             seconds = self._options.slow_group_pacing_share * self.flow.base_latency
@@ -203,7 +203,7 @@ class Batcher:
     def _take_batch(self) -> tuple[Operation, ...]:
         """Take the next frame's operations from the queue.
 
-        Finished operations are dropped. A write that must wait for an earlier write is parked on that write.
+        Finished operations are dropped. A write that must wait for an earlier one leaves the queue until then.
         """
         batch: list[Operation] = []
         queue, flow, options = self.queue, self.flow, self._options
@@ -258,7 +258,7 @@ class Batcher:
         return tuple(batch)
 
     def _requeue_excess(self, sections: Sections) -> tuple[Operation, ...]:
-        """Move the sections beyond a frame's limit back to the queue, and return the remaining operations."""
+        """Requeue the operations of shards and sessions beyond a frame's limit, and return the others."""
         kept = [operation for members in islice(sections.values(), MAX_SECTIONS) for operation in members]
         for key in reversed(list(sections)[MAX_SECTIONS:]):
             for operation in reversed(sections.pop(key)):
@@ -267,7 +267,7 @@ class Batcher:
         return tuple(kept)
 
     def _assign_sequence_numbers(self, sections: Sections) -> Sections:
-        """Number the writes that have no session yet, and merge them into the section of their new session."""
+        """Number the writes that have no session yet, and put them with the others of their new session."""
         numbered: Sections = {}
         for (shard, session), members in sections.items():
             if session is None:
@@ -294,10 +294,10 @@ class Batcher:
             sections = self._assign_sequence_numbers(sections)
         self._take_slot(operations)
 
-        # New operations get their issue time, and retries keep theirs. The frame carries the oldest one.
+        # New operations get the group's current time, and retries keep theirs. The frame carries the oldest.
         issued_ms = clerk.clocks.issue_ms(self._gid)
         if not issued_ms:
-            # Without a recent clock reading, use a retry's issue time: a frame without one would make it look
+            # Without a recent clock reading, use a retry's time: a frame without one would make it look
             # expired.
             issued_ms = min((operation.issued_ms for operation in operations if operation.issued_ms), default=0)
         oldest_ms = issued_ms
@@ -314,8 +314,8 @@ class Batcher:
             self._busy_since = now
         remaining = max(first.deadline, last.deadline) - now
         # A retry reports no timeout, so that its caller ends up with the original reason for the rejection, and
-        # not with "too late". A stalled replica also relies on this to recognize the retry of a stale read, and
-        # serve it.
+        # not with "too late". A replica without a leader also relies on this to recognize the retry of a stale
+        # read, and serve it.
         timeout_ms = 0
         if not first.failures and not last.failures:
             timeout_seconds = min(remaining - flow.min_rtt, options.max_reported_timeout_seconds)
@@ -352,7 +352,7 @@ class Batcher:
             self._send_request(excluded, method, frame, options.min_attempt_seconds, on_reply)
 
     def _on_probe_reply(self, address: str, reply: bytes | Unreachable) -> None:
-        """Readmit an excluded replica if it served a copy of a read frame. The results are discarded."""
+        """Read from a failed replica again if it served a copy of a read frame. The results are discarded."""
         if isinstance(reply, bytes) and reply[:1] == bytes([Code.OK]):
             self._replicas.readmit(address)
 

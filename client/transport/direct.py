@@ -1,24 +1,24 @@
 """The direct path: a lone blocking caller sends the first attempt of an operation from its own thread.
 
 A hand-off to the core's thread and back costs several times as much CPU as the call itself. So the core lends
-its callers a *route* to each group: the leader that has just served it, and a second stream to that leader.
+its callers a `Route` to each group: the leader that has just served it, and a second stream to that leader.
 This is a fast path with a fallback, and it decides nothing itself. Unless the reply is a result, the core
-*takes over* the operation, and handles the reply as if its batcher had sent the frame. So redirects, retries,
+continues the operation, and handles the reply as if its batcher had sent the frame. So redirects, retries,
 timeouts and errors have one implementation. The route is then revoked until the core has succeeded again.
 
 Batching: the path is used only while the clerk has no other call, and had none during the last few. So the
 calls of many threads still share frames.
 
-Exactly-once: an attempt has its sequence number before it is published in `attempts`, and is sent only after
-that. It leaves `attempts` only with a result, or once the core has it. So wherever a signal interrupts the
-caller, the core can repeat or abandon the write under the same number.
+Exactly-once: an attempt has its sequence number before it enters `attempts`, where the core sees it, and is
+sent only after that. It leaves `attempts` only with a result, or once the core has it. So wherever a signal
+interrupts the caller, the core can repeat or cancel the write under the same number.
 
-Ordering: before the core accepts an operation, it *links* the published attempts: it counts them as
-outstanding, so later writes to their keys wait for them.
+Ordering: before the core accepts an operation, it counts all of `attempts` as outstanding (`link`), so later
+writes to their keys wait for them.
 
 There are no locks, because a signal handler may call the clerk or raise at any instruction. Where two threads
-race, each first writes its own flag and then reads the other's. This module does no I/O: the driver sends the
-frames, and the simulator has a driver of its own.
+race, each first writes its own flag and then reads the other's. This module does no I/O: the blocking client's
+driver sends the frames, and the simulator has a driver of its own.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ S = TypeVar("S", bound=DirectStream)
 
 @dataclass(slots=True)
 class Route(Generic[S]):
-    """Where and how to send one traffic class of one group, until `expires_at`."""
+    """Where and how to send the reads or the writes of one group, until `expires_at`."""
 
     batcher: Batcher
     address: str
@@ -96,7 +96,7 @@ class Route(Generic[S]):
 
 
 class Attempt(Generic[S]):
-    """One call on the direct path. After a takeover, it is also the waiter of the core's operation."""
+    """One call on the direct path. Once the core continues it, it is also the waiter of the operation."""
 
     # The caller's thread sets these. Without a route, the attempt goes straight to the core.
     frame = session_id = b""
@@ -178,7 +178,7 @@ class DirectPath(Generic[S]):
         # Of the core's state, callers' threads may use only these two.
         self._outstanding, self._peek = dispatcher.operations.outstanding, dispatcher.router.peek
         self._loop = asyncio.get_running_loop()
-        # The published attempts, in order. Only one that is alone here may be sent.
+        # The attempts that have started, in order. Only one that is alone here may be sent.
         self.attempts: dict[Attempt[S], None] = {}
         self.completed = Counter[Gid]()  # The number of results, by group.
         self._calls_until_direct = options.lone_calls
@@ -258,7 +258,7 @@ class DirectPath(Generic[S]):
                 del self._session_ids[shard]
 
     def start(self, attempt: Attempt[S]) -> Route[S] | None:  # Hot path: runs per operation.
-        """Publish the attempt. Return the route on which to send it, or None if it must not be sent."""
+        """Show the attempt to the core. Return the route to send it on, or None if it must not be sent."""
         attempts = self.attempts
         attempts[attempt] = None
         # Another call may have begun, or even ended, since `prepare`. Its number acknowledges all lower ones.
@@ -283,16 +283,16 @@ class DirectPath(Generic[S]):
         self.completed[attempt.place[1]] += 1
         attempt.result = result
         self.attempts.pop(attempt, None)
-        if attempt.operation is not None:  # It was linked, and later writes may be waiting for it.
+        if attempt.operation is not None:  # The core counts it, and later writes may be waiting for it.
             self.transfer_to_core(attempt, reply, None)
         return result
 
     def transfer_to_core(self, attempt: Attempt[S], reply: Reply, waiter: Waiter | None) -> None:
-        """Let the core continue a published attempt, and give its outcome to `waiter`."""
+        """Let the core continue a started attempt, and give its outcome to `waiter`."""
         self._loop.call_soon_threadsafe(self._take_over, attempt, reply, waiter)
 
     def cancel(self, attempt: Attempt[S]) -> None:
-        """Report that the caller has left, at any step. The core abandons a write that may have been sent."""
+        """Report that the caller has left, at any step. The core cancels a write that may have been sent."""
         attempt.is_cancelled = True
         self.transfer_to_core(attempt, None, None)
 
@@ -309,7 +309,7 @@ class DirectPath(Generic[S]):
     # ---- Taking over attempts, on the core's event loop
 
     def link(self) -> None:
-        """Make the published attempts outstanding operations of the core, which does not send them yet."""
+        """Make the started attempts outstanding operations of the core, which does not send them yet."""
         if self._is_closed:
             return
         for attempt in list(self.attempts):
@@ -347,7 +347,7 @@ class DirectPath(Generic[S]):
         """Continue an attempt in the core. Only the first call for an attempt does more than add its waiter."""
         self.link()
         operation = attempt.operation
-        if operation is None:  # It was never published, has its result, or was published after `close`.
+        if operation is None:  # It was never started, has its result, or was started after `close`.
             attempt.outcome = ClerkClosed("the clerk is closed")
         elif not attempt.is_taken_over:
             attempt.is_taken_over = True

@@ -1,4 +1,4 @@
-"""The dispatcher: it routes each attempt of an operation to the batcher of its group and lane.
+"""The dispatcher: it routes each attempt of an operation to a batcher of its group, chosen by `lanes.py`.
 
 `route` looks up the group in the cached shard map. If the shard has moved or no replica replies, the batcher's
 `ReplyHandler.retry` returns the operation to `reroute`, which routes it again after the backoff. This repeats
@@ -53,7 +53,7 @@ from shardkv.wire.rpc.dialer import rtt_lookup_of, start_bulk_call_of, start_cal
 BATCHER_OPTIONS = BatcherOptions()
 # The delay before routing is retried, while no group serves the shard or the size limits are unknown.
 REROUTE_SECONDS = 0.05
-# Up to this many keys, looking each one up is faster than checking them all against the primary key's shard.
+# Up to this many keys, looking each one up is faster than checking that all lie in one shard.
 FEW_KEYS = 8
 # Every kind of operation with a lower number is routed by its key alone, so one comparison finds the fast path.
 # The kinds from here on include reverse scans, transactions and writes with TTLs, which need further checks.
@@ -173,7 +173,7 @@ class Dispatcher:
         # No earlier single-group attempt was applied, or ever will be.
         if operation.wants_results:
             self.operations.fail(operation, InSeveralGroups("the transaction was not done"))
-        elif operation.may_send_or_park():  # A parked one is routed again once earlier writes have finished.
+        elif operation.may_send_or_park():  # Otherwise it is routed again once earlier writes have finished.
             self._coordinator.begin(operation)
         return None
 
@@ -188,9 +188,9 @@ class Dispatcher:
         return self.router.in_one_group(keys, [(start, end) for start, end, _ in body.ranges])
 
     def _locate_part(self, operation: Operation) -> tuple[Shard, Gid] | None:
-        """Return where to send a part, or fail a prepare that never reached its unreachable group.
+        """Return where to send a request of two-phase commit. Fail a prepare that never reached its group.
 
-        Retrying that prepare would keep the other parts' keys locked meanwhile.
+        That group is unreachable, and a retry would keep the other participants' keys locked meanwhile.
         """
         shard, gid = self.router.lookup(operation.key)
         if (
@@ -212,7 +212,7 @@ class Dispatcher:
         return self.batchers.get((gid, self.lanes.select(operation, self.operations.outstanding[operation])))
 
     def extend_deadline(self, write: LoadWrite) -> None:
-        """Give an outstanding write of a load more time, if its lane has made progress."""
+        """Give an outstanding write of a large batch with TTLs more time, if its batcher has made progress."""
         batcher = self.batcher_for(write)
         if isinstance(batcher, LoadBatcher):
             batcher.extend_deadline(write)
@@ -248,7 +248,7 @@ class Dispatcher:
         return batcher
 
     def _divert_ttl_write(self, write: Operation, gid: Gid) -> None:
-        """Keep lone writes with TTLs from filling frames, which the group would slow like those of a load."""
+        """Keep separate calls with TTLs from filling frames, which the group would throttle like a batch."""
         if not write.lane_bits and write.predecessor is None:
             batcher = self.batchers.get((gid, WRITE_TRAFFIC))
             if batcher is not None and len(batcher.queue) >= MAX_SMALL_CALL_OPERATIONS:
@@ -280,7 +280,7 @@ class Dispatcher:
             self._change_lanes(READ)
 
     def _change_lanes(self, frame_kind: int) -> None:
-        """Move the queued reads or writes that the lane selector has just learned to be large or slowed."""
+        """Move the queued reads or writes that the lane selector has just learned to be large or throttled."""
         bit = BULK_LANE if frame_kind == READ else SLOWED_LANE
         moving: list[Operation] = []
         for (_, lane), batcher in self.batchers.items():
@@ -290,7 +290,7 @@ class Dispatcher:
                     operation = batcher.queue.popleft()
                     must_move = self.lanes.select(operation, traffic_class) & bit
                     if type(operation) is LoadWrite and isinstance(batcher, LoadBatcher):
-                        batcher.extend_deadline(operation)  # Its next lane may have had no reply yet.
+                        batcher.extend_deadline(operation)  # Its next batcher may have had no reply yet.
                     (moving if must_move else batcher.queue).append(operation)
         self.route_all(moving)
 

@@ -1,8 +1,8 @@
 """Lanes: they prevent head-of-line blocking among the callers of one clerk.
 
 A batcher is a FIFO queue with few frames in flight, and a server replies to a frame as a whole. So whatever may
-take long gets a batcher of its own, as in the bulkhead pattern. A *lane* is a traffic class plus any of these
-bits, and a clerk creates a batcher for each group and lane that it uses:
+take long gets a batcher of its own, as in the bulkhead pattern. A clerk creates one for each group and lane
+that it uses. A lane's number is a traffic class plus any of these bits:
 
     BULK_LANE       a large call, or a read that is expected to have a large result (`result_sizes.py`)
     LOAD_LANE       a large batch with TTLs, which the group slows to the rate at which it can expire keys

@@ -4,7 +4,7 @@ A reply is processed in two steps. It is parsed on arrival, which updates the fl
 selection. Its results are then delivered to the callers, one reply at a time.
 
 A retry keeps track of whether the outcome of an earlier attempt is unknown. If so, a write keeps its sequence
-number and its issue time, so that the servers can deduplicate it.
+number and the timestamp of that attempt, so that the servers can deduplicate it.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ _deadline_of = attrgetter("deadline")
 def _is_one_slice(sections: Sections, served: int, reply_bytes: int) -> bool:
     """Whether the replica read a frame's keys at one instant, without yielding.
 
-    Its reader (`shardkv/server/reads/reader.py`) may yield at the limits of a slice, during a range read, and
-    before a section that has more than gets.
+    Its reader (`shardkv/server/reads/reader.py`) may yield after a number of keys or bytes, during a range
+    read, and before a shard's operations unless all of them are gets.
     """
     if served >= frames.SLICE_PAIRS or reply_bytes >= frames.SLICE_BYTES:
         return False
@@ -108,10 +108,10 @@ class ReplyListener(Protocol):
         """Record that group `gid` does not serve the shard, and redirects to group `hint` (0 for none)."""
 
     def on_slowed(self, shard: int) -> None:
-        """Record that the shard's group is slowing its writers."""
+        """Record that the shard's group is throttling its writers."""
 
     def on_result_sizes(self, reads: list[Operation], statuses: bytes, values: list[bytes]) -> None:
-        """Learn from results whose sizes may not suit their lane."""
+        """Learn from results whose sizes may not suit their batcher."""
 
     def reroute(self, operations: list[Operation], delay: float) -> None:
         """Route the operations again after a delay, in seconds."""
@@ -151,7 +151,7 @@ class ReplyHandler:
         # Parsed replies wait here to be delivered.
         self._pending: deque[tuple[tuple[Operation, ...], Delivery]] = deque()
         self._is_delivering = False
-        # The frame that is being delivered keeps its in-flight slot for this long.
+        # The frame that is being delivered still counts as in flight for this long.
         self._slot_hold_seconds = 0.0
         self.last_served_at = 0.0  # When a reply last had the result of an operation.
         self.ttl_rounding = TtlRounding()
@@ -227,7 +227,7 @@ class ReplyHandler:
                 deliver()
             finally:
                 if self._slot_hold_seconds:
-                    # The group was busy. The frame keeps its slot, but other replies need not wait for that.
+                    # The group was busy. The frame still counts as in flight, but other replies need not wait.
                     self._is_delivering = False
                     self._loop.call_later(self._slot_hold_seconds, self._finish, operations)
                 elif self._flow.frames_in_flight > 1:
@@ -352,9 +352,9 @@ class ReplyHandler:
             router.search(gid, shards)
 
     def _seconds_to_hold_slot(self, operations: tuple[Operation, ...], wait: float) -> float:
-        """How long a frame keeps its slot after a busy group has asked for a pause of `wait` seconds."""
+        """How long a frame counts as in flight after a busy group has asked for a pause of `wait` seconds."""
         remaining = max(map(_deadline_of, operations)) - self._clock()
-        # If the wait is too long for these operations, free the slot earlier: others may still be in time.
+        # If the wait is too long for these operations, end it earlier: others may still be in time.
         hold = wait if wait < remaining else wait - max(remaining, 0.0)
         return min(hold, self._options.max_slot_hold_seconds)
 
@@ -442,7 +442,7 @@ class ReplyHandler:
             rejection = Rejection(busy_text("the quota of its key prefix is used up", wait), retry_after=wait)
             self._retry_when_free(tuple(rejected), rejection, WaitCause.QUOTA)
         if expired:
-            # No attempt of these was applied: they were sent only once, or never with an issue time. The reply
+            # No attempt of these was applied: they were sent only once, or never with a timestamp. The reply
             # has corrected the clerk's clock.
             self.retry(tuple(expired), f"the clerk's time was behind that of group {self._gid}")
         for status, waiting in delayed.items():

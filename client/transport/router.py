@@ -38,9 +38,9 @@ LONG_POLL_SECONDS = 1.0
 MAX_REJECTIONS = 3  # After this many rejections without a redirect, the clerk searches for the shard.
 # A group whose failures go on for this long, which is more than an election takes, causes a search.
 OUTAGE_SECONDS = 1.5
-# Failures that are further apart belong to different outages. An attempt at a frozen replica takes less.
+# Failures that are further apart belong to different outages. An attempt at a hung replica takes less.
 OUTAGE_GAP_SECONDS = 5.0
-# A wait of this length for a reply causes a search. An attempt at a frozen replica takes longer to fail, so the
+# A wait of this length for a reply causes a search. An attempt at a hung replica takes longer to fail, so the
 # next attempt can use the result.
 HEDGE_SECONDS = 1.0
 SEARCH_SECONDS = 0.5  # The minimum interval between two rounds of the search for the shards of one group.
@@ -97,7 +97,7 @@ class Router:
         self._rejected_in: dict[Gid, int] = {}  # The configuration of the last search that they have caused.
         self._hedged_in: dict[Gid, int] = {}  # The same for the last search that a late reply has caused.
         self._reported = ReportedShards()
-        self._renewing: asyncio.Task[None] | None = None  # It asks their groups for new reports.
+        self._renewing: asyncio.Task[None] | None = None  # It asks groups again for their shard boundaries.
         self._outages: dict[Gid, _Outage] = {}  # The last outage of each group.
         self._failed_redirects: dict[ShardId, _Outage] = {}  # The last series that did not lead to a shard.
         self._previous_owners = PreviousOwners(controller)
@@ -234,7 +234,7 @@ class Router:
     def leader(self, gid: Gid, rng: Random) -> LeaderTracker:
         """Return the clerk's one guess of a group's leader.
 
-        All traffic classes, lock queues and snapshots share it, so that only the first of them has to find out
+        All batchers, lock waiters and snapshots share it, so that only the first of them has to find out
         that a leader has become unreachable.
         """
         if gid not in self._leaders:
@@ -244,7 +244,7 @@ class Router:
     def _first_guess(self, gid: Gid) -> str:
         """The group's replica on the machine of the controller that has replied, or "" for a random one.
 
-        That machine is alive. A frozen one would cost a new clerk seconds for each group that it begins there.
+        That machine is alive. A hung one would cost a new clerk seconds for each group that it begins there.
         """
         host = host_of(self._controller.last_address)
         on_host = [address for address in self.addresses(gid) if host_of(address) == host]
@@ -443,7 +443,7 @@ class Router:
                 if self._route_of(shard) != candidate:
                     has_new_route = True
                     self._searches[gid].reset_backoff(candidate)
-                    # Another guess might be a frozen replica.
+                    # Another guess might be a hung replica.
                     self.leader(candidate, self._controller.rng).on_reply(address)
                 self._redirect_to_found(shard, candidate)
         if has_new_route:
@@ -474,7 +474,7 @@ class Router:
     # ---- Refreshing the map
 
     def refresh(self) -> None:
-        """Start to fetch the changes of the shard map and of reported shards, unless that is under way."""
+        """Start to fetch the changes of the map and of boundaries that override it, unless already begun."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.get_running_loop().create_task(self._refresh())
         if self._reported.shards and (self._renewing is None or self._renewing.done()):

@@ -1,7 +1,7 @@
 """Fits any transaction's keys into one reservation, by merging neighbors into ranges, as in lock escalation.
 
-A transaction whose keys are contended *reserves* them (`reservations.py`): it asks their groups for a *turn*,
-during which other writers of those keys wait. The request lists the keys in a *footprint*, whose size is
+A transaction whose keys are contended *reserves* them (`reservations.py`): it asks their groups for its turn on
+those keys, during which other writers of them wait. The request lists the keys in a *footprint*, whose size is
 limited (`wire/kv/reservations.py`). If they do not fit, neighbors are merged into ranges, called *covers*. With
 room for two covers, the keys a, b, c, x and y become the ranges from a through c, and from x through y.
 

@@ -1,22 +1,22 @@
 """Linearizable reads without log entries: ReadIndex (thesis §6.4) and leader leases (thesis §6.4.1).
 
 A replica may serve a read once it has applied everything that was committed when the read began. Only the
-leader has that index, the *read index*, so a follower requests it from the leader. Before the leader releases
-it, it confirms that no other replica has taken over, by a read round or by its lease.
+leader has that index, the read index, so a follower requests it from the leader. Before the leader releases it,
+it confirms that no other replica has taken over, by a read round or by its lease.
 
-A *read round* is a sequence number that the leader sends with AppendEntries. It is confirmed once a quorum has
+A read round is a sequence number that the leader sends with AppendEntries. It is confirmed once a quorum has
 echoed it. One round is in flight at a time, and reads that arrive meanwhile share the next one, so a thousand
 waiting reads cost as much as one. Under load the number is piggybacked on entries that are sent anyway.
 
-Rounds are *thrifty*, as in EPaxos: a round goes only to the peers that confirmed the previous one, which halves
-its cost in a group of three. If they do not reply within milliseconds, the driver *hedges*, and sends it to the
+Like thrifty messaging in EPaxos, a round goes only to the peers that confirmed the previous one, which halves
+its cost in a group of three. If they do not reply within milliseconds, the driver hedges, and sends it to the
 others too. The first round after each heartbeat goes to all peers, and so finds the fastest ones again. For
 safety, a message that was not sent is the same as a lost one.
 
 Unlike in the thesis, a follower's ReadIndex request itself counts as a confirmation, since it shows that the
 follower has seen no newer leader. So in a group of three, the leader replies at once.
 
-A *leader lease* starts when the leader sends a round that a quorum then confirms. It ends before any other
+A leader lease starts when the leader sends a round that a quorum then confirms. It ends before any other
 replica can win an election, because the confirming replicas promise not to vote for a while
 (`state.py::LeasePromise`).
 """

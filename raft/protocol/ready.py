@@ -49,14 +49,14 @@ class Options:
     max_apply_bytes: int = 1 << 20
     # This limits the number of committed entries in one `Ready`, since even a small one takes 30 µs to apply.
     max_apply_entries: int = 256
-    # If positive, a leader serves reads under a leader lease of this length, and a follower makes the lease
-    # promise on which its leader's lease depends.
+    # If positive, a leader serves reads under a leader lease of this length, and a follower promises not to
+    # vote during its leader's lease.
     lease_seconds: float = 0.0
     # An election or a leadership transfer allows for slow syncs of other replicas up to this length.
     max_awaited_sync_ticks: int = 100
     # Consecutive terms without a leader double the election timeout at most this often.
     max_timeout_doublings: int = 3
-    # The `lease_seconds` that an earlier run of this replica may have had (`Raft.keep_earlier_promise`).
+    # The `lease_seconds` that this replica may have had before its restart (`Raft.keep_earlier_promise`).
     earlier_lease_seconds: float = 0.0
 
 
@@ -64,10 +64,10 @@ class Options:
 class DriverHealth:
     """What the driver can do at present, which the core cannot observe (`Raft.report_health`)."""
 
-    low_on_space: bool = False  # Our disk is LOW or FULL (`space.py`).
-    drops_entries: bool = False  # Our disk is FULL.
+    low_on_space: bool = False  # Our disk is at `Space.LOW` or `Space.FULL`.
+    drops_entries: bool = False  # Our disk is at `Space.FULL`.
     closed_to_clients: bool = False  # Clients cannot connect (`fitness.py`).
-    # The driver calls `Raft.hedge_read_round`, so a read round may go to a quorum only.
+    # The driver calls `Raft.hedge_read_round`, so a ReadIndex round may go to a quorum only.
     thrifty_reads: bool = False
     apply_is_paused: bool = False  # While this is set, no `Ready` has committed entries.
     # This has the same effect. It is set while entries that were delivered still wait to be applied.
@@ -99,7 +99,7 @@ class Ready:
     reads: tuple[tuple[int, Index], ...] = ()
     failed_reads: tuple[int, ...] = ()  # These reads failed because leadership was lost, or no leader is known.
     snapshots_needed: tuple[NodeId, ...] = ()  # The driver should stream a snapshot to these followers.
-    # The received snapshot chunks, chunk replies and receipts that have passed the term rule.
+    # The received snapshot chunks, their replies and progress reports, unless their term was outdated.
     snapshot_messages: tuple[Envelope, ...] = ()
 
 

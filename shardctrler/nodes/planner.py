@@ -8,10 +8,10 @@ It decides which machines run the replicas of each Raft group. The controllers' 
     verdicts.py      when to give up a replica or a new group
     bookkeeping.py   `Edits`, and `reconcile`, which records what the groups have done
 
-A *node* runs the replicas of one machine. A *slot* is room for one replica of a group; controllers use none. A
-node with more replicas than slots is *overcommitted*. A *domain* is a host or zone that may fail as a whole.
-The *map* (`config`) lists the groups that serve shards. A group is *forming* until it joins the map, and
-*departed* once it has left. Its `report` comes from its leader, and is None unless that has a majority.
+Each replica of a group takes one of its node's slots; controllers take none. A node with more replicas than
+slots is *overcommitted*. A *domain* is a host or zone that may fail as a whole. The *map* (`config`) lists the
+groups that serve shards. A group is *forming* until it joins the map, and *departed* once it has left. Its
+`report` comes from its leader, and is None unless that has a majority.
 
 The priorities are:
 

@@ -95,7 +95,7 @@ async def _explain_repetition(
 
 
 async def _check_logins(session: Session, gids: Collection[int], timeout: float) -> None:
-    """Fail if a group that has just joined has the wrong secret. Controllers before 0.4 only warn about it."""
+    """Fail if a new group has the wrong secret for logins between servers. Controllers before 0.4 only warn."""
     overview = await session.overview(timeout, with_sizes=False) if gids else Overview(Config())
     for gid in gids:
         for address, problem in overview.login_problems(gid).items():

@@ -1,9 +1,8 @@
 """Celery's result backend: a result is a key with a TTL, and a caller that waits for it watches that key.
 
-Celery's `KeyValueStoreBackend` builds most operations on `get`, `mget`, `set` and `delete`. They use the
-*clerk*, which is shardkv's client, and the keys that `store.py` lists. A task's *meta* is Celery's record of
-its state and result. `waiting.py` waits for results, and `outages.py` says which calls are repeated during an
-outage.
+Celery's `KeyValueStoreBackend` builds most operations on `get`, `mget`, `set` and `delete`. They use the clerk,
+and the keys that `store.py` lists. A task's *meta* is Celery's record of its state and result. `waiting.py`
+waits for results, and `outages.py` says which calls are repeated during an outage.
 
 A *chord* is a group of tasks, its *header*, followed by a *callback* that gets all their results. `chords.py`
 stores its state. Celery drives it with these calls:

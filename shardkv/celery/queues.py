@@ -3,7 +3,7 @@
 A delivery holds the job's claim, which the clerk renews. An acknowledgement finishes the job, and a rejection
 with `requeue` retries it. Each consumer has a thread that claims jobs. An outbox sends the outcomes.
 
-A *job* is an item of shardkv's own work queue (`client/queues/`). A *claim* reserves it for one worker. If that
+A *job* is an item of shardkv's own work queue (`client/queues/`). Its claim reserves it for one worker. If that
 worker dies, the claim expires, and the job is delivered again. Each delivery is an *attempt*. A job that has
 used up its attempts is *buried* (`burials.py`). An *envelope* is kombu's form of a message.
 

@@ -1,4 +1,4 @@
-"""The supervisor of one machine, a *node*, which runs the replicas that the controllers assign to it.
+"""The node: it supervises one machine, and runs the replicas that the controllers assign to it.
 
 Begin with `agent.py`. It sends heartbeats to the controllers (`shardctrler/nodes/`), whose replies have orders.
 It stores those, and has `machine.py` start, stop or delete the replicas, each of which is a child process.

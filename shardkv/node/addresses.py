@@ -1,7 +1,7 @@
 """Judges a node's --address and --listen by what they resolve to, and notices when that changes.
 
-A *node* supervises the replicas of one machine. It *advertises* the host of --address to the others. It listens
-on --listen, or without that on the same host. --join names nodes of the cluster that it is to join.
+A node advertises the host of --address to the others. It listens on --listen, or without that on the same host.
+--join names nodes of the cluster that it is to join.
 
 A name tells nothing by itself: Debian and Ubuntu resolve a machine's own name to 127.0.1.1.
 """

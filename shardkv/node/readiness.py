@@ -1,13 +1,12 @@
 """A node's readiness, for `shardkv health --ready`: whether every replica that belongs on it works.
 
-A *node* supervises the replicas of one machine (`agent.py`), and the controllers assign them to it. A *spare*
-is a node without replicas, and a *run* lasts until the node's process exits. A *disruption budget* is
-Kubernetes' limit on the pods that may be stopped at once.
+The controllers assign replicas to a node (`agent.py`), and a *spare* is a node without any. A *disruption
+budget* is Kubernetes' limit on the pods that may be stopped at once.
 
 So if all nodes are ready, any one of them may stop. A disruption budget of one pod relies on that.
 
 - Each voter on the node must be ready by its own account (`raft/monitoring/readiness.py`).
-- Once in each run, the controllers must confirm that the node lacks no replica. Its own disk cannot show that,
+- Once after each start, the controllers must confirm that the node lacks no replica. Its disk cannot show that,
   because an empty disk looks like that of a spare. The confirmation is latched, so that an outage of the
   controllers does not make further nodes unready.
 - After that, a learner counts only if its group is short of voters. Any other learner replaces a voter, for
@@ -51,7 +50,7 @@ class NodeReadiness:
         self._agent = agent
         self._controller = controller
         self._dialer = dialer
-        self._is_confirmed = False  # The node has been ready once in this run.
+        self._is_confirmed = False  # The node has been ready once since its process started.
         self._check: asyncio.Task[str] | None = None
 
     async def handle(self) -> bytes:

@@ -9,9 +9,9 @@ An entry's data is two timestamps (`STAMP`), followed by a command (`state/comma
     TICK            Advances the time for TTLs, and expires the keys that are due (`state/expiry.py`).
     COPY_SESSIONS   Scans a page of session entries after a split or a merge. It is not prefetched.
 
-A *run* is a sequence of entries that are prefetched and applied together. Items are loaded only while the
-prefetcher (`storage/prefetch.py`) is *active*, because it has seen a slow read. Otherwise a few are timed.
-A key is *retained* if the change log records its changes, each with the previous value.
+A run of consecutive entries is prefetched and applied together. Items are loaded only while the prefetcher
+(`storage/prefetch.py`) is *active*, because it has seen a slow read. Otherwise a few are timed. A key is
+*retained* if the change log records its changes, each with the previous value.
 """
 
 from __future__ import annotations

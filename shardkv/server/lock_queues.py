@@ -1,7 +1,7 @@
 """Ticket queues that make locks and semaphores first come, first served. They live in the leader's memory.
 
-A queue only decides whose *turn* it is to try a key. The waiter then acquires the key with an ordinary HOLD
-(`state/locks.py`), and leaves the queue. So mutual exclusion never depends on a queue, and also holds for
+A queue only decides which waiter's turn it is to try a key. The waiter then acquires the key with an ordinary
+HOLD (`state/locks.py`), and leaves the queue. So mutual exclusion never depends on a queue, and also holds for
 clients that ignore it.
 
 A waiter gets a ticket with its first request, and then long-polls. Each free key gives one waiter a turn. The

@@ -1,8 +1,8 @@
 """Caches the ranges that committed frames will read, before they are applied (`apply_prefetch.py`).
 
-A *frame* is a batch of key-value operations (`wire/kv/frames.py`). It reads a range for a range deletion, and
-for a transaction that expects a range to be unchanged. Its *work budget* (`state/write_context.py`) limits how
-many bytes it reads in ranges, so there is no point in caching more.
+A frame (`wire/kv/frames.py`) reads a range for a range deletion, and for a transaction that expects a range to
+be unchanged. Its *work budget* (`state/write_context.py`) limits how many bytes it reads in ranges, so there is
+no point in caching more.
 
 An entry is applied in one piece, and its transactions may compare hundreds of ranges, each with its own seeks
 on disk. Threads cannot read them, because an iterator holds the GIL. So the event loop reads them once before,

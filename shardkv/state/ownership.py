@@ -50,7 +50,7 @@ class Event(IntEnum):
     MERGE = 8  # It absorbs its right neighbour.
     MERGED = 9  # It is absorbed by its left neighbour.
     ABANDONED = 10  # The target cannot continue its copy, so it deletes the copy and starts over.
-    THAWED = 11  # The target has abandoned the attempt for which the source froze, so the source serves again.
+    THAWED = 11  # The target has dropped the copy for which the source froze, so the source serves again.
     # The map returns the shard before the target has everything, so the target cancels the migration.
     GIVEN_UP = 12
     TAKEN_BACK = 13  # The migration is cancelled, and the source serves the shard as if it had migrated back.
@@ -89,7 +89,7 @@ SESSIONS, DATA, JOURNAL = 0, 1, 2  # The phases of a migration's copy, in order.
 
 @dataclass(frozen=True, slots=True, order=True)
 class Cursor:
-    """Where the next chunk of a migration begins: in the session entries, then the data, then the journal."""
+    """Where the next chunk begins: in the sessions, the data, or the journal of keys written meanwhile."""
 
     phase: int = SESSIONS
     key: bytes = b""
@@ -103,14 +103,14 @@ START = Cursor()
 class RestoreLock:
     """The lock that a restore holds on a shard. The shard serves no clients, and map changes to it wait."""
 
-    run: str  # Identifies one execution of the restore command.
+    run: str  # Identifies one execution of `shardkv restore`.
     name: str  # The backup and the point in time that are being restored.
-    generation: int  # A run that takes over the lock has a higher generation.
-    heartbeat: int = 0  # Counts the run's steps at this shard, as a heartbeat.
+    generation: int  # A restore that takes over the lock has a higher generation.
+    heartbeat: int = 0  # Counts the restore's steps at this shard, as a heartbeat.
     next: int = 0  # All chunks below this number are installed.
     later: tuple[int, ...] = ()  # Chunks above `next` that are installed too.
     sealed: bool = False  # Whether all chunks are installed.
-    # The shard has no data from this engine key on. A lock without a cursor accepts no tables.
+    # The shard has no data from this engine key on. A lock without a cursor accepts no SST files.
     cursor: bytes = b""
 
 
@@ -142,8 +142,8 @@ class ShardDescriptor(KeyRange):
     journal_length: int = 0  # While LENDING or FROZEN, the number of changes journaled since the copy began.
     cursor: Cursor = START  # While PULLING, where the next chunk begins.
     queue: list[QueuedEvent] = field(default_factory=list)
-    attempt: int = 0  # Our attempt while PULLING. While LENDING or FROZEN, the target's latest known attempt.
-    # The epochs of incoming migrations that we gave up, and whose sources may not have learned that yet.
+    attempt: int = 0  # How often the target has started the copy over. A source has the latest known count.
+    # The epochs of incoming migrations that we cancelled, and whose sources may not have learned that yet.
     given_up: tuple[int, ...] = ()
     restore_lock: RestoreLock | None = None  # Set while a restore is writing the shard, which is then SERVING.
     restore_generation: int = 0  # The generation of the last finished restore.
@@ -154,10 +154,10 @@ class ShardDescriptor(KeyRange):
     session_cursor: bytes = b""  # The session at which the next page of that copy begins.
     # The last configuration in which another group split, merged or passed on the shard, or 0.
     foreign_change: int = 0
-    grace_until_ms: int = 0  # The end of the expiry grace period, by the group's counted time (`expiry.py`).
+    grace_until_ms: int = 0  # Until then, clients can renew keys after a pause in service (`expiry.py`).
     # The lowest versions of its keys. Empty if the group has no versions, or while a copy lacks some of them.
     floors: Floors = ()
-    # The configuration of the reassignment until which no event fires (`reassignment.py`), or 0.
+    # No event fires until this configuration forces a change of owners (`reassignment.py`). 0 for none.
     halted_for: int = 0
 
     @property
@@ -230,7 +230,7 @@ class DescriptorFields(Protocol):
 
 
 def is_active(descriptor: DescriptorFields) -> bool:
-    """Whether the group has the shard, or waits for a change of it. Otherwise it is a former shard."""
+    """Whether the group has the shard, or waits for a change of it. Otherwise see `FormerShards`."""
     return descriptor.state != State.ABSENT or bool(descriptor.queue) or descriptor.halted_for > 0
 
 
@@ -273,7 +273,7 @@ class CopySessions:
 
 @dataclass(frozen=True, slots=True)
 class InheritSessions:
-    """After a reassignment, copy all session entries at once from the shard that had these keys."""
+    """After a forced change of owners, copy all session entries at once from the shard that had these keys."""
 
     shard: ShardId
     other: ShardId
@@ -305,7 +305,7 @@ class JournalParticipants:
 
 @dataclass(frozen=True, slots=True)
 class DropShard:
-    """After a release or an abandoned attempt, delete the shard's data, sessions, participants and journal."""
+    """Delete a shard's data, sessions, participants and journal, once it has left or its copy is dropped."""
 
     shard: ShardId
     start: bytes
@@ -347,7 +347,7 @@ def _readdressed(peer: Group, group: Group) -> Group:
 
 
 def _is_unblocked(descriptor: ShardDescriptor, occupied: OccupiedRanges) -> bool:
-    """Whether queued events may fire: the shard is not halted, being restored, or part of a session copy."""
+    """Whether queued events may fire: no restore, forced change of owners or session copy is pending."""
     return (
         descriptor.restore_lock is None
         and not descriptor.halted_for
@@ -359,7 +359,7 @@ def _is_unblocked(descriptor: ShardDescriptor, occupied: OccupiedRanges) -> bool
 def _has_expected_boundaries(
     descriptor: ShardDescriptor, pending: QueuedEvent, partner: ShardDescriptor
 ) -> bool:
-    """Whether a split or merge is possible. It is, unless a recovery has lost earlier ones for good."""
+    """Whether a split or merge is possible. It is, unless `shardkv recover` has lost earlier ones for good."""
     if pending.event is Event.SPLIT:
         return descriptor.contains(pending.key)
     return descriptor.end == partner.start
@@ -392,7 +392,7 @@ class Ownership:
         self.former = former or FormerShards()
         # Descriptors that the state machine must store. It then clears this set.
         self.changed: set[ShardId] = set()
-        self.grace_until_ms = 0  # The end of the expiry grace period for shards that begin to serve now.
+        self.grace_until_ms = 0  # The `ShardDescriptor.grace_until_ms` of shards that begin to serve now.
         self.has_versions = False  # The state machine sets this once the group is at `Feature.VERSIONS`.
         # Where each shard has gone from here. This is only a hint for clerks, so it is not stored. It ends
         # when the map changes the shard again, so the hints do not outnumber the shards of the map.
@@ -484,7 +484,7 @@ class Ownership:
         shard at once.
 
         Only groups that have such a part change, and the controllers have checked that all of them are at
-        `Feature.VOIDED_CHAINS`. So no replica that ignores the chain derives another state.
+        `Feature.VOIDED_CHAINS`. So no replica that ignores `chain` derives another state.
         """
         descriptor = self.descriptors.get(chain.shard)
         if descriptor is None:
@@ -535,7 +535,7 @@ class Ownership:
     def freeze(self, shard: ShardId, epoch: int, attempt: int) -> bool:
         """The source stops serving. Returns False if the state does not allow it, as for a repeated request.
 
-        Also returns False for an attempt that the target has abandoned, because the request is then stale.
+        Also returns False if the target has started the copy over since, because the request is then stale.
         """
         descriptor = self.descriptors.get(shard)
         if descriptor is None or attempt < descriptor.attempt or self._fire(shard, epoch, Event.FROZE) is None:
@@ -580,7 +580,7 @@ class Ownership:
         return True
 
     def give_up(self, shard: ShardId, epoch: int, is_ended: bool = False) -> list[Effect]:
-        """The target gives up a migration that the map has cancelled, and the queued one back to the source.
+        """The target ends a whole migration that the map has cancelled, and the queued one back to the source.
 
         If the source has left and joined again meanwhile, the map does not show whether the shard returns to
         the same group. Only the source can tell: if it has taken the shard back, its reply says so
@@ -793,7 +793,7 @@ class Ownership:
     # ---- Firing events
 
     def _floors_of_empty_shard(self) -> Floors:
-        """The lowest floor is enough, because each value of the shard will have a header."""
+        """The lowest minimum version is enough, because each value will be stored with a version of its own."""
         return uniform_floors(1) if self.has_versions else ()
 
     def _queue(self, shard: ShardId, pending: QueuedEvent) -> None:

@@ -1,7 +1,6 @@
 """Predicts which engine keys (*items*) the operations of a frame will read, for `storage/prefetch.py`.
 
-A *frame* is a batch of operations, in *sections* that each belong to one shard and one client session
-(`wire/kv/frames.py`). An operation may read these items (`layout.py`):
+An operation of a frame (`wire/kv/frames.py`) may read these items (`layout.py`):
 
     d<key>              the value, unless the operation is a put that does not need it
     x<key>              the expiry entry, unless it is a get, or no key of the group has a TTL (`any_ttls`)

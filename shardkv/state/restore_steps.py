@@ -1,9 +1,8 @@
 """A group's side of a restore: it locks shards, fills them from a backup, and reopens them. Deterministic.
 
 A shard under a *restore lock* serves no clients, and its migrations, splits and merges wait. Each step of a
-restore is an entry in the group's log. It names the *run* (one execution of `shardkv restore`), and has no
-effect unless that run holds the lock. So two runs never mix their data, even if steps are repeated, delayed or
-interrupted.
+restore is an entry in the group's log. It names one run of `shardkv restore`, and has no effect unless that run
+holds the lock. So two runs never mix their data, even if steps are repeated, delayed or interrupted.
 
     BEGIN   lock an empty shard, or take over the lock of an interrupted run and delete its data
     chunk   add pairs; chunks are numbered, and a repeated chunk changes nothing

@@ -12,7 +12,7 @@ The *files* are a certificate, its key, the trusted CAs and an optional revocati
 `tls_contexts.py`). A user's certificate has the user as its common name. A process's certificate has a URI
 among its subject alternative names (`NodeName` in `auth.py`):
 
-    shardkv://CLUSTER                    Any process. A *node*, which runs a machine's replicas, needs this.
+    shardkv://CLUSTER                    Any process. A node needs this.
     shardkv://CLUSTER/group/1            Any replica of Raft group 1.
     shardkv://CLUSTER/group/1/replica/2  Only that replica.
 

@@ -4,9 +4,8 @@ The controllers keep the accounts, and number their versions. A *revocation* wit
 backup has the accounts of one time only, so the archiver (`archiving/archiver.py`) records the later versions.
 A restore needs them in order not to bring back access that was withdrawn.
 
-<configuration> is the number of the shard map. A *claim* in that map is a group's number with its
-*incarnation*, the random number that distinguishes it from other groups with that number. A record is stored
-like this:
+<configuration> is the number of the shard map. A group's claim of its join, in that map, has the group's number
+and its incarnation. A record is stored like this:
 
     name      accounts/<cluster>/<configuration>-<version of the accounts>-<digest>
     content   format u8 | time in ms u64 | ExportedState, whose map has only its number and its claims

@@ -3,9 +3,9 @@
 A name is not enough, because a cluster that is founded again with the same certificates has the same name. So a
 cluster is identified by the random incarnations of its groups.
 
-An *incarnation* distinguishes a group from any other with the same number. Clusters with the same name are
-*namesakes*. Two backups with one cluster name are of the same cluster if they share a group. If they share
-none, the *claims* in the later backup's shard map decide: they also list the groups that the cluster once had.
+Clusters with the same name are *namesakes*. Two backups with one cluster name are of the same cluster if they
+share a group. If they share none, the groups' claims of their joins in the later backup's shard map decide:
+they also list the groups that the cluster once had.
 
 Operators select a cluster by its *label*: NAME, or NAME/INCARNATION if it has a namesake.
 """

@@ -1,8 +1,8 @@
 """The overview of a cluster whose controllers do not serve the map, collected by crawling from any process.
 
 An *overview* is the status of every replica (`overview.py`). Normally the shard map, which the controllers
-keep, says where the replicas are. A *node* is the supervisor of one machine's replicas. A cluster may also run
-without nodes. A *silent* address is one that does not reply, and has None in the overview.
+keep, says where the replicas are. A cluster may run with or without nodes. A *silent* address is one that does
+not reply, and has None in the overview.
 
 A node names its replicas, the controllers and the other nodes. A replica names its group's members, and a
 controller also its nodes. Each address is called as soon as it is known, and a silent machine names nothing.

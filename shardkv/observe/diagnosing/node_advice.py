@@ -1,7 +1,6 @@
 """Says what is wrong with the groups and the machines of a cluster of nodes, and what the operator should do.
 
-A *node* is the process that supervises the replicas of one machine. The *controllers* are the Raft group that
-keeps the *map* of the groups and the list of the nodes. Their *planner* replaces dead replicas.
+The controllers keep the shard map and the list of the nodes. Their planner replaces dead replicas.
 
 `diagnosis.py` calls these functions for `shardkv status`. They only read an `Overview`, with its three sources:
 

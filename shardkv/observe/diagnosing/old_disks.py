@@ -1,8 +1,8 @@
 """Decides whether the disk of a node that is down or empty may start again, and words that advice.
 
-A *node* runs the replicas of one machine, and keeps them on one disk. Starting that old disk is normally the
-remedy that loses nothing. But a *recovery* goes on without some disks, and so *gives them up*. The replicas on
-those do not know this, and could form a second majority with outdated data. These commands are recoveries:
+A node keeps all its replicas on one disk. Starting that old disk is normally the remedy that loses nothing. But
+a *recovery* goes on without some disks, and so *gives them up*. The replicas on those do not know this, and
+could form a second majority with outdated data. These commands are recoveries:
 
     shardkv recover                      One survivor of a group continues without the other voters.
     shardkv init --recover               Empty controllers replace the lost ones. Then `rebuild-map` runs.

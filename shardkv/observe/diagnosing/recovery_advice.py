@@ -1,7 +1,6 @@
 """The last resorts for a cluster of nodes, as commands with their real hosts and paths.
 
-A *node* is the process that supervises the replicas of one machine. The *controllers* are the Raft group that
-keeps the *map* of shards to groups. A node's *login* is its certificate or, without TLS, the cluster's secret.
+A node's *login* is its certificate or, without TLS, the cluster's secret.
 
 | what is lost for good               | command                     | where it runs               |
 | ----------------------------------- | --------------------------- | --------------------------- |

@@ -1,7 +1,7 @@
 """Estimates how much of an incoming shard is left to copy, for the status and for the choice of tables.
 
-A migrating shard arrives from its *source* group in *chunks* (`target.py`). Those of a large shard may be
-*tables*, which are SST files (`tables.py`).
+A migrating shard arrives from its source in chunks (`target.py`). Those of a large shard may be SST files
+(`tables.py`).
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Pipelines the chunks of one copy: the next chunk is prefetched while earlier ones are being committed.
 
-A shard migrates by a *copy*: the leader of the target group *pulls* it from the source group in *chunks*, and
-commits each to its own log (`target.py`). A *cursor* is a position in the copy. A chunk is *installed* when it
-is applied, but only if it starts at the cursor in the shard's replicated descriptor, which it then advances. So
-a chunk that is repeated or out of order has no effect, and the pipeline may drop any chunk.
+The target's leader copies a shard from the source in chunks, and commits each to its own log (`target.py`).
+Applying a chunk installs it only if it starts at the cursor in the shard's replicated descriptor, which it then
+advances. So a chunk that is repeated or out of order has no effect, and the pipeline may drop any chunk.
 """
 
 from __future__ import annotations

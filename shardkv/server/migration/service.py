@@ -61,7 +61,7 @@ class MigrationService(Service):
         if self._replica.membership.is_recovering and not self._is_out_of_doubt(request):
             return ok_reply(pb.PullReply(recovering=True).SerializeToString())
         if self._catching_up(request) is not None and not self._replica.is_leader:
-            # Only the leader can slow the shard's writers, and freeze it.
+            # Only the leader can throttle the shard's writers, and freeze it.
             return reject(Code.NOT_LEADER, self._replica.leader_address)
         with self._replica.guard_read():
             await source.prefetch_journal(self._machine, request, self._options)
@@ -81,7 +81,7 @@ class MigrationService(Service):
         return ok_reply(reply)
 
     def _is_out_of_doubt(self, request: pb.PullRequest) -> bool:
-        """Whether a recovering group may answer this pull. An absent shard has no keys to doubt."""
+        """After `shardkv recover`: whether we have none of the shard's keys, or may act on its migration."""
         descriptor = self._machine.ownership.descriptors.get(request.shard)
         if descriptor is None or descriptor.state is State.ABSENT:
             return True
@@ -111,7 +111,7 @@ class MigrationService(Service):
         return reply.SerializeToString()
 
     def _baseline(self, request: pb.PullRequest) -> Baseline:
-        """This replica's baseline for the requested migration. It is taken at the first pull of the data."""
+        """The shard's extent at this replica's first pull of the data, for the requested migration."""
         descriptor = source.pullable_descriptor(self._machine, request)
         if descriptor is None or source.start_of(request).phase == JOURNAL:
             return NO_BASELINE
@@ -164,15 +164,16 @@ class MigrationService(Service):
         return ok_reply(reply.SerializeToString())
 
     async def _judge_takeover(self, request: pb.ServesRequest) -> bytes:
-        """Refute a recovered peer's takeover with a newer copy, or else end this group's side of the migration.
+        """Answer a peer whose log makes it the owner after `shardkv recover`, perhaps by an uncommitted entry.
 
-        That end is logged, so it comes after any step that is still in flight from the peer's lost majority.
+        Refute that with a newer copy, or else end this group's side of the migration. That end is logged, so it
+        comes after any step that is still in flight from the replicas that the peer has continued without.
         """
         shard, epoch, ownership = request.shard, request.epoch, self._machine.ownership
         if not ownership.is_us(request.gid, request.joined):
             return reject(Code.BUSY, "this group is not the peer of that migration")
         if self._tasks.gate.is_recovering and self._tasks.reconciler.status().awaits_map:
-            # A reassignment that this group has forgotten may have deleted the peer's copy.
+            # A forced change of owners that this group has forgotten may have deleted the peer's copy.
             return reject(Code.BUSY, "this group was recovered too, and is still learning the map")
         copy = ownership.descriptors.get(shard)
         if copy is None or not copy.is_complete:
@@ -188,11 +189,11 @@ class MigrationService(Service):
         return ok_reply(b"") if is_ended else reject(Code.BUSY, "the migration has changed meanwhile")
 
     def _is_newer(self, copy: ShardDescriptor, epoch: int, attempt: int) -> bool:
-        """Whether this group may have served its copy since the peer's takeover in that epoch and attempt."""
+        """Whether this group may have served its copy since the peer became the owner in that attempt."""
         gate = self._tasks.gate
         notes = (Takeover(*note) for note in self._replica.membership.unproven)
         rivals = [own.attempt for own in notes if (own.shard, own.epoch) == (copy.shard, epoch)]
-        # If both groups were recovered with a takeover in this migration, the later attempt wins.
+        # If the logs of both recovered groups make them the owner in this migration, the later attempt wins.
         if rivals and max(rivals) > attempt:
             return True
         if rivals and max(rivals) < attempt and gate.may_be_outdated:

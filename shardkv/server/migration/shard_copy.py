@@ -1,8 +1,6 @@
 """What a target's leader keeps in memory while it copies a shard. A new leader starts without any of it.
 
-A shard migrates from a *source* group to a *target* group, whose leader *pulls* it in *chunks* (`target.py`). A
-chunk is a *page* of keys and values, or a *table*, which is an SST file (`tables.py`). A *cursor* is a position
-in the copy.
+The target's leader pulls a shard in chunks (`target.py`): pages of key-value pairs, or SST files (`tables.py`).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The leader's background tasks that reconcile a group with the shard map.
 
 This is a level-triggered reconciliation loop: whenever leadership or the shard descriptors change, the leader
-starts the tasks that the descriptors call for. They learn new configurations, register the group's addresses,
-fetch incoming shards, release outgoing ones, and copy session entries after a split or merge. A task keeps no
-durable state of its own, so a new leader simply starts it again.
+starts the tasks that the descriptors call for. They commit ("learn") new configurations, register the group's
+addresses, fetch incoming shards, delete outgoing ones, and copy session entries after a split or merge. A task
+keeps no durable state of its own, so a new leader simply starts it again.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ log = logger_of(__name__)
 RETRIABLE_ERRORS = (RaftError, ControllerUnavailable, AccessDenied, BadQuery, DecodeError, MalformedFrame)
 MIGRATING_STATES = (State.PULLING, State.LENDING, State.FROZEN)
 
-# The kind, shard and epoch of a task. Tasks of the whole group have shard 0 and epoch 0.
+# A task's kind, shard, and `ShardDescriptor.epoch`. Tasks of the whole group have shard 0 and epoch 0.
 TaskKey = tuple[str, int, int]
 
 
@@ -129,7 +129,7 @@ class LeaderTasks:
         return copy.status() | stall
 
     def recovery_status(self) -> RecoveryStatus | None:
-        """What holds up the group's shards after a recovery or an unfinished reassignment, if anything."""
+        """What holds up the group's shards after `shardkv recover` or a forced change of owners, or None."""
         if not self._replica.is_leader:
             return None
         if self.gate.is_recovering:
@@ -173,7 +173,7 @@ class LeaderTasks:
                 learnable = list(takewhile(self._machine.ownership.may_learn, changes))
                 has_rule = any(change.retention and change.retention.prefixes for change in learnable)
                 if has_rule and not self._machine.has_versions and self._levels.will_upgrade_soon():
-                    # A new group is about to reach its level. Before that, it would ignore the retention rule.
+                    # A new group is about to reach its level. Before that, it would ignore `admin retain`.
                     await self._back_off(options.backoff_seconds[0])
                 elif learnable:
                     learnable = await self._prepare_reassignment(learnable)
@@ -188,9 +188,9 @@ class LeaderTasks:
                     await self._claim(changes[0].num)
 
     async def _prepare_reassignment(self, changes: list[Change]) -> list[Change]:
-        """Return those of the changes that may be learned next. A reassignment is learned alone.
+        """Return those of the changes that may be committed next. A forced change of owners goes alone.
 
-        It needs a feature level, which the controllers have checked. But a recovery may have lost it.
+        It needs a feature level, which the controllers have checked. But `shardkv recover` may have lost it.
         """
         ordinary = list(takewhile(lambda change: not change.reassigned, changes))
         if ordinary:
@@ -215,7 +215,7 @@ class LeaderTasks:
         return ownership.config_num >= latest.num or ownership.foreign_joins_through > ownership.config_num
 
     async def _repeat_ignored_rule(self) -> None:
-        """Commit the retention rule that the group learned before it reached level 6.
+        """Commit the rule of `shardkv admin retain` again that the group got before it reached level 6.
 
         A new group does that if its level is held back when it joins. A restart may erase this memory of
         the rule. Then `status` reports the group, and `admin raise-level` sends the rule again.
@@ -301,7 +301,7 @@ class LeaderTasks:
         """At the source: delete the frozen copy once the target serves, or serve again if it never will.
 
         This acts only on replies that reflect committed entries of the target's log. They remain true unless
-        the target is recovered (`server/recovery/`).
+        `shardkv recover` restarts the target from a minority of its replicas (`server/recovery/`).
         """
         backoff = self._options.backoff_seconds[0]
         while (descriptor := self._releasable(shard, epoch)) is not None:
@@ -365,10 +365,10 @@ class LeaderTasks:
         return descriptor if descriptor.state is State.FROZEN or is_cancelled else None
 
     def on_source_frozen(self, shard: int, epoch: int, attempt: int) -> None:
-        """At the target: a frozen source has polled. If the copy has stalled, abandon the attempt.
+        """At the target: a frozen source has polled. If the copy has stalled, start it over.
 
-        The source can then serve until the next attempt. The poll itself decides nothing; only an entry in this
-        group's log does. Only the leader tracks whether the copy makes progress.
+        The source can then serve until it freezes for the new copy. The poll itself decides nothing; only an
+        entry in this group's log does. Only the leader tracks whether the copy makes progress.
         """
         descriptor = self._fetcher.pulling(shard, epoch)
         is_stalled = self._tracker.seconds(shard, epoch) >= self._options.abandon_seconds
@@ -394,7 +394,7 @@ class LeaderTasks:
             while self._replica.is_leader:
                 try:
                     await work()
-                    if kind != "abandon":  # Abandoning ends an attempt, but not the migration or its stall.
+                    if kind != "abandon":  # Starting the copy over ends neither the migration nor its stall.
                         self._tracker.stalls.pop((shard, epoch), None)
                     return
                 except RETRIABLE_ERRORS as error:

@@ -26,8 +26,8 @@ from shardkv.wire.util.time_slice import TimeSlice
 
 _Get = tuple[bytes, int, bytes, str, OnResult]  # The frame, its shard and key, its owner, and the callback.
 
-# Cold gets are loaded and served in groups of this size. A few groups load at once: enough to keep the threads
-# busy, and too few to push each other out of the cache.
+# Uncached gets are loaded and served in groups of this size. A few groups load at once: enough to keep the
+# threads busy, and too few to push each other out of the cache.
 COLD_GROUP_GETS = THREADS
 MAX_LOADING_GROUPS = 8
 

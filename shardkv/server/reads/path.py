@@ -1,4 +1,4 @@
-"""The read path of one replica: takes a slot for a read frame, awaits the ReadIndex barrier, and passes the
+"""The read path of one replica: limits the reads in progress, awaits the ReadIndex barrier, and passes the
 admitted operations to `reader.py`. Frames with a single get share a barrier (`batched_gets.py`).
 """
 
@@ -39,7 +39,7 @@ TAIL_BYTES = 1 << 20  # Read-set validation searches at most this much of the lo
 
 
 class ReadPath(Service):
-    """Serves read frames: linearizable ones, stale ones, and those of read snapshots."""
+    """Serves read frames: linearizable ones, stale ones, and those of clients' snapshots."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class ReadPath(Service):
         reply_with_latency: Callable[[bytes], bytes],
         gate: RecoveryGate,
     ) -> None:
-        """`reply_with_latency` is `WritePath.ok_reply`, which adds the base latency to a frame's reply."""
+        """`reply_with_latency` is `WritePath.ok_reply`, which adds the commit latency without load."""
         self._reply_with_latency = reply_with_latency
         self._replica, self._machine, self._limits = replica, machine, limits
         self._waiters, self._snapshots, self._gate = waiters, snapshots, gate
@@ -98,7 +98,7 @@ class ReadPath(Service):
         return not self._replica.is_slow_follower or not frames.is_first_attempt(frame)
 
     def _guard_read(self) -> AbstractContextManager[None]:
-        """The guard for each slice of a read. A recovered group's gate may close between two of them."""
+        """The guard for each time slice of a read. After `shardkv recover`, service may stop between two."""
         self._gate.check()
         return self._replica.guard_read()
 
@@ -126,9 +126,9 @@ class ReadPath(Service):
     async def read_stale(self, frame: bytes) -> bytes:
         """Serve a read frame from the local state, however old it is. Raises MalformedFrame, RaftError.
 
-        A stalled replica redirects the caller. But if it has no leader, the whole group may have none, and
-        stale reads must still work. In that case it rejects only a first attempt. It recognizes a retry by its
-        `remaining_ms`, which a clerk sets to 0.
+        A replica that cannot follow the log redirects the caller. But if it has no leader, the whole group may
+        have none, and stale reads must still work. In that case it rejects only a first attempt. It recognizes
+        a retry by its `remaining_ms`, which a clerk sets to 0.
         """
         header = frames.check_frame(frame, frames.READ, self._limits)
         self._replica.check_running()
@@ -141,7 +141,7 @@ class ReadPath(Service):
             self._read_slots.release(owner)
 
     async def read_snapshot(self, frame: bytes) -> bytes:
-        """Serve a read frame from an open read snapshot. Raises MalformedFrame, RaftError, ViewGone."""
+        """Serve a read frame from a client's open snapshot. Raises MalformedFrame, RaftError, ViewGone."""
         header = frames.check_frame(frame, frames.READ, self._limits)
         owner = self._begin_read()
         try:

@@ -1,9 +1,8 @@
 """Executes read frames with cooperative time slicing. The caller makes sure that the state is recent enough.
 
-A *frame* is a batch of operations from one *clerk*, which is the client library. It has a *section* for each
-shard, with one kind and one key for each operation. It is executed in *slices*, and other tasks run between
-them. A slice may cover several sections, or end within one. It is *full* if it has spent its budget. This file
-schedules the slices, and uses three parts:
+A frame has a section for each shard. It is executed in time slices, and other tasks run between them. A slice
+may cover several sections or end within one, and is full once it has spent its budget. This file schedules the
+slices, and uses three parts:
 
     budget.py        how much one slice and the whole reply may read
     prefetching.py   what a slice waits for while the disk is slow
@@ -15,10 +14,10 @@ Clerks know which frames need only one slice (`client/transport/replies.py`).
 
 Operations that do not fit into the reply get the status `NOT_ANSWERED`, and the clerk sends them again at once.
 
-A frame that has to yield is *long*. Long frames run one at a time, so that other tasks do not wait for a slice
-of every long frame. They wait in a fair queue by user, so that one user's many long frames do not all go before
-another's. As load shedding, a frame that would finish after its callers' deadline is rejected; otherwise an
-overloaded replica would only produce replies that arrive too late.
+Long frames, which have to yield, run one at a time, so that other tasks do not wait for a slice of every long
+frame. They wait in a fair queue by user, so that one user's many long frames do not all go before another's. As
+load shedding, a frame that would finish after its callers' deadline is rejected; otherwise an overloaded
+replica would only produce replies that arrive too late.
 
 This does not limit a short read's wait to one slice. A frame with only gets runs its first slice without
 queueing, even a full one, so many of those may run in a row. Any other frame has to yield if a full slice has
@@ -69,10 +68,10 @@ class Reader:
         self._engine_guard = engine_guard
         self._now_ms = now_ms
         self._operations = ReadOperations(machine, now_ms, log_after, upgrade_is_imminent)
-        self._long_frames = FairLock()  # A long frame holds this from its first yield to its end: its *turn*.
-        self._long_frame: FrameRead | None = None  # The frame that has the turn.
-        self._turn_began_at = 0.0  # When it got the turn, by the event loop's clock.
-        self._last_turn_seconds = 0.0  # How long the previous turn lasted.
+        self._long_frames = FairLock()  # A long frame holds this from its first yield to its end.
+        self._long_frame: FrameRead | None = None  # The frame that holds that lock.
+        self._turn_began_at = 0.0  # When it got the lock, by the event loop's clock.
+        self._last_turn_seconds = 0.0  # How long the previous frame held it.
         self._ran_full_slice = False  # Whether a full slice has run in this iteration of the event loop.
 
     async def read(self, frame: bytes, is_stale: bool = False, deadline: float = inf) -> bytes:

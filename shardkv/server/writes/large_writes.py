@@ -1,8 +1,8 @@
 """Large write frames in flight, which may take minutes to commit over narrow links.
 
-A *frame* is a batch of operations from a *clerk* (a client), in *sections* (`wire/kv/frames.py`). Each write
-has a session and a sequence number, by which its shard recognizes a retry. A transaction over several shards
-has one *part* for each, which is such a write. *Recovery* resolves a transaction whose clerk seems to be dead.
+Each write of a frame (`wire/kv/frames.py`) has a session and a sequence number, by which its shard recognizes a
+retry. A transaction over several shards has one *part* for each, which is such a write. *Recovery* resolves a
+transaction whose clerk seems to be dead.
 
 Single flight: a clerk resends a frame if its connection breaks. Its session would discard the second copy, but
 only after that has crossed the links too. So a resent frame waits for the result of the first copy instead.

@@ -3,7 +3,7 @@
 A write frame is opaque here. The server validates only its lengths, and proposes its bytes unchanged. It parses
 the operations only if admission control must reject some of them (`admission.py`). Under overload it applies
 backpressure to whole frames (`backpressure.py`). Small frames of different callers share a log entry
-(`group_commit.py`). Writers are slowed if expiry, compactions or a migration cannot keep up with them
+(`group_commit.py`). Writers are throttled if expiry, compactions or a migration cannot keep up with them
 (`server/throttle.py`).
 """
 
@@ -43,16 +43,16 @@ from shardkv.wire.kv.frames import (
 from shardkv.wire.kv.short_ttls import round_up_frame
 from shardkv.wire.kv.transactions import only_queries_status
 
-# The obstacles that keep a frame from entering the log unchanged. They are bits of a plain integer, because
+# The reasons that keep a frame from entering the log unchanged. They are bits of a plain integer, because
 # `enum.Flag` is too slow for the hot path.
 FOLLOWER = 1  # The proposal will fail, and name the leader.
 INEXACT_TTLS = 2  # The frame may have TTLs, which the group's feature level requires to be rounded up.
 NEW_VERSION = 4  # Some replicas may not know the frame's version.
 LOW_SPACE = 8  # The leader's disk has space only for operations that free some.
 FULL_QUORUM = 16  # So many disks are full that nothing can commit.
-BACKLOG = 32  # Writes have been late for a while, or slow syncs have let too much work accumulate.
+BACKLOG = 32  # Writes have queued too long for a while, or slow syncs have let too much work accumulate.
 TOO_LATE = 64  # The frame would miss its callers' deadline.
-GUARDED = 128  # The frame may have to wait for a transaction's turn, and so must not be merged with others.
+GUARDED = 128  # A transaction has reserved keys. The frame may have to wait, and so must not be merged.
 
 
 class WritePath(Service):
@@ -121,12 +121,12 @@ class WritePath(Service):
         return await self._admit(frame, header)
 
     def ok_reply(self, reply: bytes) -> bytes:  # Hot path: runs per frame.
-        """The call's reply for a frame's reply. It reports the base latency, which also delays reads."""
+        """The call's reply for a frame's reply. It adds the unloaded commit latency, which delays reads too."""
         seconds = self._backlog.base_latency
         return ok_reply(frames.with_base_latency(reply, seconds) if seconds else reply)
 
     async def resolve(self, frame: bytes) -> bytes:
-        """Like `write`, for another group's recovery of a transaction. Raises Busy while parts arrive."""
+        """Like `write`, for a group that resolves a transaction. Raises Busy while its prepares arrive."""
         if self.large_writes.is_active(*first_write_of(frame)):
             raise Busy("the parts of the transaction are still arriving")
         return await self.write(frame)
@@ -141,7 +141,7 @@ class WritePath(Service):
         has_space = not obstacles & LOW_SPACE
         is_full = bool(obstacles & FULL_QUORUM)
         if obstacles & NEW_VERSION:
-            if not self._machine.level:  # No later frame version comes with a level that rises by itself.
+            if not self._machine.level:  # The levels of all later frame versions need an admin's command.
                 self._levels.request()
         elif header.plain and not is_full and (has_space or frames.only_deletes(frame)):
             return await self._propose(frame, header, obstacles)  # This is the common case.
@@ -169,9 +169,9 @@ class WritePath(Service):
         return not self._machine.has_versions
 
     def _obstacles(self, version: int, size: int, remaining_ms: int) -> int:  # Hot path: runs per frame.
-        """The conditions of admission: all obstacles to a frame that do not depend on its operations.
+        """The bits above that apply to a frame, whatever its operations are.
 
-        If there is none, and the frame is *plain* (see `check_frame`), it enters the log as it is.
+        If there is none, and no operation needs a check of its own, the frame enters the log as it is.
         """
         level, now = self._machine.level, self._now()
         found = BACKLOG if self._backlog.sustained_delay(now) else 0
@@ -193,7 +193,7 @@ class WritePath(Service):
         return found
 
     async def _propose(self, frame: bytes, header: FrameHeader, obstacles: int) -> bytes:
-        """Propose an admitted frame as an entry of its own. Backpressure raises Busy, except for renewals."""
+        """Propose an admitted frame. Backpressure raises Busy, except for renewals and releases of locks."""
         if obstacles & (BACKLOG | TOO_LATE) and not frames.only_renews(frame):
             now = self._now()
             waited = self._backlog.sustained_delay(now)
@@ -219,13 +219,13 @@ class WritePath(Service):
         return reply
 
     async def _commit_batch(self, frame: bytes, header: FrameHeader) -> bytes:
-        """Propose a merged frame, whose parts were admitted when they arrived."""
+        """Propose a merged frame, whose small frames were admitted when they arrived."""
         if self._full_quorum.blocks_commits:  # The entry would wait until there is space.
             raise Busy("the disks of too many replicas are full")
         return await self._commit(frame, header)
 
     async def _commit(self, frame: bytes, header: FrameHeader) -> bytes:
-        """Propose a write frame, subject to key reservations (`reservations.py`), and measure its latency."""
+        """Propose a frame after the transactions with priority on its keys (`turns.py`), and time it."""
         if self.turns.guarded:
             await self.turns.wait_for_guards(frame)
         self._gate.check()

@@ -1,10 +1,10 @@
 """Serves `kv.reserve`: a ticket queue in which contending transactions take turns instead of colliding.
 
-Transactions are optimistic, and are run by a *clerk*, which is the client library. One that has lost a conflict
-joins the leader's *line* as a *contender*, before it reads again. It sends its *footprint*: the keys and ranges
-that it reads and writes. The order is by age, as in wound-wait: each contender has a ticket, and it has its
-*turn* when no contender with a lower ticket needs a conflicting key. The clerk keeps the ticket across
-attempts, leader changes and migrations, because the line is only in the leader's memory.
+Transactions are optimistic, and a clerk runs them. One that has lost a conflict joins the leader's *line* as a
+*contender*, before it reads again. It sends its *footprint*: the keys and ranges that it reads and writes. The
+order is by age, as in wound-wait: each contender has a ticket, and it is that transaction's turn when no
+contender with a lower ticket needs a conflicting key. The clerk keeps the ticket across attempts, leader
+changes and migrations, because the line is only in the leader's memory.
 
 A turn is advice: the transaction still validates its reads, so safety never depends on this module. A mistake
 here can only delay or starve callers. So a change must preserve these invariants, which
