@@ -1,8 +1,8 @@
 """Lanes: they prevent head-of-line blocking among the callers of one clerk.
 
 A batcher is a FIFO queue with few frames in flight, and a server replies to a frame as a whole. So whatever may
-take long gets a batcher of its own, as in the bulkhead pattern. A *lane* is a traffic class plus any of these
-bits, and a clerk creates a batcher for each group and lane that it uses:
+take long gets a batcher of its own, as in the bulkhead pattern. A clerk creates one for each group and lane
+that it uses. A lane's number is a traffic class plus any of these bits:
 
     BULK_LANE       a large call, or a read that is expected to have a large result (`result_sizes.py`)
     LOAD_LANE       a large batch with TTLs, which the group slows to the rate at which it can expire keys
@@ -47,7 +47,7 @@ from shardkv.client.operations import (
 from shardkv.client.requests import Request
 from shardkv.client.transport.result_sizes import ResultSizes
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
-from shardkv.wire.kv.frames import EXPIRE, WITH_TTL, Status
+from shardkv.wire.kv.frames import EXPIRE, LAST_RESULT, WITH_TTL
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import PREPARES
 
@@ -145,7 +145,7 @@ class LaneSelector:
         """Learn from the results of reads, and return whether one of them was unexpectedly large."""
         was_surprised = False
         for read, status, value in zip(reads, statuses, values, strict=True):
-            if status > Status.CAS_FAILED or read.lane_bits & BULK_LANE:
+            if status > LAST_RESULT or read.lane_bits & BULK_LANE:
                 continue  # It has no result, or its lane does not depend on that.
             is_large = len(value) > MAX_SMALL_BYTES
             if is_large and read.kind not in self._result_sizes:

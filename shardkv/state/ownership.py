@@ -1,35 +1,12 @@
 """The shard migration state machine: a transition table, and a queue of events for each shard. Pure.
 
-Each shard has a *descriptor* at the group. A shard moves along a chain of owners A → B → C, one migration
-(*epoch*) after the other. Changes of the shard map become events in the descriptor's queue. An event fires when
-the descriptor's state has a transition for it, and waits otherwise. So a shard that is stuck behind a dead
-group delays no other shard.
+A group keeps a `ShardDescriptor` for each shard. Changes of the shard map become events in its queue. An event
+fires when the descriptor's state has a transition for it, and waits otherwise. So a shard moves from A to B to
+C one migration after the other, and a shard that is stuck behind a dead group delays no other shard.
 
-Migration is pull-based: groups query each other, and never command. The source serves until it *freezes*
-the shard. It keeps its copy until the target confirms that it has served this epoch. That reply comes
-from applied state, and stays true, because `served_epoch` only grows.
-
-A source that has frozen the shard serves it again only after another such irrevocable reply: the target has
-logged that it abandoned this *attempt* to copy the shard (it starts over with the next one), or that it gave up
-the whole migration, because the map returns the shard. A target that has installed the shard does neither, and
-a target that gave up does not install. A source that has not frozen needs no such reply: when the map returns
-the shard, it just continues to serve.
-
-A source cannot take back a shard that the map has passed on from the target to a third group. If that target is
-lost before the source has frozen, the map *voids* the rest of the chain (`shardctrler/recovery/loss.py`). Each
-group then rewrites its queue as if the map had returned the shard at once.
-
-Two groups may have the same id: the first one left or lost its disks, and then the second one joined. Each must
-follow only the map changes that concern itself. So a group is identified by its id and the configuration in
-which it joined. `joins` has this group's own joins, as claimed from the controllers (`shardctrler/machine.py`).
-A group learns no configuration before its first claim, begins with the join that it has claimed, and learns a
-later join of its id only after claiming that one too. So a group that lost its disks has no descriptors, and
-serves nothing.
-
-A descriptor is stored for ever, because a peer may ask about its migration at any later time. But once the
-shard has left or was merged, it is a *former* shard: its descriptor leaves the memory, and is only looked up.
-
-A group that loses the end of its log breaks these promises, and `shardkv/server/recovery/` repairs that.
+Migration is pull-based: groups query each other, and never command. The source serves until it freezes the
+shard. It keeps its copy until the target confirms that it has served the shard after this migration. That reply
+comes from applied state, and stays true, because `served_epoch` only grows. For failures, see `Ownership.thaw`.
 
 `TRANSITIONS` is the table, and the diagram in `docs/tour/6-migration.md` is drawn from it.
 """
@@ -73,7 +50,7 @@ class Event(IntEnum):
     MERGE = 8  # It absorbs its right neighbour.
     MERGED = 9  # It is absorbed by its left neighbour.
     ABANDONED = 10  # The target cannot continue its copy, so it deletes the copy and starts over.
-    THAWED = 11  # The target has abandoned the attempt for which the source froze, so the source serves again.
+    THAWED = 11  # The target has dropped the copy for which the source froze, so the source serves again.
     # The map returns the shard before the target has everything, so the target cancels the migration.
     GIVEN_UP = 12
     TAKEN_BACK = 13  # The migration is cancelled, and the source serves the shard as if it had migrated back.
@@ -112,7 +89,7 @@ SESSIONS, DATA, JOURNAL = 0, 1, 2  # The phases of a migration's copy, in order.
 
 @dataclass(frozen=True, slots=True, order=True)
 class Cursor:
-    """Where the next chunk of a migration begins: in the session entries, then the data, then the journal."""
+    """Where the next chunk begins: in the sessions, the data, or the journal of keys written meanwhile."""
 
     phase: int = SESSIONS
     key: bytes = b""
@@ -126,14 +103,14 @@ START = Cursor()
 class RestoreLock:
     """The lock that a restore holds on a shard. The shard serves no clients, and map changes to it wait."""
 
-    run: str  # Identifies one execution of the restore command.
+    run: str  # Identifies one execution of `shardkv restore`.
     name: str  # The backup and the point in time that are being restored.
-    generation: int  # A run that takes over the lock has a higher generation.
-    heartbeat: int = 0  # Counts the run's steps at this shard, as a heartbeat.
+    generation: int  # A restore that takes over the lock has a higher generation.
+    heartbeat: int = 0  # Counts the restore's steps at this shard, as a heartbeat.
     next: int = 0  # All chunks below this number are installed.
     later: tuple[int, ...] = ()  # Chunks above `next` that are installed too.
     sealed: bool = False  # Whether all chunks are installed.
-    # The shard has no data from this engine key on. A lock without a cursor accepts no tables.
+    # The shard has no data from this engine key on. A lock without a cursor accepts no SST files.
     cursor: bytes = b""
 
 
@@ -165,8 +142,8 @@ class ShardDescriptor(KeyRange):
     journal_length: int = 0  # While LENDING or FROZEN, the number of changes journaled since the copy began.
     cursor: Cursor = START  # While PULLING, where the next chunk begins.
     queue: list[QueuedEvent] = field(default_factory=list)
-    attempt: int = 0  # Our attempt while PULLING. While LENDING or FROZEN, the target's latest known attempt.
-    # The epochs of incoming migrations that we gave up, and whose sources may not have learned that yet.
+    attempt: int = 0  # How often the target has started the copy over. A source has the latest known count.
+    # The epochs of incoming migrations that we cancelled, and whose sources may not have learned that yet.
     given_up: tuple[int, ...] = ()
     restore_lock: RestoreLock | None = None  # Set while a restore is writing the shard, which is then SERVING.
     restore_generation: int = 0  # The generation of the last finished restore.
@@ -177,10 +154,10 @@ class ShardDescriptor(KeyRange):
     session_cursor: bytes = b""  # The session at which the next page of that copy begins.
     # The last configuration in which another group split, merged or passed on the shard, or 0.
     foreign_change: int = 0
-    grace_until_ms: int = 0  # The end of the expiry grace period, by the group's counted time (`expiry.py`).
+    grace_until_ms: int = 0  # Until then, clients can renew keys after a pause in service (`expiry.py`).
     # The lowest versions of its keys. Empty if the group has no versions, or while a copy lacks some of them.
     floors: Floors = ()
-    # The configuration of the reassignment until which no event fires (`reassignment.py`), or 0.
+    # No event fires until this configuration forces a change of owners (`reassignment.py`). 0 for none.
     halted_for: int = 0
 
     @property
@@ -253,7 +230,7 @@ class DescriptorFields(Protocol):
 
 
 def is_active(descriptor: DescriptorFields) -> bool:
-    """Whether the group has the shard, or waits for a change of it. Otherwise it is a former shard."""
+    """Whether the group has the shard, or waits for a change of it. Otherwise see `FormerShards`."""
     return descriptor.state != State.ABSENT or bool(descriptor.queue) or descriptor.halted_for > 0
 
 
@@ -268,7 +245,11 @@ class DescriptorStore(Protocol):
 
 @dataclass(slots=True)
 class FormerShards:
-    """The shards whose descriptors are only in the store. Without a store, there are none."""
+    """The shards that have left or were merged, and whose descriptors are in the store but not in memory.
+
+    A descriptor is stored for ever, because a peer may ask about its migration at any later time. Without a
+    store, there are no such shards.
+    """
 
     store: DescriptorStore | None = None
     count: int = 0
@@ -292,7 +273,7 @@ class CopySessions:
 
 @dataclass(frozen=True, slots=True)
 class InheritSessions:
-    """After a reassignment, copy all session entries at once from the shard that had these keys."""
+    """After a forced change of owners, copy all session entries at once from the shard that had these keys."""
 
     shard: ShardId
     other: ShardId
@@ -324,7 +305,7 @@ class JournalParticipants:
 
 @dataclass(frozen=True, slots=True)
 class DropShard:
-    """After a release or an abandoned attempt, delete the shard's data, sessions, participants and journal."""
+    """Delete a shard's data, sessions, participants and journal, once it has left or its copy is dropped."""
 
     shard: ShardId
     start: bytes
@@ -366,7 +347,7 @@ def _readdressed(peer: Group, group: Group) -> Group:
 
 
 def _is_unblocked(descriptor: ShardDescriptor, occupied: OccupiedRanges) -> bool:
-    """Whether queued events may fire: the shard is not halted, being restored, or part of a session copy."""
+    """Whether queued events may fire: no restore, forced change of owners or session copy is pending."""
     return (
         descriptor.restore_lock is None
         and not descriptor.halted_for
@@ -378,7 +359,7 @@ def _is_unblocked(descriptor: ShardDescriptor, occupied: OccupiedRanges) -> bool
 def _has_expected_boundaries(
     descriptor: ShardDescriptor, pending: QueuedEvent, partner: ShardDescriptor
 ) -> bool:
-    """Whether a split or merge is possible. It is, unless a recovery has lost earlier ones for good."""
+    """Whether a split or merge is possible. It is, unless `shardkv recover` has lost earlier ones for good."""
     if pending.event is Event.SPLIT:
         return descriptor.contains(pending.key)
     return descriptor.end == partner.start
@@ -411,7 +392,7 @@ class Ownership:
         self.former = former or FormerShards()
         # Descriptors that the state machine must store. It then clears this set.
         self.changed: set[ShardId] = set()
-        self.grace_until_ms = 0  # The end of the expiry grace period for shards that begin to serve now.
+        self.grace_until_ms = 0  # The `ShardDescriptor.grace_until_ms` of shards that begin to serve now.
         self.has_versions = False  # The state machine sets this once the group is at `Feature.VERSIONS`.
         # Where each shard has gone from here. This is only a hint for clerks, so it is not stored. It ends
         # when the map changes the shard again, so the hints do not outnumber the shards of the map.
@@ -436,7 +417,14 @@ class Ownership:
         return True
 
     def may_learn(self, change: Change) -> bool:
-        """Whether a change may be applied: we have claimed a join, and also any join of our id in it."""
+        """Whether a change may be applied: we have claimed a join, and also any join of our id in it.
+
+        Two groups may have the same id: the first one left or lost its disks, and then the second one joined.
+        Each must follow only the map changes that concern itself. So a group is identified by its id and the
+        configuration in which it joined. The controllers confirm which joins are its own (`joins`, and `Claims`
+        in `shardctrler/machine.py`), and it begins with the first of them. So a group that lost its disks has
+        no descriptors, and serves nothing.
+        """
         joins_our_id = any(group.gid == self.gid for group in change.joined)
         return self.joins[0] > 0 and (not joins_our_id or change.num <= self.joins[1])
 
@@ -490,8 +478,13 @@ class Ownership:
     def _void(self, chain: VoidedChain, num: int) -> None:
         """Drop our part in the shard's migrations after `chain.epoch`. A copy that has begun will be given up.
 
+        A source cannot take back a shard that the map has passed on from the target to a third group. If that
+        target is lost before the source has frozen, the map cancels these later migrations
+        (`shardctrler/recovery/loss.py`). Each group then rewrites its queue as if the map had returned the
+        shard at once.
+
         Only groups that have such a part change, and the controllers have checked that all of them are at
-        `Feature.VOIDED_CHAINS`. So no replica that ignores the chain derives another state.
+        `Feature.VOIDED_CHAINS`. So no replica that ignores `chain` derives another state.
         """
         descriptor = self.descriptors.get(chain.shard)
         if descriptor is None:
@@ -542,7 +535,7 @@ class Ownership:
     def freeze(self, shard: ShardId, epoch: int, attempt: int) -> bool:
         """The source stops serving. Returns False if the state does not allow it, as for a repeated request.
 
-        Also returns False for an attempt that the target has abandoned, because the request is then stale.
+        Also returns False if the target has started the copy over since, because the request is then stale.
         """
         descriptor = self.descriptors.get(shard)
         if descriptor is None or attempt < descriptor.attempt or self._fire(shard, epoch, Event.FROZE) is None:
@@ -569,6 +562,12 @@ class Ownership:
         """The source serves again, because the target is at `attempt` and will never install an earlier one.
 
         The journal stays: the next copy replays all of it, with the values that the keys have by then.
+
+        A frozen source serves again only after an irrevocable reply: the target has logged that it starts the
+        copy over (`abandon`), or that it cancels the whole migration because the map returns the shard
+        (`give_up`, `take_back`). A target that has installed the shard does neither, and one that gave up does
+        not install. A group that loses the end of its log breaks such promises, and `shardkv/server/recovery/`
+        repairs that.
         """
         descriptor = self.descriptors.get(shard)
         if (
@@ -581,7 +580,7 @@ class Ownership:
         return True
 
     def give_up(self, shard: ShardId, epoch: int, is_ended: bool = False) -> list[Effect]:
-        """The target gives up a migration that the map has cancelled, and the queued one back to the source.
+        """The target ends a whole migration that the map has cancelled, and the queued one back to the source.
 
         If the source has left and joined again meanwhile, the map does not show whether the shard returns to
         the same group. Only the source can tell: if it has taken the shard back, its reply says so
@@ -794,7 +793,7 @@ class Ownership:
     # ---- Firing events
 
     def _floors_of_empty_shard(self) -> Floors:
-        """The lowest floor is enough, because each value of the shard will have a header."""
+        """The lowest minimum version is enough, because each value will be stored with a version of its own."""
         return uniform_floors(1) if self.has_versions else ()
 
     def _queue(self, shard: ShardId, pending: QueuedEvent) -> None:
