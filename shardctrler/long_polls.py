@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 from shardkv.raft.errors import Busy, NotLeader
 from shardkv.raft.replica import Replica
-from shardkv.wire.calls import busy_text
 from shardkv.wire.rpc.fairness import OWNER, FairSlots
 
 MAX_WAIT_MS = 60_000  # The longest wait that a request may specify.
@@ -57,7 +56,7 @@ class LongPolls:
             owner = OWNER.get()
             if not self._slots.try_acquire(owner):
                 reason = f"{self._slots.used} clients are already waiting for changes"
-                raise Busy(busy_text(reason, RETRY_AFTER_SECONDS))
+                raise Busy.after(reason, RETRY_AFTER_SECONDS)
             try:
                 async with asyncio.timeout(min(wait_ms, MAX_WAIT_MS) / 1000):
                     while is_unchanged():

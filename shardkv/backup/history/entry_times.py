@@ -20,11 +20,12 @@ A *reading* is a sample of the leader that the archiver has compared with the ot
 The estimate has four steps:
 
 1. The samples are divided into runs of consecutive samples, within which one leader's offset only slews. So the
-wall clock has the same error throughout a run. A run with a reading is *measured*, and is corrected by it. Then
-the runs on both sides of each remaining contradiction are *suspects*. 2. Dynamic programming finds the *chain*
-(subsequence) of runs with the best score. Each run adds to the score, and each change of the offset at a
-suspect subtracts from it. 3. A run outside that chain is an *outlier*. Its error is the difference from the
-offset of a neighbour. 4. Each entry is kept between the readings around it.
+   wall clock has the same error throughout a run. A run with a reading is *measured*, and is corrected by it.
+   Then the runs on both sides of each remaining contradiction are *suspects*.
+2. Dynamic programming finds the *chain* (subsequence) of runs with the best score. Each run adds to the score,
+   and each change of the offset at a suspect subtracts from it.
+3. A run outside that chain is an *outlier*. Its error is the difference from the offset of a neighbour.
+4. Each entry is kept between the readings around it.
 
 For example, in seconds, with one entry per run:
 

@@ -1,9 +1,8 @@
 """Finds out which replicas of a group have survived, in a cluster of nodes.
 
-There are two sources in the `Overview`
-that `shardkv status` has collected: a replica's own status, and the report of its node. The node also knows a
-replica that does not reply because it is still starting, keeps exiting, has lost its directory, or was
-abandoned by `shardkv recover`.
+There are two sources in the `Overview` that `shardkv status` has collected: a replica's own status, and the
+report of its node. The node also knows a replica that does not reply because it is still starting, keeps
+exiting, has lost its directory, or was abandoned by `shardkv recover`.
 
 For a group with the voters a, b and c:
 

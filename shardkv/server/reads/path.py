@@ -23,7 +23,7 @@ from shardkv.server.writes.group_commit import resolve_future
 from shardkv.server.writes.reservations import Waiters
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import Code, busy_text, ok_reply, reject
+from shardkv.wire.calls import Code, ok_reply, reject
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     FrameHeader,
@@ -157,7 +157,7 @@ class ReadPath(Service):
         """Take a slot for a read. Returns the user that owns the slot. Raises Busy."""
         owner = OWNER.get()
         if not self._read_slots.try_acquire(owner):
-            raise Busy(busy_text(f"this replica is busy with {self._read_slots.used} reads", BUSY_SECONDS))
+            raise Busy.after(f"this replica is busy with {self._read_slots.used} reads", BUSY_SECONDS)
         return owner
 
     async def _read(self, frame: bytes, header: FrameHeader, deadline: float, is_stale: bool = False) -> bytes:

@@ -38,7 +38,6 @@ from shardkv.server.reads.validation import LogAfter
 from shardkv.state.machine import ShardMachine
 from shardkv.state.values import value_in
 from shardkv.storage.tombstones import TooManyTombstones
-from shardkv.wire.calls import busy_text
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import GET, Section, Status
 from shardkv.wire.kv.small_frames import pack_single_result
@@ -193,7 +192,7 @@ class Reader:
         # which measures whether the replica is still that slow.
         if has_waited and now + self._last_turn_seconds > deadline:
             self._long_frames.release()
-            raise Busy(busy_text("overloaded: the reply would arrive too late", self._last_turn_seconds))
+            raise Busy.after("overloaded: the reply would arrive too late", self._last_turn_seconds)
         self._long_frame = read
         self._turn_began_at = now
 

@@ -31,7 +31,7 @@ from shardkv.server.writes.turns import Turns
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.state import commands
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.calls import busy_text, ok_reply
+from shardkv.wire.calls import ok_reply
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import FRAME_VERSIONS, Feature
 from shardkv.wire.kv.frames import (
@@ -200,7 +200,7 @@ class WritePath(Service):
             predicted = self._backlog.predicted_latency(now, len(frame))
             reason = f"overloaded: writes wait {waited or predicted:.2g} s at this replica"
             retry_after = predicted if obstacles & TOO_LATE else LATE_SECONDS
-            raise Busy(busy_text(reason, retry_after))
+            raise Busy.after(reason, retry_after)
         if obstacles & FOLLOWER:
             return await self._commit(frame, header)
         holds = self.throttle.admit(frame, header)
