@@ -2,7 +2,8 @@
 
 Each machine runs one replica of every group. Shards move, split and merge, and groups join and leave,
 also during backups. Each seed adds one of the sets of faults in `PROFILES`. Afterwards every backup is
-restored, as are random times. `backups/writers.py` compares them with the writes.
+restored, as are random times. `backups/writers.py` compares them with the writes. The latest time is also
+written to a new cluster.
 
 At some points of the run, the store and the status are recorded. Every time that `backup list` or `status`
 offers there must be restored exactly, and `status` must report an archive that has stopped advancing. A restore
@@ -15,7 +16,7 @@ import asyncio
 import gc
 import tempfile
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 from random import Random
@@ -160,6 +161,7 @@ class Scenario:
         try:
             end_ms = await self.simulate()
             await self.check_restores(end_ms)
+            await self.check_restore_into_cluster()
         except Exception as error:
             self.world.check_failures()  # A failure inside a replica is the better explanation.
             cause = error.exceptions[0] if isinstance(error, ExceptionGroup) else error
@@ -443,6 +445,32 @@ class Scenario:
             base = self.rng.choice(["", self.backups[0].id])
             may_fail = self.may_have_gaps and not await self.is_offered(base, at_ms)
             await self.check_restore("restore of a given time", self.store, base, at_ms, may_fail)
+
+    async def check_restore_into_cluster(self) -> None:
+        """Write the latest state to a new cluster, in runs of which the first ones are killed."""
+        rng = self.rng
+        world = World(rng.getrandbits(32), Settings(controllers=1, replicas=1, shards=3, twins=True))
+        await world.start_all()
+        await world.join(1, 2)
+        await world.settle()
+        point = await choose_restore_point(self.store, "", LATEST)
+        with tempfile.TemporaryDirectory() as path, closing(Restore(self.store, Path(path))) as restore:
+            ranges = await restore.rebuild(point.manifest, point.time_ms)
+
+            async def write(finish: Callable[[], Awaitable[None]] | None = None) -> None:
+                await restore.write(world.controller, world._dialer, ranges, point.manifest.id, finish)
+
+            for _ in range(rng.randrange(3)):
+                killed = asyncio.create_task(write(finish=asyncio.Event().wait))  # It never admits clients.
+                await asyncio.sleep(rng.uniform(0, rng.choice([0.05, 1.0])))
+                await cancel_and_wait(killed)
+                await world.restart(rng.choice(world.of(rng.choice([1, 2]))))
+                self.counts["killed restore"] += 1
+            await write()
+            assert [pair async for pair in world.clerk().scan()] == list(restore.pairs(ranges))
+        world.check_failures()
+        await world.close()
+        self.counts["restore into a cluster"] += 1
 
     async def is_offered(self, backup_id: str, at_ms: int) -> bool:
         """Whether `backup list` offers this time for the backup that a restore chooses."""
