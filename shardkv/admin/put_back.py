@@ -12,7 +12,6 @@ from shardkv.admin.session import Session
 from shardkv.backup.history.last_holders import HeldRange
 from shardkv.backup.manifest import Manifest
 from shardkv.backup.restoring.incident_advice import (
-    advising_covered_time,
     check_single_failure,
     explaining_rejection,
     how_to_restore_consistently,
@@ -124,10 +123,8 @@ class PutBackRun:
     async def _rebuild(self, work: Restore, timeline: Timeline, point: RestorePoint) -> list[HeldRange]:
         async with catalog.reading(self._store, point.manifest):
             if self._request.is_before_loss:
-                async with advising_covered_time(timeline, point, self._request.put_back_command):
-                    return await work.rebuild(
-                        point.manifest, point.time_ms, self._request.key_range, point.failures_ms
-                    )
+                key_range = self._request.key_range
+                return await work.rebuild(point.manifest, point.time_ms, key_range, point.failures_ms)
             async with explaining_rejection(timeline, point, work.is_drained):
                 return await work.rebuild(point.manifest, point.time_ms)
 

@@ -101,15 +101,13 @@ def test_a_failed_groups_entries_count_although_its_watermark_is_older_than_the_
     simulate("join:3 round backup", check)
 
 
-def test_a_refusal_because_of_a_healthy_groups_gap_advises_commands_that_work():
+def test_a_refusal_because_of_a_healthy_groups_gap_names_the_keys_to_leave_out():
     async def check(scenario):
         await scenario.fail_and_repair()
         refused = await scenario.operator.type("backup", "put-back", "URL", "--before-loss")
-        assert refused.exit_code == 1 and "Give only the range of the lost keys" in refused.output
-        await scenario.run(re.search(r"or run `shardkv (.*?)`", refused.output)[1])
-        assert await scenario.values() == [1] * len(KEYS)
-        await scenario.clerk.delete_range(b"", b"")
-        await scenario.put_back()
+        assert refused.exit_code == 1
+        (start,) = re.findall(r"If no keys from (\S+) to .* give a range without them", refused.output)
+        await scenario.run(f"backup put-back URL '' {start} --before-loss")
         assert await scenario.values() == [2] * len(KEYS)
 
     simulate("write round gap:2 write round round lose:1", check)

@@ -61,7 +61,7 @@ def held_ranges(
             reason = "; ".join(failures[:MAX_NAMED_GROUPS]) or (
                 "they were moving between groups, or no archiver has read their group. Choose another moment"
             )
-            keys = f"keys from {quote_key(start)} to {quote_key(end) if end else 'the end'}"
+            keys = _describe_keys(start, end)
             raise BackupError(f"{when} no group of the backup or the archive has the {keys}: {reason}")
         descriptor, group = copy
         if descriptor.restore_lock is not None:
@@ -73,11 +73,18 @@ def held_ranges(
         if not failure and descriptor.state is State.FROZEN:
             # A source that had frozen the shard may have reopened it later. Only its own log shows that.
             failure = _target_may_have_served(descriptor, groups, needs_log=wanted is None)
-        is_wanted = wanted is None or overlap(start, end, *wanted)
-        if failure and is_wanted:
+        if failure and wanted is None:
             raise BackupError(failure)
+        if failure and wanted is not None and overlap(start, end, *wanted):
+            raise BackupError(
+                f"{failure}. If no {_describe_keys(start, end)} were lost, give a range without them"
+            )
         ranges.append(HeldRange(start, end, group.name, descriptor.shard))
     return ranges
+
+
+def _describe_keys(start: bytes, end: bytes) -> str:
+    return f"keys from {quote_key(start)} to {quote_key(end) if end else 'the end'}"
 
 
 def unproven_range(groups: Sequence[GroupShards]) -> str:

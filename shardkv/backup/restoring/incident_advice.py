@@ -112,23 +112,6 @@ async def explaining_rejection(
         raise explained from None
 
 
-@asynccontextmanager
-async def advising_covered_time(timeline: Timeline, point: RestorePoint, command: str) -> AsyncIterator[None]:
-    """Add a command that works to an error of `--before-loss`, which another group's gap can cause."""
-    try:
-        yield
-    except BackupError as error:
-        if type(error) is not BackupError:
-            raise  # Another time would not help.
-        end_ms = await timeline.windows.end_ms(point.manifest) or point.manifest.time_ms
-        if end_ms >= point.time_ms:
-            raise
-        raise BackupError(
-            f"{error}. Give only the range of the lost keys, or run `{command} --at {format_time(end_ms)}` for "
-            "the last time that all groups cover"
-        ) from None
-
-
 async def _explain(
     timeline: Timeline, point: RestorePoint, incidents: Sequence[DatedIncident], error: BackupError
 ) -> BackupError:
