@@ -22,7 +22,7 @@ RUN python3 -m venv /opt/shardkv \
 
 FROM dependencies AS build
 ARG COMPILE
-COPY pyproject.toml README.md LICENSE ./
+COPY pyproject.toml setup.py README.md LICENSE ./
 COPY deploy/alerts.yml deploy/grafana.json deploy/prometheus-nodes.yml deploy/
 COPY wire wire
 COPY raft raft

@@ -6,6 +6,4 @@ to the clerk's core (`client/core.py`) on the caller's event loop, and waits for
     driver.py       connects tasks to the core; `client/_sync/driver.py` does the same for threads
     bindings.py     creates one core for each event loop that uses the clerk, and closes it with that loop
     opening.py      a result that can be awaited, or entered with `async with`
-
-The `.pyi` files are stubs that show type checkers the former paths of modules which have moved.
 """
