@@ -85,10 +85,12 @@ class Scenario:
                 key = next(each.start for each in (await world.config()).in_order if each.gid == gid)
                 await self.clerk.delete(key + b"!absent")
                 await self.step(f"compact:{gid}")
-                await world.restart(await world.leader(gid))  # This deletes the backlog for the archiver.
+                await self.step(f"restart:{gid}")
                 await self.clerk.delete(key + b"!absent")
             case "compact":
                 await (await world.leader(gid)).raft.compactor._flush_and_compact()
+            case "restart":  # This deletes the compacted entries that were kept for the archiver.
+                await world.restart(await world.leader(gid))
             case "slow-clock":  # The clock is behind, but still counts as correct.
                 (await world.leader(gid)).skew_ms = -TOLERANCE_MS * 9 // 10
             case "lose":  # The failure takes all disks of this group.

@@ -1,6 +1,7 @@
 """Keys come back from the archive if a group fails around a migration, and no backup trusts a recovered map."""
 
 import asyncio
+import json
 import re
 
 import pytest
@@ -111,6 +112,18 @@ def test_a_refusal_because_of_a_healthy_groups_gap_names_the_keys_to_leave_out()
         assert await scenario.values() == [2] * len(KEYS)
 
     simulate("write round gap:2 write round round lose:1", check)
+
+
+def test_lost_keys_whose_move_lies_in_a_gap_come_back_from_the_listed_time():
+    async def check(scenario):
+        await scenario.fail_and_repair()
+        refused = await scenario.operator.type("backup", "put-back", "URL", "--before-loss")
+        assert refused.exit_code == 1 and "the time that `shardkv backup list` shows" in refused.output
+        (backup,) = json.loads(await scenario.run("backup list URL -o json"))
+        await scenario.run(f"backup put-back URL --at {backup['archived_until']}")
+        assert await scenario.values() == [1] * len(KEYS)
+
+    simulate("write round lag:2 move:2 write compact:1 restart:1", check)
 
 
 def test_a_group_whose_archive_is_behind_the_backup_comes_from_the_backup_beside_another_failure():

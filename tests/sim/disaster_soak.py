@@ -14,6 +14,7 @@ before the first is repaired. The checks are:
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 from collections import Counter
 from contextlib import nullcontext, suppress
@@ -371,9 +372,18 @@ class Scenario:
             return
         if not all((await clerk.multi_get(ARCHIVED_KEYS)).values()):
             done = await self.operator.type("backup", "put-back", "URL", "--before-loss")
+            if done.exit_code and "with --at and the time that `shardkv backup list` shows" in done.output:
+                done = await self._put_back_listed_time()
             assert all((await clerk.multi_get(ARCHIVED_KEYS)).values()), done.output
             self.counts["repairs by put-back"] += 1
         await self._back_up()
+
+    async def _put_back_listed_time(self):
+        """Follow the advice for keys whose newest values lie in a gap of the archive."""
+        (backup,) = json.loads((await self.operator.type("backup", "list", "URL", "-o", "json")).stdout)
+        assert backup["gaps"], "`put-back` has refused, although `backup list` shows no gap"
+        self.counts["repairs from before a gap"] += 1
+        return await self.operator.type("backup", "put-back", "URL", "--at", backup["archived_until"])
 
 
 def run_seed(seed: int) -> Counter[str]:

@@ -77,7 +77,8 @@ def held_ranges(
             raise BackupError(failure)
         if failure and wanted is not None and overlap(start, end, *wanted):
             raise BackupError(
-                f"{failure}. If no {_describe_keys(start, end)} were lost, give a range without them"
+                f"{failure}. If no {_describe_keys(start, end)} were lost, give a range without them. "
+                "Otherwise put those back last, with --at and the time that `shardkv backup list` shows"
             )
         ranges.append(HeldRange(start, end, group.name, descriptor.shard))
     return ranges
