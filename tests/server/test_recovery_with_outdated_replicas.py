@@ -14,7 +14,7 @@ from shardkv.server.migration.options import MigrationOptions
 from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state.values import HEADER_BYTES
-from shardkv.wire.calls import ok_reply
+from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.sim import loop
@@ -128,6 +128,7 @@ def test_the_last_complete_copy_stays_although_an_outdated_replica_shows_a_newer
         assert outdated.raft.is_leader == (role == "leader")
         assert stored_values(world, 1) == [OLD] * len(KEYS)
         assert "holds back shard 1 until group 2 confirms" in await status(world)
+        assert world.of(1)[0].group.status().recovery.silent_groups == [2]
 
         await bring_back(world, outdated)
         assert "`shardkv admin rebuild-map --data-is-lost`" in await status(world)
@@ -198,3 +199,16 @@ def test_a_status_is_not_current_if_the_leader_may_have_restarted_since_the_barr
     before = ReplicaStatus(gid=2, role="leader", leader="g2-1:1", term=5)
     status = loop.run(Reconciler._current_status(reconciler, before))
     assert (status is not None) == is_current
+
+
+@pytest.mark.parametrize("failing", ["shard.serves", "kv.status"])
+def test_a_status_is_not_current_if_the_barrier_or_the_poll_after_it_fails(failing):
+    leader = ReplicaStatus(gid=2, role="leader", leader="g2-1:1", term=5)
+
+    async def call(address, method, payload, timeout):
+        if method == failing:
+            raise Unreachable(f"{address}: no reply", was_sent=True)
+        return ok_reply(leader.encode() if method == "kv.status" else b"")
+
+    reconciler = SimpleNamespace(dialer=SimpleNamespace(call=call))
+    assert loop.run(Reconciler._current_status(reconciler, leader)) is None

@@ -4,6 +4,7 @@ import ast
 import asyncio
 import re
 from functools import cache
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -14,7 +15,7 @@ from shardkv.gateway.clerks import BorrowedDialer
 from shardkv.gateway.local_dialer import LocalDialer
 from shardkv.node.supervisor import _DenialAsFailure
 from shardkv.raft.relay.dialer import RelayingDialer
-from shardkv.wire.calls import ok_reply
+from shardkv.wire.calls import Unreachable, ok_reply
 from shardkv.wire.rpc import _optional_members as optional
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.rpc.resolver import Resolver
@@ -185,3 +186,21 @@ def test_only_the_accessors_probe_a_dialer():
     assert [path.name for path, text in sources_with_dialers().items() if probe.search(text)] == [
         "_optional_members.py"
     ]
+
+
+@pytest.mark.parametrize(
+    "outcome", [b"reply", Unreachable("no reply", was_sent=True), asyncio.CancelledError()]
+)
+def test_without_start_call_a_task_reports_a_reply_or_a_failure_but_no_cancellation(outcome):
+    async def main():
+        dialer, results, errors = SimpleNamespace(call=mock.AsyncMock(side_effect=[outcome])), [], []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        optional.start_call_of(dialer)(*CALL[:-1], results.append)
+        await asyncio.sleep(1)
+        assert results == ([] if isinstance(outcome, asyncio.CancelledError) else [outcome]) and not errors
+
+    run(main())
+
+
+def test_a_dialer_with_only_one_of_the_two_observing_members_counts_as_connected():
+    assert optional.is_connected(SimpleNamespace(is_connected=lambda address: False), ADDRESS)
