@@ -113,6 +113,17 @@ async def test_an_async_block_leaves_the_lock_of_another_caller_alone(group, cle
 
 
 @against_one_group
+async def test_a_task_with_its_own_lock_object_is_independent_of_a_block_that_has_released(group, clerk):
+    own = clerk.lock("a")
+    async with clerk.lock("a") as lock:
+        await lock.release()
+        await in_a_task(own.acquire())
+    assert (await clerk.holder("a")).fence == own.fence
+    await in_a_task(own.release())
+    assert await clerk.holder("a") is None
+
+
+@against_one_group
 async def test_a_block_releases_only_a_slot_that_was_acquired_inside_it(group, clerk):
     semaphore = clerk.semaphore("a", 3)
 
@@ -237,6 +248,23 @@ def test_a_block_leaves_the_lock_of_a_worker_that_it_has_started(shardkv_clerk, 
         assert has_acquired.wait(30)
     has_block_ended.set()
     worker.result()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("has_context", [False, True], ids=["run_in_executor", "to_thread"])
+def test_a_job_with_its_own_lock_object_is_independent_of_a_block_that_has_released(
+    shardkv_clerk, pool, has_context
+):
+    def in_the_pool(call):
+        return (pool.submit(copy_context().run, call) if has_context else pool.submit(call)).result()
+
+    own = shardkv_clerk.lock("a")
+    with shardkv_clerk.lock("a") as lock:
+        lock.release()
+        in_the_pool(own.acquire)
+    assert shardkv_clerk.holder("a").fence == own.fence
+    in_the_pool(own.release)
+    assert shardkv_clerk.holder("a") is None
 
 
 @pytest.mark.processes

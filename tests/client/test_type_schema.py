@@ -252,6 +252,38 @@ def test_an_alias_is_read_if_no_validator_converts_it(validator):
     assert TypedJson(Annotated[Task, BeforeValidator(validator)]).decode(b'{"madeOn":1}') == OLD
 
 
+def default_from_the_data(data):
+    return {"cents": len(data), **data}
+
+
+def convert_with_a_default(data):
+    return {"cents": data.get("price", 5) * 100, **data}
+
+
+def convert_with_info(data, info):
+    return {"cents": data["price"] * 100} if info.config["title"] else data
+
+
+@pytest.mark.parametrize(
+    ("validator", "declaration", "cents"),
+    [
+        (default_from_the_data, Field(0, alias="price"), 5),
+        (convert_with_a_default, Field(0), 500),
+        (convert_with_info, Field(0), 500),
+    ],
+)
+def test_the_manuals_declarations_read_a_record_that_an_output_only_alias_confuses(
+    validator, declaration, cents
+):
+    """With `serialization_alias="price"`, the codec's trial runs misjudge each of these validators."""
+
+    class Offer(BaseModel, serialize_by_alias=True):
+        cents: int = declaration
+        validate_input = model_validator(mode="before")(validator)
+
+    assert TypedJson(Offer).decode(b'{"price":5}').cents == cents
+
+
 def test_a_wrap_validator_gets_only_real_results():
     results = []
 
