@@ -1,7 +1,7 @@
 """How `make docs` builds the site: the Markdown files of this repository as they are.
 
 The root of the sources is the root of the repository, so that one link leads to the same page here and in a
-checkout. The navigation is made of the headings and links in `docs/index.md`.
+checkout. The navigation is made of the README's table of pages.
 
 The browser draws the diagrams with the site's own copy of Mermaid, which `fetch_mermaid.py` provides. Without
 that copy, they show as source text.
@@ -41,17 +41,29 @@ highlight_language = "text"
 myst_heading_anchors = 4
 
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)\.md\)")
-HEADING = re.compile(r"^## (.+)$", re.MULTILINE)
+TOPIC_ROW = re.compile(r"^\| ([^|]+) \| (\[.+) \|$", re.MULTILINE)
+TOUR = "docs/tour/README"
+
+
+def topics():
+    """Return the pages of each topic. The README's table omits the README itself, and the tour's chapters."""
+    table = (ROOT / "README.md").read_text().partition("## Documentation")[2]
+    chapters = [f"docs/tour/{path.stem}" for path in sorted(ROOT.glob("docs/tour/[0-9]*.md"))]
+    pages_by_topic = {topic: LINK.findall(links) for topic, links in TOPIC_ROW.findall(table)}
+    pages_by_topic["Start"].insert(0, "README")
+    for pages in pages_by_topic.values():
+        if TOUR in pages:
+            after_tour = pages.index(TOUR) + 1
+            pages[after_tour:after_tour] = chapters
+    return pages_by_topic
 
 
 def add_navigation(app, document, source):
-    """Append a toctree for each section of the index. Sphinx makes the navigation from these."""
+    """Append a toctree for each topic to the index. Sphinx makes the navigation from these."""
     if document == root_doc:
-        here = (ROOT / document).parent
-        sections = HEADING.split(source[0])[1:]
-        for caption, text in zip(sections[::2], sections[1::2], strict=True):
-            pages = ["/" + str((here / link).resolve().relative_to(ROOT)) for link in LINK.findall(text)]
-            source[0] += "\n".join(["\n```{toctree}", ":hidden:", f":caption: {caption}", *pages, "```\n"])
+        for topic, pages in topics().items():
+            options = [":maxdepth: 1", f":caption: {topic}"]
+            source[0] += "\n".join(["\n```{toctree}", *options, *(f"/{page}" for page in pages), "```\n"])
 
 
 def add_mermaid(app, page, template, context, doctree):
