@@ -2,7 +2,7 @@
 
 The capacity is measured first, and each load is a multiple of it, in the same run. Goodput counts the calls
 that completed while load was being offered. The load generator shares the cores with the servers, so the table
-shows how much each used. The chart shows the goodput and the 99th percentile.
+shows how much each used. The chart `build/overload.svg` shows the goodput and the 99th percentile.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from shardkv.load.results import INTERVAL_SECONDS
 from shardkv.load.workers import Job, measure_capacity, run_at_rate
 from shardkv.load.workload import WORKLOADS, Workload
 
-CHART_PATH = Path(__file__).resolve().parent.parent / "docs" / "overload.svg"
+CHART_PATH = Path(__file__).resolve().parent.parent / "build" / "overload.svg"
 # The loads, as multiples of the capacity. The last one shows how soon the cluster recovers.
 LOAD_FACTORS = (0.5, 1, 2, 5, 10, 0.5)
 VALUE_BYTES = 50_000  # Large values make the servers the bottleneck, and not the load generator.
@@ -77,6 +77,7 @@ def main() -> None:
             goodputs.append((factor, goodput, goodput, goodput))
             delays.append((factor, p99, p99, p99))
     load = "load, as a multiple of the capacity"
+    CHART_PATH.parent.mkdir(exist_ok=True)
     CHART_PATH.write_text(
         stack_charts(
             curve("Goodput", load, "puts/s", goodputs[:-1]),
@@ -85,7 +86,7 @@ def main() -> None:
     )
 
 
-# ---- The chart: a small SVG, so that Git shows readable diffs
+# ---- The chart
 
 WIDTH, HEIGHT = 640, 320
 LEFT, RIGHT, TOP, BOTTOM = 64, 24, 40, 48
