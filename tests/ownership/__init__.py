@@ -1,7 +1,23 @@
 """An explicit-state model checker for shard ownership, like TLC, except that it runs the production code.
 
 It explores all interleavings of a small cluster breadth first, within the bounds of a *scope*.
-`docs/testing.md` says what it checks, and `python -m tests.ownership --help` lists the scopes.
+`python -m tests.ownership --help` lists the scopes and their options, as in:
+
+    python -m tests.ownership --groups 2 --changes 1 --tails --abandons 1
+
+It checks these properties in every state:
+
+- Each key has at most one owner, which is a group that serves the key to clients.
+- No acknowledged write is lost while a complete copy has it. If only a partial copy remains, it is deleted only
+  after a command with `--data-is-lost` has shown its keys as lost. `writes.py` lists the exceptions.
+- Without a disaster, every change ends by itself, also if the operator undoes a move on advice, or stops a
+  group as soon as `leave` allows that. `moves.py::_strands_outdated_copy` is the one exception. The scopes with
+  `--watched` also check that `status` then never reports a loss.
+- After a disaster, the advice of `status` works. If no further fault occurs, and the operator types only the
+  commands that `status` or a refusal names, all moves and recoveries end, and every key is served.
+
+It does not cover new groups with a used number, changed addresses, transactions, restores, nodes or older
+releases.
 
 These parts are only modelled:
 

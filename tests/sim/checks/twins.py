@@ -8,7 +8,15 @@ So each group, and the controllers, have a *twin*: a further state machine, whic
 first replica does, and is reopened from its storage before many of them. It takes the entries one by one,
 whereas replicas batch them. The replies of all replicas must equal the twin's, and so must their stored state.
 
-A twin sends nothing and has its own random generator, so it does not change the course of a seed.
+A twin sends nothing and has its own random generator, so it does not change the course of a seed. The soaks of
+whole clusters have twins, and a scenario gets them with `in_world(twins=True)`.
+
+- After a recovery, or the loss of all disks, a new twin begins with the state of the first replica that applies
+  an entry.
+- A reply may lack the redirect to a shard's new group, because replicas do not store that hint. Any other
+  difference fails the seed.
+- That includes the order in which a merge commits transactions below feature level 12, so a scenario at the
+  levels 6 to 11 can fail. Below level 6, keys have no versions, and the order has no effect.
 """
 
 from __future__ import annotations
