@@ -261,7 +261,8 @@ def convert_with_a_default(data):
 
 
 def convert_with_info(data, info):
-    return {"cents": data["price"] * 100} if info.config["title"] else data
+    is_former = info.config["title"] == "Offer" and "cents" not in data
+    return {"cents": data["price"] * 100} if is_former else data
 
 
 @pytest.mark.parametrize(
@@ -277,7 +278,7 @@ def test_the_manuals_declarations_read_a_record_that_an_output_only_alias_confus
 ):
     """With `serialization_alias="price"`, the codec's trial runs misjudge each of these validators."""
 
-    class Offer(BaseModel, serialize_by_alias=True):
+    class Offer(BaseModel, serialize_by_alias=True, validate_by_name=True):
         cents: int = declaration
         validate_input = model_validator(mode="before")(validator)
 
