@@ -292,15 +292,9 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     await world.settle(SETTLE_SECONDS)
     async with asyncio.timeout(SETTLE_SECONDS):
         await snapshotting.stop()
-        await work.stop()
-        await pipelines.stop()
-        await transacting.stop()
-        await spanning.stop()
-        await expiring.stop()
-        await watching.stop()
-        await holding.stop()
-        await versioning.stop()
-        await crowd.stop()
+        # Each workload finishes its current pause. Under a light load, those would add up to the whole timeout.
+        workloads = work, pipelines, transacting, spanning, expiring, watching, holding, versioning, crowd
+        await asyncio.gather(*(each.stop() for each in workloads))
         simultaneous = await crowd.verify(world.clerk())
         await work.read_all(world.clerk())
         pipelined = await pipelines.read_all(world.clerk())
