@@ -36,6 +36,7 @@ class NodeRules:
     def __init__(self, world, options, replace_after):
         self._world, self._options, self._replace_after = world, options, replace_after
         self.table = NodeTable()
+        self._table_term = 0  # The term of the entry after which `table` was copied.
         self.may_plan = True  # It is False from the loss of the controllers until an operator resumes.
         self.gids = {}  # The group of every replica number that was ever assigned.
         self.moves = []  # The time, group, source and target of each planned move.
@@ -69,7 +70,7 @@ class NodeRules:
     def on_controllers_lost(self):
         self.table, self.may_plan = NodeTable(), False
         self._generation += 1
-        self._config_num = 0
+        self._config_num = self._table_term = 0
         self._memberships.pop(0, None)
 
     def on_recovery(self, survivor, lost):
@@ -91,7 +92,11 @@ class NodeRules:
                 for entry in entries:
                     replies += apply([entry])
                     if machine.nodes.version > self.table.version:
-                        self._on_state(machine.nodes)
+                        self._on_state(machine.nodes, entry.term)
+                    elif machine.nodes.is_recovering and entry.term > self._table_term:
+                        # A recovery loses the versions that its survivor lacks. Its term is higher than theirs,
+                        # which distinguishes it from the replay of an earlier recovery.
+                        self._adopt(machine.nodes, entry.term)
                     if machine.config.num > self._config_num:
                         self._on_map(machine.config)
             for entry in entries:
@@ -136,10 +141,14 @@ class NodeRules:
                 )
         self.have_joined |= added
 
-    def _on_state(self, state):
-        old, new = self.table, copy(state)
-        new.nodes, new.replicas = dict(state.nodes), dict(state.replicas)
-        self.table = new
+    def _adopt(self, state, term):
+        self.table, self._table_term = copy(state), term
+        self.table.nodes, self.table.replicas = dict(state.nodes), dict(state.replicas)
+
+    def _on_state(self, state, term):
+        old = self.table
+        self._adopt(state, term)
+        new = self.table
         is_adoption = old.is_recovering or not old.founding
         for number, replica in new.replicas.items():
             if replica.state == State.DELETING:

@@ -78,6 +78,23 @@ async def test_status_does_not_report_an_old_machine_that_gets_orders(world):
     assert not problem_lines(await status(world))
 
 
+@with_nodes()
+async def test_the_rules_follow_a_recovery_that_loses_changes_of_the_node_table(world):
+    survivor, *lost = world.nodes
+    replicas = [each for each in world.running() if world.node_of(each) is survivor]
+    world.crash_node(survivor, power=False)
+    for is_paused in (True, False):
+        await world.admin(pause=is_paused)
+    lost_version = world.table.version
+    for node in lost:
+        world.lose_node(node)
+    for replica in sorted(replicas, key=lambda each: -each.gid):
+        await world.force_single_voter(replica)
+    world.start_node(survivor)
+    await world.until(lambda: world.table.is_recovering)
+    assert world.table.version < lost_version
+
+
 def test_a_recovered_founder_starts_although_the_secret_has_been_renewed():
     async def scenario():
         world = NodeWorld()
