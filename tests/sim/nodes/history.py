@@ -197,6 +197,14 @@ class History:
         await self.world.until(lambda: node.host is None or (node.agent and not node.agent._lock.locked()))
         return self.world.mount(node, volume)
 
+    def _extend_join(self, node):
+        """Follow "A disk is lost" in docs/failures.md, if no other --join node is left for an empty node."""
+        world = self.world
+        others = [each for each in world.nodes if each is not node and not each.is_gone]
+        callable_addresses = [each.address for each in others if each.ports[0] not in each.closed_ports]
+        if set(callable_addresses).isdisjoint(world.join_addresses):
+            node.join = world.join_addresses = [*world.join_addresses, *callable_addresses]
+
     async def _decommission(self, node) -> bool:
         """The operator names the running node by its id if its address has had several disks."""
         await self.world.until(lambda: node.agent)
@@ -313,8 +321,9 @@ class History:
         self._new_node(node.zone)
 
     async def wipe(self):
-        world = self.world
-        world.wipe_node(await self._victim())
+        world, node = self.world, await self._victim()
+        self._extend_join(node)
+        world.wipe_node(node)
         if self.rng.random() < 0.3 and all(each.is_usable for each in world.nodes):
             await world.init()
 
@@ -342,6 +351,8 @@ class History:
         if self.rng.random() < 0.5:
             await self._mount(node, disk)
             await self._pause()
+        else:
+            self._extend_join(node)
         world.restart_node(node, 0.1, power=False)
 
     async def fill_disk(self):

@@ -33,6 +33,7 @@ from tests.sim import loop
 from tests.sim.environment.disk import SimDisk
 from tests.sim.faults.lost_data import give_up
 from tests.sim.node_soak import run_seed
+from tests.sim.nodes.history import History
 from tests.sim.nodes.node_world import OTHER_FOUNDING, REPLACE_AFTER, NodeWorld, with_nodes
 from tests.sim.nodes.refusals import refusal
 from tests.sim.processes import CONTROLLER
@@ -54,6 +55,27 @@ def test_random_histories_keep_the_safety_rules_and_all_writes(seed):
 )
 def test_random_histories_with_faults_of_machines_keep_them_too(names):
     assert run_seed(1, operations=dict.fromkeys(names.split(), 1))["operations checked"] > 20
+
+
+@pytest.mark.parametrize("operation", ["wipe", "lose_mount"])
+def test_the_last_founder_returns_without_its_disk_if_the_operator_names_the_current_nodes(operation):
+    @with_nodes()
+    async def scenario(world):
+        last, *others = world.nodes
+        for node in others:
+            world.lose_node(node)
+            world.add_node()
+            await world.rest()
+        history = History(world, None, Random(0))
+        history.has_faults = False
+        with (
+            mock.patch.object(history, "_victim", return_value=last),
+            mock.patch.object(history.rng, "random", return_value=0.9),  # The disk does not return.
+        ):
+            await getattr(history, operation)()
+        await world.rest()
+
+    scenario()
 
 
 # ---- Founding
