@@ -196,6 +196,16 @@ async def clients_and_a_follower_cut_from_the_leader(run: LivenessRun) -> None:
         run.faults.block([follower], [leader])  # It still gets heartbeats, and so keeps naming the leader.
 
 
+async def clients_that_reach_only_full_followers(run: LivenessRun) -> None:
+    """Those of group 1 and of the controllers miss a commit, so they can serve no reads."""
+    for gid in (1, CONTROLLER):
+        *others, follower = await leader_and_followers(run, gid)
+        run.world.set_space(run.world.processes[follower], Space.FULL)
+        cut(run, [CLIENT], others)
+    await asyncio.sleep(ELECTION_SECONDS)
+    await admin(run, "split 1 3")
+
+
 async def split_that_only_followers_can_report(run: LivenessRun) -> None:
     await strike(run, "cut from a group", "whole group", 1)
     await admin(run, "split 1 3")
@@ -248,6 +258,7 @@ BY_HAND = [
     gateway_cut_from_the_leaders,
     gateway_that_has_missed_a_move,
     clients_and_a_follower_cut_from_the_leader,
+    clients_that_reach_only_full_followers,
     split_that_only_followers_can_report,
     operator_cut_from_a_majority,
 ]

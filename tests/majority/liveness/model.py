@@ -23,6 +23,7 @@ class Group:
     voter_sets: Sequence[Set[str]]  # The voters' addresses. There are two sets during a membership change.
     leader: str = ""
     has_claimed: bool = True  # The controllers have recorded its disks. It gets no shard before that.
+    lagging: Set[str] = frozenset()  # The running replicas whose commit index is below the leader's.
 
 
 @dataclass(frozen=True)
@@ -77,7 +78,12 @@ class Model:
     def _readers(self, caller: Caller, gid: int) -> set[str]:
         """The replicas that the caller reaches, and that serve reads, because they reach their leader."""
         ends = caller.address, self._leader(gid)
-        return {each for each in self.candidates(gid) if all(self.are_linked(each, end) for end in ends)}
+        linked = {each for each in self.candidates(gid) if all(self.are_linked(each, end) for end in ends)}
+        return {each for each in linked if self._can_reach_the_read_index(each, gid)}
+
+    def _can_reach_the_read_index(self, address: str, gid: int) -> bool:
+        """A FULL follower drops new entries, so it serves no reads once its group has committed one."""
+        return self.running[address] in COMMIT or address not in self.groups[gid].lagging
 
     def _reaches_the_leader(self, caller: Caller, gid: int, needs: Sequence[Space]) -> bool:
         """A group does not change its leader for the sake of a caller."""

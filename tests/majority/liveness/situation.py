@@ -25,7 +25,7 @@ class Situation:
         addresses = [CLIENT, OPERATOR, *(each.address for each in running)]
         broken = [pair for pair in combinations(addresses, 2) if pair in blocked or pair[::-1] in blocked]
         self.model = Model(
-            {gid: _group_of(process) for gid, process in self._newest.items()},
+            {gid: _group_of(process, running) for gid, process in self._newest.items()},
             {each.address: each.space for each in running},
             frozenset(map(frozenset, broken)),
         )
@@ -83,13 +83,17 @@ def _progress(process: Process) -> tuple[int, int]:
     return term, process.raft.machine.applied.index
 
 
-def _group_of(process: Process) -> Group:
+def _group_of(process: Process, running: list[Process]) -> Group:
     membership = process.raft.core.membership
     addresses = {**process.peers, **membership.addresses}
     voter_sets = [{addresses[number] for number in each} for each in (membership.voters, membership.outgoing)]
     leader = process.address if process.raft.is_leader else ""
     has_claimed = process.gid == CONTROLLER or bool(process.group.machine.ownership.joins[0])
-    return Group([each for each in voter_sets if each], leader, has_claimed)
+    replicas = [each for each in running if each.gid == process.gid]
+    lagging = {
+        each.address for each in replicas if each.raft.core.commit_index < process.raft.core.commit_index
+    }
+    return Group([each for each in voter_sets if each], leader, has_claimed, lagging)
 
 
 def applied_entries(world: World) -> int:

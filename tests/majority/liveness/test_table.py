@@ -25,11 +25,11 @@ ALL = [address for gid in GIDS for address in replicas(gid)]
 LAST_OF_EACH = [replicas(gid)[-1] for gid in GIDS]
 
 
-def outcome(down=(), space=None, links=(), is_frozen=False, is_target_new=False):
+def outcome(down=(), space=None, links=(), is_frozen=False, is_target_new=False, lagging=()):
     """The cells of a row. `space` has the disks that are short of it, and `links` the broken ones."""
     running = {address: (space or {}).get(address, Space.ENOUGH) for address in ALL if address not in down}
     groups = {
-        gid: Group([set(replicas(gid))], replicas(gid)[0], not (is_target_new and gid == TARGET))
+        gid: Group([set(replicas(gid))], replicas(gid)[0], not (is_target_new and gid == TARGET), set(lagging))
         for gid in GIDS
     }
     model = Model(groups, running, set(map(frozenset, links)))
@@ -109,6 +109,18 @@ def test_a_row_says_what_the_model_says(row):
 def test_a_new_group_gets_its_first_shard_only_if_the_controllers_can_commit():
     assert outcome(is_target_new=True, **majority(CONTROLLER, Space.LOW))[-1] == "yes"
     assert outcome(is_target_new=True, **majority(CONTROLLER, Space.FULL))[-1] == "no"
+
+
+@pytest.mark.parametrize("gid", [CONTROLLER, SOURCE])
+def test_a_follower_serves_reads_unless_it_is_both_full_and_lagging(gid):
+    *others, follower = replicas(gid)
+
+    def new_clerk_reads(space, lagging):
+        return outcome(space={follower: space}, links=list(product([CLERK], others)), lagging=lagging)[3]
+
+    assert new_clerk_reads(Space.FULL, lagging=[]) == "yes"
+    assert new_clerk_reads(Space.LOW, lagging=[follower]) == "yes"
+    assert new_clerk_reads(Space.FULL, lagging=[follower]) == "no"
 
 
 def test_a_frozen_shard_is_served_again_if_both_groups_can_commit():
