@@ -67,6 +67,15 @@ async def overview_of(world):
     return await fetch_overview(world.controller, world._dialer, [], 5.0)
 
 
+@in_world(groups=(1,), replicas=1, controllers=1, shards=2)
+async def test_no_shard_is_available_after_the_last_group_has_left(world):
+    await world.leave(1, force=True)
+    headline = (await Console(world).type("status")).stdout.splitlines()[0]
+    assert headline.endswith(": 0 of 2 shards serve")
+    health = (await run(world, "status"))["health"]
+    assert (health["verdict"], health["unavailable_shards"]) == ("critical", [1, 2])
+
+
 @in_world(groups=(1, 2), replicas=3, controllers=1, shards=2)
 async def test_commands_and_the_page_cover_a_leaving_group(world):
     controller = world.of(0)[0].controller

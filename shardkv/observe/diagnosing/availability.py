@@ -78,7 +78,8 @@ def _served_shards(overview: Overview, leaders: Mapping[Gid, ReplicaStatus]) -> 
     if other_spans:
         keys = KeyRanges.of(other_spans)
         served.update(shard.id for shard in shards.values() if keys.covers(shard.start, shard.end))
-    return served & shards.keys()
+    # The last group keeps its shards open after it has left, but the map leads no client to it.
+    return {id for id in served if id in shards and shards[id].gid}
 
 
 def count_moving(overview: Overview) -> int:
