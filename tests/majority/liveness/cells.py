@@ -65,6 +65,17 @@ async def two_leaves_before_the_second_group_fails(run: LivenessRun) -> None:
     await strike(run, "dead", "majority", 2)
 
 
+async def leave_of_every_group(run: LivenessRun) -> None:
+    """The moves must still end, and the next group must get all data."""
+    for gid in sorted((await run.world.config()).groups):
+        await admin(run, f"leave {gid} --force")
+
+
+async def leave_of_every_group_before_the_controllers_die(run: LivenessRun) -> None:
+    await leave_of_every_group(run)
+    await strike(run, "dead", "whole group", CONTROLLER)
+
+
 async def move_that_ends_without_controllers(run: LivenessRun) -> None:
     await admin(run, "move 1 2")
     await run.world.settle()

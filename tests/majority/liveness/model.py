@@ -46,6 +46,7 @@ class Model:
     groups: Mapping[int, Group]
     running: Mapping[str, Space]  # The replicas that are neither dead nor frozen, with their free space.
     broken_links: Set[frozenset[str]] = field(default_factory=frozenset)  # One direction is enough.
+    is_map_empty: bool = False  # After `leave --force` of the last group, no shard serves until one joins.
 
     # ---- Groups
 
@@ -100,6 +101,8 @@ class Model:
         return self._reaches_the_leader(caller, CONTROLLER, WRITE)
 
     def _can_find(self, caller: Caller, place: Place) -> bool:
+        if self.is_map_empty:
+            return False
         if place.frozen_for:  # It is unavailable until its two groups have agreed which of them serves it.
             return False
         return self.has_controllers(caller) or bool(self._readers(caller, place.gid) & caller.known_replicas)

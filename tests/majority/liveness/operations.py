@@ -28,6 +28,8 @@ class Operation:
 async def choose_operation(world: World, config: Config, rng: Random, area: bytes) -> Operation:
     """Choose an operation that concerns the area's shard or group, and start the processes that it needs."""
     kind = rng.choice(ON_NODES if isinstance(world, NodeWorld) else BY_HAND)
+    if not config.groups:  # The other operations need a group.
+        kind = "add a group" if isinstance(world, NodeWorld) else "join"
     shard = config.lookup(area)
     gids = sorted(config.groups)
     force = rng.choice(("", "", "--force"))

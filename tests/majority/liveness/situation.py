@@ -28,6 +28,7 @@ class Situation:
             {gid: _group_of(process, running) for gid, process in self._newest.items()},
             {each.address: each.space for each in running},
             frozenset(map(frozenset, broken)),
+            world.invariants.is_map_empty,
         )
         self.working = [gid for gid in sorted(self._newest) if self.model.candidates(gid)]
         started = world.table.replicas.values() if isinstance(world, NodeWorld) else world.processes.values()
@@ -61,17 +62,20 @@ class Situation:
         return Place(gid, frozen_for=frozen[gid].peer.gid)
 
     def route_of(self, key: bytes) -> list[int]:
-        """The groups through which the key must still pass, from its place to its owner."""
+        """The groups through which the key must still pass, from its place to its holder."""
         place = self.place_of(key)
         descriptors = self.descriptors(key).values()
         peers = [event.peer for each in descriptors for event in (each, *each.queue) if event.peer]
-        gids = [place.gid, *(peer.gid for peer in peers), self.config.lookup(key).gid]
+        gids = [place.gid, *(peer.gid for peer in peers), self.config.lookup(key).holder]
         return list(dict.fromkeys(gids))
 
     def has_arrived(self, key: bytes) -> bool:
-        """Whether the key's owner serves its shard as the latest map describes it."""
+        """Whether the key's holder serves its shard as the latest map describes it.
+
+        The holder is the shard's owner, or its last owner if the map has no group.
+        """
         shard = self.config.lookup(key)
-        descriptor = self.descriptors(key).get(shard.gid)
+        descriptor = self.descriptors(key).get(shard.holder)
         if descriptor is None or descriptor.state is not State.SERVING:
             return False
         return (descriptor.shard, descriptor.start, descriptor.end) == (shard.id, shard.start, shard.end)

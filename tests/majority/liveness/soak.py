@@ -6,7 +6,7 @@
 4. From then on, writes to FULL disks fail. In a long run, the cluster now idles for longer than its timers.
 5. All that the model demands must have ended or must work, and other calls must end by their timeouts. `status`
    must agree, and its advice must help.
-6. The faults are repaired, and everything must end and work.
+6. The faults are repaired, and a group joins if the last one has left. Everything must end and work.
 """
 
 from __future__ import annotations
@@ -201,14 +201,28 @@ class LivenessRun:
 
         self._record("all faults are repaired")
         self.faults.repair()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(GRACE_SECONDS):
-                while Situation(self.world).lost_groups or self._unfinished_work():
-                    await asyncio.sleep(0.5)
-        self._demand(self._unfinished_work())
+        await self._demand_recovery()
+        if self.world.invariants.is_map_empty:
+            await self.operate(
+                await choose_operation(self.world, await self.world.config(), self.rng, AREAS[0])
+            )
+            await self._demand_recovery(needs_a_group=True)
         clerk = probes.new_clerk(self.world)
         errors = await asyncio.gather(*(probes.failure_of(probes.get(clerk, area)) for area in AREAS))
         self._demand([error for error in errors if error] + await self._locked_keys())
+
+    async def _demand_recovery(self, needs_a_group: bool = False) -> None:
+        """Give the repaired cluster `GRACE_SECONDS` to end its work."""
+
+        def unfinished() -> list[str]:
+            is_waiting = needs_a_group and self.world.invariants.is_map_empty
+            return ["no group has joined"] if is_waiting else self._unfinished_work()
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GRACE_SECONDS):
+                while Situation(self.world).lost_groups or unfinished():
+                    await asyncio.sleep(0.5)
+        self._demand(unfinished())
 
     async def _idle(self, seconds: float) -> None:
         """Let time pass with only a few reads. Writes would keep the timers of idle groups from firing."""

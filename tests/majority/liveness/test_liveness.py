@@ -17,6 +17,19 @@ def test_a_chosen_cell(cell):
     assert soak.run_seed(0, cell, has_nodes=cell in cells.ON_NODES)["probes"] > 0
 
 
+@pytest.mark.parametrize(
+    ("cell", "has_nodes"),
+    [
+        (cells.leave_of_every_group, False),
+        (cells.leave_of_every_group, True),
+        (cells.leave_of_every_group_before_the_controllers_die, False),
+    ],
+)
+def test_no_call_must_work_after_the_last_leave_until_a_group_joins(cell, has_nodes):
+    counts = soak.run_seed(0, cell, has_nodes=has_nodes)
+    assert not counts["probes"] and counts["add a group: accepted" if has_nodes else "join: accepted"] == 1
+
+
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("cell", long_cells.ROWS, ids=lambda cell: cell.__name__)
 @pytest.mark.parametrize("timers", [SHORT_TIMERS, DEFAULT_TIMERS], ids=["short", "default"])

@@ -61,6 +61,11 @@ class Invariants:
         """The highest configuration number that any controller has ever applied."""
         return max(self._configs, default=0)
 
+    @property
+    def is_map_empty(self) -> bool:
+        """Whether that configuration has no group."""
+        return not pb.Config.FromString(self._configs.get(self.newest_config, b"")).groups
+
     def forget(self, gid: Gid) -> None:
         """All disks of a group are lost. A group with the same number will be another one."""
         for facts in (self._applied, self._commits, self._newest, self._served, self._states, self._config_num):
