@@ -23,6 +23,7 @@ class Group:
     voter_sets: Sequence[Set[str]]  # The voters' addresses. There are two sets during a membership change.
     leader: str = ""
     has_claimed: bool = True  # The controllers have recorded its disks. It gets no shard before that.
+    lagging: Set[str] = frozenset()  # The running replicas whose commit index is below the leader's.
 
 
 @dataclass(frozen=True)
@@ -45,6 +46,7 @@ class Model:
     groups: Mapping[int, Group]
     running: Mapping[str, Space]  # The replicas that are neither dead nor frozen, with their free space.
     broken_links: Set[frozenset[str]] = field(default_factory=frozenset)  # One direction is enough.
+    is_map_empty: bool = False  # After `leave --force` of the last group, no shard serves until one joins.
 
     # ---- Groups
 
@@ -77,7 +79,12 @@ class Model:
     def _readers(self, caller: Caller, gid: int) -> set[str]:
         """The replicas that the caller reaches, and that serve reads, because they reach their leader."""
         ends = caller.address, self._leader(gid)
-        return {each for each in self.candidates(gid) if all(self.are_linked(each, end) for end in ends)}
+        linked = {each for each in self.candidates(gid) if all(self.are_linked(each, end) for end in ends)}
+        return {each for each in linked if self._can_reach_the_read_index(each, gid)}
+
+    def _can_reach_the_read_index(self, address: str, gid: int) -> bool:
+        """A FULL follower drops new entries, so it serves no reads once its group has committed one."""
+        return self.running[address] in COMMIT or address not in self.groups[gid].lagging
 
     def _reaches_the_leader(self, caller: Caller, gid: int, needs: Sequence[Space]) -> bool:
         """A group does not change its leader for the sake of a caller."""
@@ -94,6 +101,8 @@ class Model:
         return self._reaches_the_leader(caller, CONTROLLER, WRITE)
 
     def _can_find(self, caller: Caller, place: Place) -> bool:
+        if self.is_map_empty:
+            return False
         if place.frozen_for:  # It is unavailable until its two groups have agreed which of them serves it.
             return False
         return self.has_controllers(caller) or bool(self._readers(caller, place.gid) & caller.known_replicas)

@@ -25,9 +25,10 @@ class Situation:
         addresses = [CLIENT, OPERATOR, *(each.address for each in running)]
         broken = [pair for pair in combinations(addresses, 2) if pair in blocked or pair[::-1] in blocked]
         self.model = Model(
-            {gid: _group_of(process) for gid, process in self._newest.items()},
+            {gid: _group_of(process, running) for gid, process in self._newest.items()},
             {each.address: each.space for each in running},
             frozenset(map(frozenset, broken)),
+            world.invariants.is_map_empty,
         )
         self.working = [gid for gid in sorted(self._newest) if self.model.candidates(gid)]
         started = world.table.replicas.values() if isinstance(world, NodeWorld) else world.processes.values()
@@ -61,17 +62,20 @@ class Situation:
         return Place(gid, frozen_for=frozen[gid].peer.gid)
 
     def route_of(self, key: bytes) -> list[int]:
-        """The groups through which the key must still pass, from its place to its owner."""
+        """The groups through which the key must still pass, from its place to its holder."""
         place = self.place_of(key)
         descriptors = self.descriptors(key).values()
         peers = [event.peer for each in descriptors for event in (each, *each.queue) if event.peer]
-        gids = [place.gid, *(peer.gid for peer in peers), self.config.lookup(key).gid]
+        gids = [place.gid, *(peer.gid for peer in peers), self.config.lookup(key).holder]
         return list(dict.fromkeys(gids))
 
     def has_arrived(self, key: bytes) -> bool:
-        """Whether the key's owner serves its shard as the latest map describes it."""
+        """Whether the key's holder serves its shard as the latest map describes it.
+
+        The holder is the shard's owner, or its last owner if the map has no group.
+        """
         shard = self.config.lookup(key)
-        descriptor = self.descriptors(key).get(shard.gid)
+        descriptor = self.descriptors(key).get(shard.holder)
         if descriptor is None or descriptor.state is not State.SERVING:
             return False
         return (descriptor.shard, descriptor.start, descriptor.end) == (shard.id, shard.start, shard.end)
@@ -83,13 +87,17 @@ def _progress(process: Process) -> tuple[int, int]:
     return term, process.raft.machine.applied.index
 
 
-def _group_of(process: Process) -> Group:
+def _group_of(process: Process, running: list[Process]) -> Group:
     membership = process.raft.core.membership
     addresses = {**process.peers, **membership.addresses}
     voter_sets = [{addresses[number] for number in each} for each in (membership.voters, membership.outgoing)]
     leader = process.address if process.raft.is_leader else ""
     has_claimed = process.gid == CONTROLLER or bool(process.group.machine.ownership.joins[0])
-    return Group([each for each in voter_sets if each], leader, has_claimed)
+    replicas = [each for each in running if each.gid == process.gid]
+    lagging = {
+        each.address for each in replicas if each.raft.core.commit_index < process.raft.core.commit_index
+    }
+    return Group([each for each in voter_sets if each], leader, has_claimed, lagging)
 
 
 def applied_entries(world: World) -> int:
