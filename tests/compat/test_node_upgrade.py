@@ -11,8 +11,9 @@ import pytest
 
 from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
+from shardkv.wire.kv.features import LEVEL
 from tests.check.sources import ROOT
-from tests.compat.releases import code_of, run_with
+from tests.compat.releases import COMMITS, code_of, run_with
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until
 from tests.node.workload import KEYS
@@ -54,6 +55,14 @@ class Nodes:
         options = f"--address 127.0.0.1 --port {self.addresses[n].split(':')[1]} --slots 1 --data data-{n}"
         options += f" --join {self._admin['SHARDKV_CONTROLLERS']} --tls-ca pki/ca.pem"
         self._running[n] = self._spawn([*SHARDKV, "node", *options.split(), *NODE_FILES], version)
+
+    def found(self, version):
+        """Create a cluster of three nodes."""
+        self.run(version, "certs", "pki", "--node", "127.0.0.1")
+        self.run(version, "certs", "pki", "--client", "--name", "root")
+        for n in range(3):
+            self.start(n, version)
+        self.run(version, "init", "--admin", "root", *NODE_FILES)
 
     def restart(self, n, version, commands):
         """Follow "How to upgrade" of docs/upgrading.md, with the commands of the version `commands`."""
@@ -104,6 +113,12 @@ def placement(status):
     return {node["id"]: node["replicas"] for node in status["nodes"]}
 
 
+def group_levels(status):
+    """For each replica of a group, its feature level, and the newest one that it supports."""
+    replicas = [replica for group in status["groups"].values() for replica in group.values()]
+    return [(replica["level"], replica["knows_level"]) for replica in replicas]
+
+
 @pytest.mark.processes
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("replicas_from_nursery")
@@ -116,11 +131,7 @@ def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_pa
     assert imported.stdout.startswith(str(old_code)), "the old code is not in use"
     with ExitStack() as stack:
         nodes = Nodes(tmp_path, stack)
-        nodes.run(old, "certs", "pki", "--node", "127.0.0.1")
-        nodes.run(old, "certs", "pki", "--client", "--name", "root")
-        for n in range(3):
-            nodes.start(n, old)
-        nodes.run(old, "init", "--admin", "root", *NODE_FILES)
+        nodes.found(old)
         nodes.start_workload("old", old)
         nodes.start_workload("new", new)
         before = placement(nodes.settled_status(new, 3))
@@ -146,4 +157,33 @@ def test_nodes_are_upgraded_and_rolled_back_under_load(release, tmp_path, tmp_pa
         nodes.run(old, "admin", "node", "decommission", nodes.addresses[1], "--wait")
         assert [len(node["replicas"]) for node in nodes.settled_status(new, 3)["nodes"]] == [2, 2, 2]
         nodes.wait_for_writes()
+        nodes.finish_workloads()
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+@pytest.mark.usefixtures("replicas_from_nursery")
+def test_the_level_rises_only_on_request_after_an_upgrade_a_rollback_and_another_upgrade(
+    tmp_path, tmp_path_factory
+):
+    new = dict(os.environ)
+    old = new | {"PYTHONPATH": str(code_of([*COMMITS][-1], tmp_path_factory))}
+    with ExitStack() as stack:
+        nodes = Nodes(tmp_path, stack)
+        nodes.found(old)
+        nodes.start_workload("old", old)
+        nodes.start_workload("new", new)
+        (old_level, _), *_ = group_levels(nodes.settled_status(old, 3))
+
+        for version, supported in (new, LEVEL), (old, old_level), (new, LEVEL):
+            for n in range(3):
+                nodes.restart(n, version, commands=version)
+            assert group_levels(nodes.settled_status(version, 3)) == [(old_level, supported)] * 3
+
+        nodes.run(new, "admin", "raise-level")
+        nodes.run(new, "admin", "raise-level", "0")
+        until(lambda: group_levels(nodes.settled_status(new, 3)) == [(LEVEL, LEVEL)] * 3)
+        nodes.restart(0, new, commands=new)
+        nodes.settled_status(new, 3)
+        nodes.run(new, "admin", "check")
         nodes.finish_workloads()
