@@ -25,6 +25,7 @@ MUTANTS = [
     (backups.log_aging_ignores_the_archiver, 25),
 ]
 MAX_SEEDS = 40
+VIOLATION = r"^(restore of|the archive has stopped advancing|a window went back)"
 
 
 @pytest.mark.timeout(300)
@@ -32,5 +33,5 @@ MAX_SEEDS = 40
 def test_the_bug_is_found(mutant, first, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     seeds = [first + number * len(backup_soak.PROFILES) for number in range(MAX_SEEDS)]
-    with pytest.raises(AssertionError, match=r"^(restore of|the archive has stopped advancing)"):
+    with pytest.raises(AssertionError, match=VIOLATION):
         list(map(backup_soak.run_seed, seeds))
