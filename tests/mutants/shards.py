@@ -216,11 +216,11 @@ def a_merge_forgets_which_groups_its_keys_left(patch: pytest.MonkeyPatch) -> Non
 def a_merge_forgets_what_was_read_in_the_other_half(patch: pytest.MonkeyPatch) -> None:
     original = ShardParticipants.merge
 
-    def unite(self, store, other, others):  # type: ignore[no-untyped-def]
+    def unite(self, store, other, *rest):  # type: ignore[no-untyped-def]
         for theirs in list(other):
             other._remove(theirs)
             other.add(replace(theirs, ranges=()))
-        original(self, store, other, others)
+        original(self, store, other, *rest)
 
     patch.setattr(ShardParticipants, "merge", unite)
 

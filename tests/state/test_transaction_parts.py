@@ -208,11 +208,11 @@ def some_yes_are_enough_to_resolve(patch: pytest.MonkeyPatch) -> None:
 
 MUTANTS: dict[Patch, int] = {
     the_first_yes_is_enough: 0,
-    gives_up_without_a_status: 45,
+    gives_up_without_a_status: 168,
     numbers_are_acknowledged_before_all_know: 0,
     a_vote_may_change: 5,
     a_query_or_abort_leaves_no_record: 0,
-    an_abort_leaves_no_reply: 4,
+    an_abort_leaves_no_reply: 7,
     a_commit_is_forgotten_at_once: 0,
     a_commit_is_forgotten_by_time: 2217,
     what_is_forgotten_leaves_no_reply: 11,
@@ -220,7 +220,7 @@ MUTANTS: dict[Patch, int] = {
     ranges_are_not_locked: 45,
     reads_ignore_locks: 0,
     writes_ignore_locks: 0,
-    prepares_ignore_locks: 0,
+    prepares_ignore_locks: 1,
     what_was_read_is_not_checked: 0,
     parts_are_not_divided: 0,
     parts_are_not_united: 0,
