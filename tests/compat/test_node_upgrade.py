@@ -13,7 +13,7 @@ from shardkv.process.local_cluster import free_port_base
 from shardkv.testing import SHARDKV
 from shardkv.wire.kv.features import LEVEL
 from tests.check.sources import ROOT
-from tests.compat.releases import COMMITS, code_of, run_with
+from tests.compat.releases import code_of, run_with
 from tests.helpers.refusals import assert_refused
 from tests.helpers.waiting import until
 from tests.node.workload import KEYS
@@ -167,13 +167,14 @@ def test_the_level_rises_only_on_request_after_an_upgrade_a_rollback_and_another
     tmp_path, tmp_path_factory
 ):
     new = dict(os.environ)
-    old = new | {"PYTHONPATH": str(code_of([*COMMITS][-1], tmp_path_factory))}
+    old = new | {"PYTHONPATH": str(code_of("0.14", tmp_path_factory))}
     with ExitStack() as stack:
         nodes = Nodes(tmp_path, stack)
         nodes.found(old)
         nodes.start_workload("old", old)
         nodes.start_workload("new", new)
         (old_level, _), *_ = group_levels(nodes.settled_status(old, 3))
+        assert old_level < LEVEL
 
         for version, supported in (new, LEVEL), (old, old_level), (new, LEVEL):
             for n in range(3):
@@ -181,7 +182,6 @@ def test_the_level_rises_only_on_request_after_an_upgrade_a_rollback_and_another
             assert group_levels(nodes.settled_status(version, 3)) == [(old_level, supported)] * 3
 
         nodes.run(new, "admin", "raise-level")
-        nodes.run(new, "admin", "raise-level", "0")
         until(lambda: group_levels(nodes.settled_status(new, 3)) == [(LEVEL, LEVEL)] * 3)
         nodes.restart(0, new, commands=new)
         nodes.settled_status(new, 3)
