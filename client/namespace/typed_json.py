@@ -41,8 +41,8 @@ class TypedJson(Generic[V]):
     read back equal in every field, whatever its `==` says. It then sends nothing. These values need a setting
     in the model:
 
-    - A field with `exclude=True` is not stored. It may differ from its default only if the `==` of the class
-      that declares it ignores it. In a dataclass, add `compare=False` for that.
+    - A field with `exclude=True` is not stored. It may differ from its default only if the `==` of the object
+      that has it ignores it. In a dataclass, add `compare=False` for that.
     - A default of another type than its field's, such as `[]` for a tuple, needs `validate_default=True`.
     - Bytes that are not UTF-8 need `ser_json_bytes="base64"` and `val_json_bytes="base64"`.
     - NaN and infinity need `ser_json_inf_nan="strings"`.

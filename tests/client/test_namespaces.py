@@ -50,6 +50,31 @@ async def test_expecting_none_advises_expect_absent_unless_the_codec_can_store_i
     assert await clerk.namespace("n/", codec=JSON).atomic().expect("key", None).commit()
 
 
+@against_one_group
+async def test_a_later_write_overtakes_a_comparison_only_if_the_codec_has_several_encodings(group, clerk):
+    async def cas_in_a_batch(view, expected):
+        async with view.batch() as batch:
+            batch.cas("key", expected, "first")
+        return batch.results[0]
+
+    async def expect(view, expected):
+        return await view.atomic().expect("key", expected).put("key", "first").commit()
+
+    async def cas(view, expected):
+        return await view.cas("key", expected, "first")
+
+    stored = '{ "a": 1 }'
+    for codec, expected, is_ordered in (TEXT, stored, True), (JSON, {"a": 1}, False):
+        view = clerk.namespace("n/", codec=codec)
+        for compare in cas, expect, cas_in_a_batch:
+            await clerk.put("n/key", stored)
+            assert await compare(view, expected)
+            await clerk.put("n/key", stored)
+            has_matched, _ = await asyncio.gather(compare(view, expected), view.put("key", "second"))
+            assert bool(has_matched) == is_ordered
+            assert await view.get("key") == "second"
+
+
 @pytest.mark.processes
 def test_values_are_stored_under_the_prefix_and_encoded(shardkv_clerk: ShardClerk) -> None:
     users, names = shardkv_clerk.namespace("u/", codec=JSON), shardkv_clerk.namespace("n/", codec=TEXT)
