@@ -285,6 +285,19 @@ def test_the_manuals_declarations_read_a_record_that_an_output_only_alias_confus
     assert TypedJson(Offer).decode(b'{"price":5}').cents == cents
 
 
+def test_a_validator_that_accepts_the_alias_and_the_name_reads_records_with_either():
+    class Offer(BaseModel, serialize_by_alias=True):
+        cents: int = Field(alias="price")
+
+        @model_validator(mode="before")
+        @classmethod
+        def add_default(cls, data):
+            return {"price": data.get("price", data.get("cents", 1))}
+
+    records = [b'{"price":5}', b'{"cents":5}', b"{}"]
+    assert [TypedJson(Offer).decode(record).cents for record in records] == [5, 5, 1]
+
+
 def test_a_wrap_validator_gets_only_real_results():
     results = []
 
