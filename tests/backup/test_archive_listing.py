@@ -39,6 +39,7 @@ from shardkv.wire.calls import ok_reply
 from tests.backup.archived_logs import CLUSTER, HOUR, START, Cluster, Log, logs_at, made, puts, single_group_log
 from tests.backup.in_memory import InMemory
 from tests.backup.object_servers import CREDENTIALS, object_server
+from tests.helpers.memory import tracing_memory
 
 GROUP = ArchivedGroup(1, f"{1:016x}")
 
@@ -86,12 +87,9 @@ async def spans_since(store, since):
 
 
 async def peak_bytes(work):
-    tracemalloc.start()
-    try:
+    with tracing_memory():
         await work
         return tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
 
 
 # ---- What a listing has

@@ -40,6 +40,7 @@ from shardkv.wire.kv import frames
 from tests.backup import restoring
 from tests.backup.archived_logs import Log, made
 from tests.backup.in_memory import InMemory
+from tests.helpers.memory import tracing_memory
 from tests.sim import loop
 
 RTT_SECONDS = 0.01
@@ -143,14 +144,11 @@ def files_and_memory(directory, groups, writes):
                 cluster.put(gid, bytes(100_000))
             await log.archive(store, time_ms=log.now_ms + 60_000)
         files_before = psutil.Process().num_fds()
-        tracemalloc.start()
-        try:
+        with tracing_memory():
             ranges = await work.rebuild(manifest, log.now_ms + 1)
             assert sum(len(value) for _, value in work.pairs(ranges)) == groups * 100_000
             gc.collect()
             memory, _ = tracemalloc.get_traced_memory()
-        finally:
-            tracemalloc.stop()
         return psutil.Process().num_fds() - files_before, memory
 
     with closing(Restore(store, directory)) as work:

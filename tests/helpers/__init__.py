@@ -5,6 +5,7 @@ cases.py         `cases`, which leaves a test's further cases to `make test-slow
 clerk_methods.py a sample call of each simple method of the clerk
 refusals.py      `assert_refused`, which checks why a command has failed
 timing.py        the duration of a call, and a time that separates two writes
+memory.py        `tracing_memory`, which measures allocations
 live_files.py    reads the directories of running replicas
 saved_files.py   the forms in which people and programs save a text file
 bad_sectors.py   real files with sectors that cannot be read
