@@ -182,6 +182,7 @@ def test_the_level_rises_only_on_request_after_an_upgrade_a_rollback_and_another
             assert group_levels(nodes.settled_status(version, 3)) == [(old_level, supported)] * 3
 
         nodes.run(new, "admin", "raise-level")
+        nodes.run(new, "admin", "raise-level", "0")
         until(lambda: group_levels(nodes.settled_status(new, 3)) == [(LEVEL, LEVEL)] * 3)
         nodes.restart(0, new, commands=new)
         nodes.settled_status(new, 3)
