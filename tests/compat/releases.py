@@ -31,6 +31,7 @@ COMMITS = {
     "0.12": "b8cb57b1",
     "0.13": "70cce959",
     "0.14": "2b66a464",
+    "0.15": "e72f703f",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 
