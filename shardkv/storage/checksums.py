@@ -32,7 +32,6 @@ from typing import NamedTuple, Protocol
 
 from shardkv.raft.disk import unreadable_as_corruption
 from shardkv.raft.errors import CorruptState
-from shardkv.storage.database import ROCKSDICT_CONFIG
 from shardkv.storage.tables import Interrupted, Throttle, no_throttle
 from shardkv.wire.status import ScrubProgress
 from shardkv.wire.util.bounded_json import parse_json
@@ -52,10 +51,10 @@ TAIL_BYTES = 64 << 10
 PIECE_BYTES = 256 << 10
 TABLE = re.compile(r"\d{6,12}\.sst")
 MANIFEST = re.compile(r"MANIFEST-(\d{6,12})")
-OTHER_FILES = re.compile(r"CURRENT|IDENTITY|OPTIONS-\d{6,12}|rocksdict-config\.json")
+OTHER_FILES = re.compile(r"CURRENT|IDENTITY|OPTIONS-\d{6,12}")
 
 # RocksDB never deletes these files, so a missing one is corruption.
-PERMANENT_FILES = ("CURRENT", "IDENTITY", ROCKSDICT_CONFIG)
+PERMANENT_FILES = ("CURRENT", "IDENTITY")
 
 
 class FileChecksum(NamedTuple):
@@ -67,7 +66,11 @@ class FileChecksum(NamedTuple):
 
 
 def is_covered(name: str) -> bool:
-    """Whether SUMS covers files with this name. It does not cover LOG, LOCK and the unused write-ahead log."""
+    """Whether SUMS covers files with this name.
+
+    It does not cover LOG, LOCK, the unused write-ahead log and `database.ROCKSDICT_CONFIG`, because the data
+    does not depend on their contents.
+    """
     return any(pattern.fullmatch(name) for pattern in (TABLE, MANIFEST, OTHER_FILES))
 
 
@@ -113,7 +116,9 @@ class Checksums:
     """The checksums of one database's files, stored in its SUMS file. Thread-safe."""
 
     def __init__(self, directory: Path, files: dict[str, FileChecksum]) -> None:
-        self.directory, self.files = directory, files
+        self.directory = directory
+        # The SUMS files and the snapshots of versions up to 0.15 also have a hash of `ROCKSDICT_CONFIG`.
+        self.files = {name: known for name, known in files.items() if is_covered(name)}
         self._save_lock = threading.Lock()
         self._expected: dict[str, FileChecksum] = {}  # For tables that are being ingested, by their tails.
 
@@ -271,8 +276,6 @@ class Checksums:
                 raise CorruptState(str(path), "the file's last bytes have changed since they were written")
         elif name == "CURRENT":
             self._check_current(_newest_manifest(self.files))
-        elif name == ROCKSDICT_CONFIG and path.exists() and path.stat().st_size < known.size:
-            pass  # A crash has interrupted its rewriting. Opening the database writes all of it again.
         elif path.exists():
             self.check(name)
         elif name in PERMANENT_FILES:

@@ -44,6 +44,7 @@ STALL_TABLES, STOP_TABLES = 40, 56
 SYNC_BYTES = 1 << 20  # A table or a received file is synced whenever this many bytes are unsynced.
 OPTIONS = Path(__file__).with_name("rocksdb")  # A directory with a RocksDB options file.
 # rocksdict truncates and rewrites this file whenever it opens a database, even read-only, and does not sync it.
+# So a power loss can leave anything in it. That is harmless, because the options that we pass take precedence.
 ROCKSDICT_CONFIG = "rocksdict-config.json"
 # Pinned, because RocksDB raises its default from time to time. Snapshots are copies of tables, so a replica
 # with a newer RocksDB would write tables that its peers, and its own previous version, cannot read.

@@ -47,7 +47,7 @@ def test_a_manifest_may_grow_but_not_shrink_below_its_last_hash(checksums, tmp_p
         Checksums.load(tmp_path).check(MANIFEST)
 
 
-@pytest.mark.parametrize("name", [TABLE, "IDENTITY", "OPTIONS-000007", ROCKSDICT_CONFIG])
+@pytest.mark.parametrize("name", [TABLE, "IDENTITY", "OPTIONS-000007"])
 def test_a_refresh_does_not_accept_a_change_to_an_immutable_file(checksums, tmp_path, name):
     (tmp_path / name).write_bytes(b"CONTENTS")
     checksums.refresh([TABLE])
@@ -107,15 +107,7 @@ def test_a_refresh_finds_a_truncated_current(checksums, tmp_path):
         checksums.refresh([])
 
 
-def test_only_rocksdicts_settings_may_be_truncated(checksums, tmp_path):
-    (tmp_path / ROCKSDICT_CONFIG).write_bytes(b"")
-    checksums.check_before_open()
+def test_a_truncated_identity_is_corruption(checksums, tmp_path):
     (tmp_path / "IDENTITY").write_bytes(b"")
     with pytest.raises(CorruptState, match="IDENTITY"):
-        checksums.check_before_open()
-
-
-def test_rocksdicts_settings_must_not_be_missing(checksums, tmp_path):
-    (tmp_path / ROCKSDICT_CONFIG).unlink()
-    with pytest.raises(CorruptState, match="is missing"):
         checksums.check_before_open()

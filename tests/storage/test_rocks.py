@@ -5,21 +5,24 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import time
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from shardkv.raft.errors import CorruptState, StorageError
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.storage import rocks
+from shardkv.storage import checksums, rocks
 from shardkv.storage.checksums import Checksums, Scrub, is_covered
+from shardkv.storage.database import ROCKSDICT_CONFIG
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import live_tables, read_durable_value
 from tests.helpers.waiting import until
 from tests.storage.engine_reads import READS
-from tests.storage.rocks_files import check_all, filled, flip, reopened_after, stream_into, table_of
+from tests.storage.rocks_files import KEYS, META, check_all, filled, flip, reopened_after, stream_into, table_of
 
 pytestmark = pytest.mark.versions
 
@@ -137,9 +140,7 @@ def test_every_flipped_byte_of_every_file_is_found_by_the_scrub_and_named(tmp_pa
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize(
-    "name", ["CURRENT", "IDENTITY", "MANIFEST", "OPTIONS", "rocksdict-config", "SUMS", "*"]
-)
+@pytest.mark.parametrize("name", ["CURRENT", "IDENTITY", "MANIFEST", "OPTIONS", "SUMS", "*"])
 def test_a_file_that_rocksdb_reads_at_the_start_is_checked_before(tmp_path: Path, name: str) -> None:
     filled(tmp_path).close()
     (path,) = tmp_path.glob("db-1/*.sst") if name == "*" else sorted(tmp_path.glob(f"db-1/{name}*"))[-1:]
@@ -311,10 +312,45 @@ def test_reading_beside_an_open_engine_writes_none_of_its_files(tmp_path: Path) 
     engine.close()
 
 
-@pytest.mark.parametrize("size", [0, 10])
-def test_a_crash_while_rocksdict_rewrites_its_settings_is_no_corruption(tmp_path: Path, size: int) -> None:
-    filled(tmp_path).close()
-    os.truncate(tmp_path / "db-1/rocksdict-config.json", size)
-    engine = RocksEngine(tmp_path)
-    check_all(engine)
-    engine.close()
+def cover_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hash and send rocksdict's settings, as the versions up to 0.15 do."""
+    pattern = re.compile(f"{checksums.OTHER_FILES.pattern}|{ROCKSDICT_CONFIG}")
+    monkeypatch.setattr(checksums, "OTHER_FILES", pattern)
+
+
+OTHER_SETTINGS = b'{"raw_mode":false,"prefix_extractors":{"default":{"Fixed":3}}}'
+
+
+@pytest.mark.parametrize("contents", [None, b"", b'{"raw', bytes(40), b"\xff" * 4096, OTHER_SETTINGS])
+def test_what_a_power_loss_leaves_of_rocksdicts_settings_is_no_corruption(tmp_path, monkeypatch, contents):
+    with monkeypatch.context() as patch:
+        cover_settings(patch)
+        filled(tmp_path).close()
+    assert ROCKSDICT_CONFIG.encode() in (tmp_path / "db-1/SUMS").read_bytes()
+
+    def spoil() -> None:
+        settings = tmp_path / "db-1" / ROCKSDICT_CONFIG
+        settings.unlink() if contents is None else settings.write_bytes(contents)
+
+    spoil()
+    with closing(RocksEngine(tmp_path)) as engine:
+        spoil()
+        check_all(engine)
+        assert len(list(engine.scan(b"d", b"e"))) == KEYS
+
+
+def test_a_snapshot_with_rocksdicts_settings_is_accepted(tmp_path, monkeypatch):
+    async def transfer(sender: RocksEngine, receiver: RocksEngine) -> None:
+        with monkeypatch.context() as patch:
+            cover_settings(patch)
+            source = await sender.open_snapshot()
+        assert ROCKSDICT_CONFIG.encode() in await source.read(0, 4096)
+        sink = receiver.open_sink(META)
+        await stream_into(source, sink, lambda data: data)
+        receiver.install(META, sink)
+        source.close()
+
+    with closing(filled(tmp_path / "a")) as sender, closing(RocksEngine(tmp_path / "b")) as receiver:
+        asyncio.run(transfer(sender, receiver))
+        check_all(receiver)
+        assert len(list(receiver.scan(b"d", b"e"))) == KEYS
