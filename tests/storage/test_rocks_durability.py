@@ -6,7 +6,7 @@ import asyncio
 import shutil
 import threading
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from random import Random
 from unittest.mock import Mock
@@ -33,6 +33,7 @@ from shardkv.wire.util.files import replace_durably
 from tests.helpers.live_files import copy_open_database
 from tests.helpers.power import Power
 from tests.helpers.waiting import until
+from tests.storage.engine_reads import READS
 from tests.storage.rocks_files import META, filled, flip, reopened_after, stream_into, table_of
 
 
@@ -79,7 +80,7 @@ def test_a_received_database_is_durable_before_current_names_it(power: Power, tm
         await stream_into(source, sink, lambda data: data)
         calls = [call for call in power.taken() if "arrived-" not in call]
         received = [name for name, _ in source._files]
-        assert len(received) >= 5
+        assert len(received) == 4, "a table, CURRENT, the MANIFEST and the OPTIONS"
         assert calls[: len(received)] == [f"fsync receiver/incoming-1/{name}" for name in received]
         calls = calls[len(received) :]
         checksums = replaced("receiver/incoming-1", "SUMS")
@@ -203,6 +204,24 @@ def test_a_table_that_is_created_between_scrub_rounds_is_hashed_soon(tmp_path: P
     assert scrub.progress.rounds == 1
     scrub.stop()
     engine.close()
+
+
+@pytest.mark.parametrize("read", READS.values(), ids=READS.keys())
+def test_corruption_that_loading_finds_leaves_no_database_open(tmp_path: Path, monkeypatch, read) -> None:
+    """Otherwise RocksDB's lock would reject the new database, which has the same path."""
+    filled(tmp_path / ROCKS).close()
+    table = table_of(tmp_path / ROCKS)
+    flip(table, table.stat().st_size // 2)
+    with closing(RealDirectory(tmp_path)) as directory:
+        store = RocksStore(directory, 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(ShardMachine, "_load", lambda machine: read(machine.engine))
+            with pytest.raises(CorruptState) as raised:
+                store.open()
+        assert raised.value.file == str(table.relative_to(tmp_path))
+        asyncio.run(store.quarantine())
+        with closing(store.open()) as machine:
+            assert machine.applied.index == 0
 
 
 def test_the_older_of_two_corrupt_databases_is_kept(tmp_path: Path) -> None:

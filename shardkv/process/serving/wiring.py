@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -196,6 +197,13 @@ def with_relative_path(data: Path, error: CorruptState) -> CorruptState:
     return CorruptState(str(file.relative_to(data)), error.reason) if file.is_relative_to(data) else error
 
 
+def _release_iterators(error: BaseException | None) -> None:
+    """Drop the local variables that an error's tracebacks keep. RocksDB stays open while an iterator exists."""
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__
+
+
 class RocksStore:
     """Opens and quarantines a RocksDB state machine. Implements `StateStore`."""
 
@@ -204,9 +212,18 @@ class RocksStore:
 
     def open(self) -> StateMachine:
         try:
-            return ShardMachine(self._gid, RocksEngine(self._path / ROCKS, self._options))
+            return self._load(RocksEngine(self._path / ROCKS, self._options))
         except CorruptState as error:
             raise with_relative_path(self._path, error) from None
+
+    def _load(self, engine: RocksEngine) -> ShardMachine:
+        """Load the state machine, or close the database, because a repair creates another one at its path."""
+        try:
+            return ShardMachine(self._gid, engine)
+        except BaseException as error:
+            _release_iterators(error)
+            engine.close()
+            raise
 
     async def quarantine(self) -> None:
         await asyncio.to_thread(self._quarantine)
