@@ -216,6 +216,7 @@ class Damage(Document):
     state_lost: bool = False
     leader: int = 0
     alone: bool = False  # The replica is the only voter.
+    log_base: int = 0  # The replica's log can continue a state that has applied this entry. New in 0.16.
     refused: str = ""  # Why the leader's snapshot cannot be installed.
     repairing_from: int = 0
     percent: int | None = None  # It is set while a snapshot arrives.
@@ -575,6 +576,11 @@ class ReplicaStatus(Document):
     @property
     def has_wrong_disk(self) -> bool:
         return bool(self.disks.known_as)
+
+    @property
+    def awaits_repair(self) -> bool:
+        """Whether its state is corrupt. It still votes, but can neither lead nor be recovered."""
+        return self.damage is not None and self.damage.state_lost
 
 
 # The statuses of replicas by address. None stands for a replica that did not reply.

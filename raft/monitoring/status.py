@@ -159,6 +159,7 @@ def corruption_status(replica: Replica) -> Damage | None:
     report = replica.corruption_history.status(replica.wall_ms())
     report.state_lost = core.state_lost
     report.leader = core.leader
+    report.log_base = core.log.base_index
     # A replica that has lost its state may know no membership but the one that it was started with.
     known_voters = core.membership.voters or replica.bootstrap.voters
     report.alone = known_voters == {core.id}

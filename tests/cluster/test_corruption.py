@@ -4,7 +4,6 @@ automatically.
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -108,7 +107,9 @@ def test_a_copy_of_one_database_repairs_a_group_whose_databases_are_all_corrupt(
         for replica in replicas:
             until_compacted(replica)
         stop(live, *replicas)
-        copy = shutil.copytree(Path(replicas[0].data) / "rocks", tmp_path / "copy")
+        take_copy, put_back = steps("Corrupt files")
+        variables = f"dir={replicas[0].data} copy={tmp_path / 'copy'}"
+        subprocess.run(["bash", "-ec", f"{variables}\n{take_copy}"], check=True, timeout=60)
         live.up()
         clerk.put("later", "than the copy")
         stop(live, *replicas)
@@ -119,10 +120,7 @@ def test_a_copy_of_one_database_repairs_a_group_whose_databases_are_all_corrupt(
         until_found(live, *replicas)
 
         stop(live, replicas[0])  # A node does this when it sees the lock (tests/node/test_recover.py).
-        (put_back,) = steps("Corrupt files")
-        subprocess.run(
-            ["bash", "-ec", f"dir={replicas[0].data} copy={copy}\n{put_back}"], check=True, timeout=60
-        )
+        subprocess.run(["bash", "-ec", f"{variables}\n{put_back}"], check=True, timeout=60)
         live.up()
         until_repaired(live, *replicas)
         verify(clerk)

@@ -18,6 +18,7 @@ PATTERNS = (
     r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
     r"node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
     r"node/test_dead_machine.py::test_backups_moves_and_drains_end_without_a_dead_node",
+    r"node/test_corrupt_majority.py::",
     r"node/test_guide.py::test_a_grpc_client_outlives_the_first_machines",
     r"node/test_lost_majority.py::test_a_schedule_with_keep_1_holds_the_backup",
     r"celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",

@@ -18,16 +18,17 @@ from typing import NamedTuple
 
 from shardkv.observe.collecting.node_reports import node_of
 from shardkv.observe.collecting.overview import Overview
+from shardkv.observe.symptoms._corrupt_voters import survivor_rank
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import HostedReplica, NodeReport, reachable
 
-UNKNOWN_LOG_POSITION = (-1, -1)  # A replica without a status ranks below all that have one.
+UNKNOWN_LOG_POSITION = (-1, -1)  # A replica without a status ranks below all intact ones that have one.
 
 
 class Survivors(NamedTuple):
     """The addresses of the replicas of a group that has no leader."""
 
-    alive: list[str]  # Those that run or are being started. The one with the newest log comes first.
+    alive: list[str]  # Those that run or are being started. The intact one with the newest log is first.
     # The voters that are down, but only if the others are no majority. So if this is empty and `alive` is not,
     # the group can still elect a leader.
     lost: list[str]
@@ -51,11 +52,11 @@ def find_survivors(overview: Overview, gid: Gid) -> Survivors:
     replicas = overview.replicas(gid)
     statuses = reachable(replicas)
 
-    def log_position(address: str) -> tuple[int, int]:
-        return statuses[address].log_position if address in statuses else UNKNOWN_LOG_POSITION
+    def rank(address: str) -> tuple[bool, tuple[int, int]]:
+        return survivor_rank(statuses[address]) if address in statuses else (True, UNKNOWN_LOG_POSITION)
 
     alive = [address for address in replicas if _is_alive(overview, gid, address)]
-    alive.sort(key=log_position, reverse=True)
+    alive.sort(key=rank, reverse=True)
 
     # The newest log has the newest membership.
     members = next((statuses[address].members for address in alive if address in statuses), None)

@@ -14,6 +14,7 @@ from enum import StrEnum, auto
 from statistics import median
 from typing import Self
 
+from shardkv.observe.symptoms._corrupt_voters import corrupt_voters_advice, survivor_rank
 from shardkv.observe.symptoms.phrases import Phrase, Quotation, with_prefix
 from shardkv.observe.symptoms.pods import any_pod
 from shardkv.observe.symptoms.tls_problems import tls_problems
@@ -380,7 +381,10 @@ def election_advice(replicas: Statuses) -> str:
     reasons = _blocking_voters(newest, replicas) if newest else []
     if reasons:
         return Phrase(f"an election needs a majority, but {', and '.join(reasons)}", reasons)
-    return "wait some seconds for an election. If it fails, check the network and the replicas' logs"
+    return (
+        corrupt_voters_advice(replicas)
+        or "wait some seconds for an election. If it fails, check the network and the replicas' logs"
+    )
 
 
 def follower_of_unseen_leader(replicas: Statuses) -> ReplicaStatus | None:
@@ -409,7 +413,7 @@ def no_leader_problem(name: str, gid: int, replicas: Statuses, awaits_rebuild: b
         if gid:
             text += f". If all of their disks are lost, {lost_group_advice(gid, awaits_rebuild)}"
         return Problem(ProblemKind.SILENT_GROUP, text, facts=["silent"], addresses=replicas)
-    survivor = max(intact, key=lambda address: intact[address].log_position)
+    survivor = max(intact, key=lambda address: survivor_rank(intact[address]))
     voters = intact[survivor].members.voters
     present = {str(status.replica) for status in intact.values()}
     lost = [address or f"replica {node}" for node, address in voters.items() if node not in present]
