@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import gc
 import inspect
 import os
 import random
@@ -188,7 +189,8 @@ class Driver(ClerkBase):
 
     def _start_closing(self) -> LoopCall[None] | None:
         """Start to close the core, and return the call that does it, or None if there is nothing to close."""
-        if self._closed or _is_stopped or is_finalizing():  # The connections close with the process.
+        # At exit, `_StopAtExit` decides when the leases are released, and the process closes the connections.
+        if self._closed or _exiting_thread is not None or is_finalizing():
             return None
         forks.detect()
         # The flag is set last, so that the clerk can be closed again if a signal interrupts this.
@@ -466,6 +468,7 @@ STOP_SECONDS = 5.0  # An exiting program waits at most this long for the thread 
 
 _background: asyncio.AbstractEventLoop | None = None
 _threads: set[int] = set()  # The id of the background thread, once that runs.
+_exiting_thread: int | None = None  # The id of the thread that runs `_StopAtExit`, once that has begun.
 # Whether `_StopAtExit` has stopped the thread. That happens before `is_finalizing()` is true.
 _is_stopped = False
 # It is reentrant, because a signal handler may create a clerk while its thread is creating one.
@@ -473,6 +476,7 @@ _starting = threading.RLock()
 _drivers = WeakValueDictionary[int, Driver]()  # The blocking clerks of this process, by their `id`.
 # Their cores, and those of dropped clerks that are still closing. Only the background thread adds to it.
 _cores = WeakSet[ExtendedCore]()
+_cores_at_exit: list[ExtendedCore] = []  # This keeps a core alive if the exit frees its clerk.
 
 
 def _reset_after_fork() -> None:
@@ -539,13 +543,18 @@ class _StopAtExit:
     clerk or rely on its locks. CPython releases the registered callables only when all have run, so the
     finalizer of one runs at the right time.
 
+    A lease keeps the frames of its holder alive, and with them their variables. Those are freed first, while
+    the leases are still renewed, because their finalizers may write what a lock protects. That happens on the
+    exiting thread, since an object such as a connection to SQLite rejects any thread but its own. These
+    finalizers cannot call a clerk, because a wait for a lock or for a dead cluster would hold up the exit.
+
     The thread blocks for good instead of ending. Its stack keeps the tasks and sockets of open clerks alive,
     which would each print a warning if they were collected.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, new_lock: Callable[[], threading.Lock]) -> None:
         self._loop, self._pid = loop, os.getpid()
-        self._stopped, self._forever = new_lock(), new_lock()
+        self._listed, self._stopped, self._forever = new_lock(), new_lock(), new_lock()
 
     def __call__(self) -> None:
         """Do nothing yet."""
@@ -555,29 +564,36 @@ class _StopAtExit:
         frame = inspect.currentframe()
         if os.getpid() != self._pid or (frame is not None and frame.f_back is not None):
             return
-        global _is_stopped
-        stopped, forever = self._stopped, self._forever
-        keeps_locks = _has_other_threads()
+        global _exiting_thread, _is_stopped
+        _exiting_thread = get_ident()
+        listed, stopped, forever = self._listed, self._stopped, self._forever
         call_sites: list[CallSite] = []
 
-        async def block() -> None:
+        async def list_holders() -> None:
             for core in _cores:
+                _cores_at_exit.append(core)
+                core.keep_alive.is_exiting = True
                 call_sites.extend(core.keep_alive.call_sites())
+            listed.release()
+
+        async def block(keeps_locks: bool) -> None:
             releases = [core.keep_alive.release_at_exit(keeps_locks, CLOSE_SECONDS) for core in _cores]
             await asyncio.gather(*releases, return_exceptions=True)
             stopped.release()
             forever.acquire()
 
-        # Both locks serve as events: `block` sets the first, and then waits for the second, which nobody sets.
-        stopped.acquire()
-        forever.acquire()
-        LoopCall(self._loop, block).start()
-        stopped.acquire(timeout=STOP_SECONDS)
-        _is_stopped = True  # Any earlier, a daemon thread would print a traceback during the releases.
-        # The frames would keep Python from finalizing the program's variables. They must be freed on this
-        # thread, because an object such as a connection to SQLite rejects any thread but its own.
+        # The locks serve as events, which a release sets. Nobody sets the last one.
+        for event in (listed, stopped, forever):
+            event.acquire()
+        LoopCall(self._loop, list_holders).start()
+        is_responsive = listed.acquire(timeout=STOP_SECONDS)
         for call_site in call_sites:
             call_site.forget_frames()
+        if call_sites:
+            gc.collect()  # This finalizes the variables that are part of a reference cycle.
+        LoopCall(self._loop, partial(block, _has_other_threads())).start()
+        stopped.acquire(timeout=STOP_SECONDS if is_responsive else 0)
+        _is_stopped = True  # Any earlier, a daemon thread would print a traceback during the releases.
 
 
 def _has_other_threads() -> bool:
@@ -611,12 +627,13 @@ def check_caller() -> None:  # Hot path: runs per operation.
 
     Raises RuntimeError on the background thread, and ClerkClosed at interpreter exit.
     """
-    if get_ident() in _threads:
+    thread = get_ident()
+    if thread in _threads:
         raise RuntimeError(
             "a blocking clerk was called on the clerks' own thread, by a finalizer or a handler of log lines:"
             " let such code hand the call to another thread"
         )
-    if _is_stopped or is_finalizing():
+    if _is_stopped or thread == _exiting_thread or is_finalizing():
         raise ClerkClosed("the interpreter is exiting, and its clerks are closed: use `atexit` for last calls")
 
 

@@ -303,6 +303,7 @@ class LeaseKeepAlive:
         self._releases: set[ReplyFuture] = set()
         self._streaks = legacy.LockStreaks()
         self.is_closed = False
+        self.is_exiting = False  # Once this is set, a collected lock leaves its release to `release_at_exit`.
 
     @property
     def is_forked(self) -> bool:

@@ -534,5 +534,5 @@ class Lock(LockBase):
         if getattr(self, "_origin", True) is None and not is_finalizing():
             for holder in self._holders:
                 keep_alive = holder.keep_alive
-                if holder.is_block and holder.lease and not keep_alive.is_forked:
+                if holder.is_block and holder.lease and not (keep_alive.is_forked or keep_alive.is_exiting):
                     keep_alive.loop.call_soon_threadsafe(keep_alive.release_in_background, holder.lease)

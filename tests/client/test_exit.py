@@ -219,3 +219,77 @@ if mode == "kept":
 def test_the_variables_of_a_locks_holder_are_finalized_on_the_main_thread(controller, mode):
     output = subprocess.check_output([sys.executable, "-c", FINALIZED, mode, controller], text=True, timeout=60)
     assert output == "own thread\n"
+
+
+FLUSHER = """
+import sys
+mode, controller = sys.argv[1:]
+if mode == "gevent":
+    from gevent import monkey
+    monkey.patch_all()
+import contextlib, os, threading, time
+from shardkv import ClerkClosed, ShardClerk
+
+class Journal:
+    def __init__(self, clerk):
+        self.clerk = clerk if mode in ("close", "call") else None
+        self.cycle = self if mode == "cycle" else None
+
+    def __del__(self, owner=threading.get_ident()):
+        if mode == "close":
+            self.clerk.close()
+        print("own thread" if threading.get_ident() == owner else "another thread", flush=True)
+        sys.stdin.read()
+        if mode == "call":
+            with contextlib.suppress(ClerkClosed):
+                self.clerk.lock("call/another").acquire()
+                print("the call was not rejected")
+        if mode == "error":
+            raise OSError("the flush has failed")
+
+def main():
+    clerk = ShardClerk([controller], 120)  # The exit frees the clerk and the locks before the journal.
+    ttl = 2 if mode == "slow" else 120
+    clerk.lock(f"{mode}/lock", ttl=ttl, text="leader").acquire()
+    clerk.semaphore(f"{mode}/slot", 2, ttl=ttl).acquire()
+    clerk.register(f"{mode}/registration", "here", ttl=ttl).acquire()
+    stack = contextlib.ExitStack()
+    stack.enter_context(clerk.lock(f"{mode}/block", ttl=ttl))
+    journal = Journal(clerk)
+
+main()
+if mode == "thread":
+    threading.Thread(target=time.sleep, args=(100,), daemon=True).start()
+"""
+HELD = [b"block", b"lock", b"registration", b"slot"]
+
+
+def start_flusher(controller, mode):
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    return subprocess.Popen([sys.executable, "-c", FLUSHER, mode, controller], text=True, **pipes)
+
+
+@pytest.mark.parametrize("mode", ["locals", "gevent", "cycle", "close", "error", "slow", "thread"])
+def test_an_exit_releases_nothing_before_the_variables_of_the_holders_are_finalized(cluster, controller, mode):
+    if mode == "gevent":
+        pytest.importorskip("gevent")
+
+    def held():
+        return [key.split(b"/")[1] for key in clerk.scan(prefix=f"{mode}/", keys_only=True)]
+
+    with cluster.clerk() as clerk, start_flusher(controller, mode) as program:
+        assert program.stdout.readline() == "own thread\n"
+        time.sleep(2.5 if mode == "slow" else 0.2)  # The flush takes time, and a slow one outlasts the TTL.
+        assert held() == HELD
+        _, errors = program.communicate(timeout=60)
+        assert program.returncode == 0
+        assert errors.endswith("the flush has failed\n") if mode == "error" else not errors
+        assert held() == ([each for each in HELD if each != b"registration"] if mode == "thread" else [])
+
+
+def test_a_finalizer_that_calls_a_silent_cluster_does_not_hold_up_the_exit(cluster, controller):
+    with start_flusher(controller, "call") as program:
+        assert program.stdout.readline() == "own thread\n"
+        with cluster.pause_leader():
+            assert program.communicate(timeout=60) == ("", "")
+    assert program.returncode == 0
