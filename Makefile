@@ -4,7 +4,8 @@
 # Given these arguments, a Python exits with 0 if the servers can run on it.
 IS_SUPPORTED := -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'
 # The default is the first of these that is supported. If none is, CHECK_PYTHON rejects python3.
-PYTHON ?= $(shell for each in python3 python3.14 python3.13 python3.12 python3.11; do \
+# An existing environment comes first, because its packages were installed for its own interpreter.
+PYTHON ?= $(shell for each in $(BIN)/python python3 python3.14 python3.13 python3.12 python3.11; do \
   if $$each $(IS_SUPPORTED) >/dev/null 2>&1; then echo $$each; exit; fi; done; echo python3)
 CHECK_PYTHON = $(PYTHON) $(IS_SUPPORTED) || { \
   echo "shardkv needs Python 3.11 to 3.14, and $(PYTHON) is not one of these."; \

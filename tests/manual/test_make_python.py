@@ -76,3 +76,12 @@ def test_an_environment_loses_only_an_interpreter_that_is_not_supported(tmp_path
         add_python(tmp_path / ".venv/bin" / name, minor)
     assert "created by 3.12" in make(tmp_path, {"python3": 12})
     assert set(os.listdir(tmp_path / ".venv/bin")) == left
+
+
+@pytest.mark.parametrize(
+    ("pythons", "arguments", "chosen"),
+    [({"python3": 11}, [], 13), ({"python3": 15}, [], 13), ({"python3": 11}, ["PYTHON=python3"], 11)],
+)
+def test_an_existing_environment_supplies_the_default_python(tmp_path, pythons, arguments, chosen):
+    add_python(tmp_path / ".venv/bin/python", 13)
+    assert f"created by 3.{chosen}" in make(tmp_path, pythons, *arguments)
