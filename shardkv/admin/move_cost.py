@@ -2,16 +2,21 @@
 
 The figures come from the overviews of the wait, and from one request for the sizes at each source. The wait
 does not depend on that request, so a move may end before its size is known.
+
+A move back to the source of an unfinished migration only cancels that one. Afterwards, nothing distinguishes it
+from a fast migration, so the command looks for unfinished migrations before it changes the map.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager
 
+from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.diagnosing.migrations import MoveProgress
+from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.shard_map import Change, Gid, Move, ShardId
 from shardkv.wire.calls import Dialer
 from shardkv.wire.rpc.status import fetch_status
@@ -19,21 +24,42 @@ from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import format_size, plural
 
+LOOKUP_SECONDS = 0.5  # The timeout of `find_outgoing`, which is short because the change waits for it.
+
+
+async def find_outgoing(session: Session) -> set[tuple[Gid, ShardId]]:
+    """Return the shards that their sources still serve during a migration, as far as those reply in time."""
+    try:
+        overview = await session.overview(LOOKUP_SECONDS, with_sizes=False)
+    except ControllerUnavailable:
+        return set()
+    return {(gid, shard) for gid, shard, status in overview.all_shards() if status.state == "LENDING"}
+
 
 class MoveCost:
-    """The duration and the size of the migrations in `changes`, which were made at loop time `began_at`."""
+    """The duration and the size of the migrations in `changes`, which were made at loop time `began_at`.
 
-    def __init__(self, changes: Iterable[Change], began_at: float) -> None:
-        self._moves: dict[ShardId, Move] = {
-            move.shard: move
-            for change in changes
-            for move in change.moves
-            if move.source is not None and move.starts_migration
-        }
+    `outgoing` is the result of `find_outgoing` before those changes.
+    """
+
+    def __init__(
+        self, changes: Iterable[Change], began_at: float, outgoing: Collection[tuple[Gid, ShardId]] = ()
+    ) -> None:
+        self._moves: dict[ShardId, Move] = {}
+        self._epochs: dict[ShardId, int] = {}
+        self._cancelled: set[ShardId] = set()  # These shards return to groups that they have not left yet.
+        for change in changes:
+            for move in change.moves:
+                if move.source is None or move.target is None or not move.starts_migration:
+                    continue
+                if (move.target.gid, move.shard) in outgoing and move.shard not in self._moves:
+                    self._cancelled.add(move.shard)
+                self._moves[move.shard], self._epochs[move.shard] = move, change.num
         self._sources = {move.source for move in self._moves.values() if move.source is not None}
         self._began_at = began_at
         self._sizes: dict[ShardId, int] = {}  # The sizes that the sources have measured or estimated.
         self._min_sizes = dict.fromkeys(self._moves, 0)  # From unfinished scans, and from the copied bytes.
+        self._uncounted_bytes: dict[ShardId, int] = {}  # See `_note_copy`.
         self.seconds: float | None = None  # It is None until all have arrived, and if there are no migrations.
 
     @asynccontextmanager
@@ -57,10 +83,18 @@ class MoveCost:
             return
         for gid, leader in overview.leaders().items():
             self._note_sizes(gid, leader)
-        for shard in self._moves.keys() & progress.copies.keys():
-            self._min_sizes[shard] = max(self._min_sizes[shard], progress.copies[shard].copied_bytes)
+        for _, shard, status in overview.all_shards():
+            if status.state == "PULLING" and status.epoch == self._epochs.get(shard):
+                self._cancelled.discard(shard)  # The earlier migration has ended just before the change.
+                if status.copying == "data":
+                    self._note_copy(shard, progress.copies[shard].copied_bytes)
         if progress.awaited.ids.isdisjoint(self._moves):
             self.seconds = asyncio.get_running_loop().time() - self._began_at
+
+    def _note_copy(self, shard: ShardId, copied_bytes: int) -> None:
+        """Count what has arrived since keys were first seen being copied. Client sessions precede the keys."""
+        key_bytes = copied_bytes - self._uncounted_bytes.setdefault(shard, copied_bytes)
+        self._min_sizes[shard] = max(self._min_sizes[shard], key_bytes)
 
     def _note_sizes(self, gid: Gid, replica: ReplicaStatus) -> None:
         for shard, status in replica.shards.items():
@@ -75,12 +109,16 @@ class MoveCost:
                 self._sizes[shard] = status.bytes
 
     @property
+    def _copied(self) -> set[ShardId]:
+        return self._moves.keys() - self._cancelled
+
+    @property
     def size_bytes(self) -> int:
-        return sum(max(least, self._sizes.get(shard, 0)) for shard, least in self._min_sizes.items())
+        return sum(max(self._min_sizes[shard], self._sizes.get(shard, 0)) for shard in self._copied)
 
     @property
     def is_lower_bound(self) -> bool:
-        return len(self._sizes) < len(self._moves)
+        return not self._copied <= self._sizes.keys()
 
     def as_json(self) -> dict[str, object] | None:
         if self.seconds is None:
@@ -89,8 +127,16 @@ class MoveCost:
 
     def describe(self) -> str:
         """One line for people. The moves must have ended."""
-        text = f"{plural(len(self._moves), 'move')} took {self.seconds:,.1f} s"
-        if self.is_lower_bound and not self.size_bytes:
-            return f"{text}, and ended before the data was measured"
+        parts = [self._describe_copies()] if self._copied else []
+        if self._cancelled:
+            moves = plural(len(self._cancelled), "unfinished move was", "unfinished moves were")
+            parts.append(f"{moves} cancelled")
+        return "; ".join(parts)
+
+    def _describe_copies(self) -> str:
+        text = f"{plural(len(self._copied), 'move')} took {self.seconds:,.1f} s"
+        if not self.size_bytes:
+            ending = "ended before the data was measured" if self.is_lower_bound else "carried no data"
+            return f"{text}, and {ending}"
         accuracy = "at least" if self.is_lower_bound else "about"
         return f"{text}, and carried {accuracy} {format_size(self.size_bytes)}"

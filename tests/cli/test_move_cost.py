@@ -10,6 +10,7 @@ import pytest
 
 from shardkv.admin import move_cost
 from shardkv.admin._superseded import SupersededMoves
+from shardkv.cli.commands import change_map
 from shardkv.observe.diagnosing.migrations import MoveProgress
 from shardkv.shardctrler.shard_map import Change, Config, Group, Move, Shard
 from tests.sim.loop import world_time
@@ -147,7 +148,7 @@ def test_the_command_does_not_depend_on_the_request_for_sizes(failure):
         began = world_time()
         with mock.patch.object(move_cost, "fetch_status", mock.AsyncMock(side_effect=failure)):
             output = await admin(world, f"move {shard.id} {3 - shard.gid} --wait")
-        assert world_time() - began < 1 and "and carried at least" in output
+        assert world_time() - began < 1 and "and carried no data" in output
 
     scenario()
 
@@ -159,3 +160,50 @@ async def test_a_move_that_was_never_seen_running_has_no_size(world):
     cost = move_cost.MoveCost([Change(3, moves=(move,))], asyncio.get_running_loop().time())
     cost.update(await world.overview(), MoveProgress(world_time))
     assert cost.describe().endswith("ended before the data was measured") and cost.as_json()["partial"]
+
+
+@two_groups
+async def test_the_client_sessions_of_an_empty_shard_do_not_count_as_data(world):
+    await world.settle()
+    await world.wait_for_levels()
+    for _ in range(20):
+        await world.clerk().delete(b"a")
+    shard = (await world.config()).lookup(b"a")
+    outputs = [await admin(world, f"move {shard.id} {gid} --wait") for gid in [3 - shard.gid, shard.gid] * 3]
+    endings = {output.rpartition(", and ")[2] for output in outputs}
+    assert endings - {"ended before the data was measured\n"} == {"carried no data\n"}
+
+
+@two_groups
+async def test_the_copied_keys_give_a_lower_bound_if_the_source_reports_no_size(world):
+    shard = await fill(world)
+    with mock.patch.object(move_cost.MoveCost, "_note_sizes"):
+        moved = json.loads(await admin(world, f"move {shard.id} {3 - shard.gid} --wait -o json"))["moved"]
+    assert moved["partial"] and SIZE_BYTES / 2 < moved["bytes"] <= SIZE_BYTES
+
+
+@pytest.mark.parametrize("command", ["move", "json", "join"])
+def test_a_command_that_cancels_a_move_says_so(command):
+    @two_groups
+    async def scenario(world):
+        shard = await fill(world)
+        groups = (await world.config()).groups
+        line, undo = f"move {shard.id} {3 - shard.gid}", f"move {shard.id} {shard.gid} --wait"
+        if command == "join":
+            line, undo = f"leave {shard.gid}", f"join {shard.gid} {groups[shard.gid].addresses[0]} --wait"
+        await admin(world, line)
+        await asyncio.sleep(3)
+        if command == "json":
+            moved = json.loads(await admin(world, f"{undo} -o json"))["moved"]
+            assert moved == {"seconds": mock.ANY, "bytes": 0, "partial": False}
+        else:
+            assert (await admin(world, undo)).endswith("serves\n1 unfinished move was cancelled\n")
+
+    scenario()
+
+
+@two_groups
+async def test_a_move_back_counts_if_the_earlier_move_ends_just_before_it(world):
+    shard = await fill(world)
+    with mock.patch.object(change_map, "find_outgoing", return_value={(3 - shard.gid, shard.id)}):
+        assert (await admin(world, f"move {shard.id} {3 - shard.gid} --wait")).endswith("about 2.0 MB\n")
