@@ -6,14 +6,13 @@ was *due*. So a stall counts for every operation that had to wait, which avoids 
 An open loop adds callers when it needs them, because starting thousands at once would delay its operations.
 
 The callers of a blocking clerk are threads, and are measured the same way. They share the interpreter's time
-with the clerk's event loop.
+with the clerk's event loop, so an open loop exceeds their number only during a stall (`_threads.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 import time
 from bisect import bisect_left
 from collections import Counter
@@ -30,6 +29,7 @@ from shardkv.client.errors import reason_of
 from shardkv.client.operations import Consistency
 from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import AtomicBuilderT
+from shardkv.load._threads import CallerThreads
 from shardkv.load.results import INTERVAL_SECONDS, Interval
 from shardkv.load.work import Work, total_work, work_functions
 from shardkv.load.workload import (
@@ -73,6 +73,8 @@ class LoadPlan:
     rate: float | None  # Operations per second, due at even intervals. None means a closed loop.
     warm_up_seconds: float
     consistency: Consistency
+    offset_seconds: float = 0.0  # When the first operation of an open loop is due.
+    extra_threads: int = 0  # How many threads an open loop may have beyond `callers`, while some are stalled.
 
 
 class Recorder:
@@ -133,7 +135,7 @@ class Schedule:
         self._until = self.measured_from + plan.seconds if plan.seconds is not None else float("inf")
         self._operations = plan.operations if plan.operations is not None else sys.maxsize
         self._remaining = iter(range(self._operations))
-        self._began, self._sequence = began, count()
+        self._began, self._sequence = began + plan.offset_seconds, count()
         self.first_callers = plan.callers if plan.rate is None else min(plan.callers, FIRST_CALLERS)
         self._spare_callers = iter(range(self.first_callers, plan.callers))
         self.last_due = began  # The latest result of `next`. If its caller is not waiting, no caller is.
@@ -332,60 +334,47 @@ def drive_threads(clerk: ShardClerk, source: OperationGenerator, plan: LoadPlan,
     clock = time.perf_counter
     schedule = Schedule(plan, clock(), clock)
     recorder.measured_from, recorder.backlog = schedule.measured_from, schedule.backlog
-    failures: list[BaseException] = []
     operations = _blocking_operations(clerk, source, plan.consistency)
     work, work_of = recorder.work, work_functions(source.value_bytes)
 
-    def call() -> None:  # Hot path: runs per operation.
-        latencies, measured_from = recorder.latencies, schedule.measured_from
-        while (due := schedule.next()) is not None:
-            if plan.rate is not None:
-                if (early := due - clock()) > 0:
-                    time.sleep(early)
-                if due == schedule.last_due:
-                    for _ in schedule.more_callers():
-                        add_caller()
-            kind = source.draw_kind()
-            key = source.new_key() if kind == INSERT else source.draw_key()
-            try:
-                result = operations[kind](key)
-            except ShardKVError as error:
-                recorder.record_error(error)
-                continue
-            if due >= measured_from:
-                latencies[kind].append(clock() - due)
-                work.append(work_of[kind](key, result))
-            if kind == INSERT:
-                source.record_insert(key)
-
-    def guarded() -> None:
+    def call_once() -> bool:  # Hot path: runs per operation.
+        """Run the next operation when it is due. Returns False if the plan has ended."""
+        due = schedule.next()
+        if due is None:
+            return False
+        if plan.rate is not None:
+            if (early := due - clock()) > 0:
+                time.sleep(early)
+            if due == schedule.last_due:
+                for _ in schedule.more_callers():
+                    threads.add()
+        kind = source.draw_kind()
+        key = source.new_key() if kind == INSERT else source.draw_key()
         try:
-            call()
-        except BaseException as error:
-            failures.append(error)
+            result = threads.run_timed(operations[kind], key)
+        except ShardKVError as error:
+            recorder.record_error(error)
+            return True
+        if due >= schedule.measured_from:
+            recorder.latencies[kind].append(clock() - due)
+            work.append(work_of[kind](key, result))
+        if kind == INSERT:
+            source.record_insert(key)
+        return True
 
-    def add_caller() -> None:
-        thread = threading.Thread(target=guarded)
-        thread.start()
-        threads.append(thread)
-
-    threads: list[threading.Thread] = []  # A caller extends this before it ends, so the loop below joins all.
+    threads = CallerThreads(call_once, 0 if plan.rate is None else plan.extra_threads, clock)
     recorder.end_warm_up()  # Without a warm-up, the first threads get replies before the last has started.
     for _ in range(schedule.first_callers):
-        add_caller()
+        threads.add()
     if plan.warm_up_seconds:
-        time.sleep(max(0.0, schedule.measured_from - clock()))
+        threads.supervise(until=schedule.measured_from)
         recorder.end_warm_up()
     index = 0
-    for thread in threads:
-        while thread.is_alive():
-            end = schedule.measured_from + (index + 1) * INTERVAL_SECONDS
-            thread.join(max(0.0, end - clock()))
-            if clock() >= end:
-                recorder.flush(index)
-                index += 1
-    if failures:
-        raise failures[0]
+    while threads.supervise(until=schedule.measured_from + (index + 1) * INTERVAL_SECONDS):
+        recorder.flush(index)
+        index += 1
+    if threads.failures:
+        raise threads.failures[0]
     return _finish(recorder, clock())
 
 

@@ -85,6 +85,9 @@ class Job:
             callers=portion(plan.callers),
             operations=None if plan.operations is None else portion(plan.operations),
             rate=None if plan.rate is None else plan.rate / self.processes,
+            # The workers take turns, so that their operations together are due at even intervals.
+            offset_seconds=0.0 if plan.rate is None else worker / plan.rate,
+            extra_threads=portion(plan.extra_threads),
         )
 
 
@@ -340,7 +343,8 @@ def measure_capacity(job: Job, on_loaded: Callable[[int], None]) -> float:
 def callers_for(rate: float, job: Job) -> int:
     """The number of callers with which every operation can begin on time, even if all others time out.
 
-    Threads keep their planned number, because thousands of them would hold each other up.
+    Threads keep their planned number, because thousands of them would hold each other up. They get
+    `LoadPlan.extra_threads` only during a stall.
     """
     if job.blocking:
         return job.plan.callers

@@ -90,6 +90,23 @@ def test_a_rate_sizes_the_callers_unless_they_are_given(steps, options, callers)
     assert steps.run.call_args.args[0].plan.callers == callers
 
 
+@pytest.mark.parametrize(("options", "threads"), [("", workers.MAX_THREADS), ("--clients 64", 64)])
+def test_a_stall_may_add_threads_unless_their_number_is_given(steps, options, threads):
+    assert run_bench("--rate", "100", "--blocking", "--processes", "3", *options.split()).exit_code == 0
+    plans = map(steps.run.call_args.args[0].plan_for, range(3))
+    assert sum(plan.callers + plan.extra_threads for plan in plans) == threads
+
+
+@pytest.mark.parametrize(
+    ("rate", "backlog", "warns"), [(100, 100, False), (100, 101, True), (0.5, 1, False), (0.5, 2, True)]
+)
+def test_a_run_that_falls_behind_warns_even_if_it_catches_up(steps, rate, backlog, warns):
+    results = results_of(backlog_growth=1)
+    results.intervals |= {2: Interval(backlog_growth=-backlog), 1: Interval(backlog_growth=backlog - 1)}
+    steps.run.side_effect = [results]
+    assert (f"up to {backlog} operations waited" in run_bench("--rate", str(rate)).stderr) == warns
+
+
 @pytest.mark.parametrize(("options", "callers"), [((), 6000), (("--blocking",), 64)])
 def test_a_multiple_of_the_capacity_adds_tasks_but_no_threads(steps, options, callers):
     steps.run_at_multiple.side_effect = workers.run_at_multiple

@@ -114,6 +114,18 @@ def test_workers_insert_different_keys_and_share_the_work() -> None:
     assert sum(share.rate or 0 for share in shares) == pytest.approx(300)
 
 
+@pytest.mark.parametrize("processes", [1, 3, 20])
+@pytest.mark.parametrize(("operations", "seconds"), [(10, None), (None, 5.0)])
+def test_the_operations_of_all_workers_are_due_at_even_intervals(processes, operations, seconds) -> None:
+    workload = Workload(parse_mix("read=1"), "uniform", 10, 1)
+    job = Job(
+        ("x:1",), workload, LoadPlan(64, operations, seconds, 2.0, 0, "leader"), False, False, 1, processes
+    )
+    schedules = [Schedule(job.plan_for(worker), 0.0, lambda: 0.0) for worker in range(processes)]
+    due = sorted(moment for schedule in schedules for moment in iter(schedule.next, None))
+    assert due == pytest.approx([number / 2 for number in range(10)])
+
+
 @pytest.mark.parametrize(("keys", "mix"), [(300, "read=1"), (300, "insert=1"), (20_000, "read=1")])
 def test_a_run_recognizes_its_own_keys_by_their_prefixes(keys: int, mix: str) -> None:
     workload = Workload(parse_mix(mix), "uniform", keys, 1, name="mine")
