@@ -17,8 +17,9 @@ CHECK_SECONDS = 0.05  # The interval at which the stalled operations are counted
 # one. The factor excludes an overload, in which all operations are slow and more threads would not help.
 MIN_STALL_SECONDS = 0.2
 STALL_FACTOR = 10
-# One thread replaces the stalled one. The other is for an operation that has stalled too recently to count.
-THREADS_PER_STALL = 2
+# Each stalled thread is replaced, and also gets a spare for the operations that have stalled too recently to
+# count. This many spares suffice if about 2,000 operations stall in each second.
+MAX_SPARE_THREADS = 500
 
 
 class CallerThreads:
@@ -77,7 +78,8 @@ class CallerThreads:
 
     def _resize(self, until: float) -> None:
         """Start the missing threads, or as many as there is time for. Surplus threads end by themselves."""
-        self._wanted_extra = min(self._max_extra, THREADS_PER_STALL * self._count_stalled())
+        stalled = self._count_stalled()
+        self._wanted_extra = min(self._max_extra, stalled + min(stalled, MAX_SPARE_THREADS))
         while self._extra < self._wanted_extra and not self._has_plan_ended and self._clock() < until:
             try:
                 self.add()

@@ -117,6 +117,13 @@ def test_threads_are_added_for_stalled_operations_up_to_the_limit_and_end_afterw
         pool.end_all(threads=1)
 
 
+def test_only_the_first_stalled_threads_get_a_spare(monkeypatch):
+    monkeypatch.setattr(_threads, "MAX_SPARE_THREADS", 1)
+    with Pool(max_extra=10) as pool:
+        pool.check_after(1, threads=3)
+        pool.check_after(1, threads=5)
+
+
 def test_an_operation_is_not_stalled_while_all_others_are_slow_too():
     with Pool(max_extra=10) as pool:
         pool.now += 1
