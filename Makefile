@@ -86,10 +86,11 @@ ifneq ($(CURDIR),$(shell cat $(VENV)/lib/python*/site-packages/checkout.pth 2>/d
 endif
 
 # The module venv keeps the links to an earlier interpreter, so those to an unsupported one are removed first.
+# An interpreter that is a copy instead of a link cannot overwrite itself, so its environment is used as it is.
 $(VENV)/.run: pyproject.toml requirements/dev.txt
 	@$(CHECK_PYTHON)
 	@$(BIN)/python $(IS_SUPPORTED) 2>/dev/null || rm -f $(BIN)/python $(BIN)/python3 $(BIN)/python3.*
-	$(PYTHON) -m venv $(VENV)
+	{ test "$(PYTHON)" = $(BIN)/python && test ! -L $(BIN)/python; } || $(PYTHON) -m venv $(VENV)
 	$(PIP_PINNED) --no-compile setuptools
 	$(PIP_PINNED) -e '.[web]'
 	$(BIN)/python -c '$(ADD_CHECKOUT_TO_PATH)'

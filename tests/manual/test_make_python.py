@@ -82,6 +82,11 @@ def test_an_environment_loses_only_an_interpreter_that_is_not_supported(tmp_path
     ("pythons", "arguments", "chosen"),
     [({"python3": 11}, [], 13), ({"python3": 15}, [], 13), ({"python3": 11}, ["PYTHON=python3"], 11)],
 )
-def test_an_existing_environment_supplies_the_default_python(tmp_path, pythons, arguments, chosen):
-    add_python(tmp_path / ".venv/bin/python", 13)
-    assert f"created by 3.{chosen}" in make(tmp_path, pythons, *arguments)
+@pytest.mark.parametrize("is_link", [False, True])
+def test_an_existing_environment_supplies_the_default_python(tmp_path, pythons, arguments, chosen, is_link):
+    add_python(own := tmp_path / ".venv/bin/python", 13)
+    if is_link:
+        own.symlink_to(own.rename(tmp_path / "elsewhere"))
+    output = make(tmp_path, pythons, *arguments)
+    assert f"created by 3.{chosen}" in output
+    assert ("-m pip" in output) == (chosen == 13 and not is_link)  # A copy is not asked to replace itself.
