@@ -24,12 +24,14 @@ from shardkv.wire.status import ReplicaStatus
 from shardkv.wire.util.tasks import cancel_and_wait
 from shardkv.wire.util.text import format_size, plural
 
-LOOKUP_SECONDS = 0.5  # The timeout of `find_outgoing`, which is short because the change waits for it.
+LOOKUP_SECONDS = 0.5  # The timeout of each request of `find_outgoing`. It is short, because the change waits.
 
 
 async def find_outgoing(session: Session) -> set[tuple[Gid, ShardId]]:
     """Return the shards that their sources still serve during a migration, as far as those reply in time."""
     try:
+        if not (await session.controller.query(None, LOOKUP_SECONDS)).groups:
+            return set()  # No group can be the target of a migration.
         overview = await session.overview(LOOKUP_SECONDS, with_sizes=False)
     except ControllerUnavailable:
         return set()

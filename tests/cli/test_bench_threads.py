@@ -23,11 +23,11 @@ def frequent_checks(monkeypatch):
 
 
 def drive(plan, put):
-    """Run the plan, and return how many operations have succeeded."""
+    """Run the plan, and return the sum of its intervals."""
     source = OperationGenerator(Workload(*WORKLOADS["put"], 10, 10), 0, 1, Random(1))
     total = Interval()
     drive_threads(SimpleNamespace(put=put), source, plan, Recorder(dict, lambda _, each: total.merge(each)))
-    return total.operations
+    return total
 
 
 def test_a_frozen_group_does_not_take_the_threads_of_a_healthy_one():
@@ -39,7 +39,8 @@ def test_a_frozen_group_does_not_take_the_threads_of_a_healthy_one():
             thawed.set()
         assert number % 2 or thawed.wait(30)
 
-    assert drive(LoadPlan(4, 12, None, 1000.0, 0, "leader", extra_threads=100), put) == 12
+    total = drive(LoadPlan(4, 12, None, 1000.0, 0, "leader", extra_threads=100), put)
+    assert total.operations == 12 and total.work.bytes_written >= 12 * 10
 
 
 def test_a_closed_loop_keeps_its_number_of_threads(monkeypatch):

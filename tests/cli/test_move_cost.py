@@ -207,3 +207,18 @@ async def test_a_move_back_counts_if_the_earlier_move_ends_just_before_it(world)
     shard = await fill(world)
     with mock.patch.object(change_map, "find_outgoing", return_value={(3 - shard.gid, shard.id)}):
         assert (await admin(world, f"move {shard.id} {3 - shard.gid} --wait")).endswith("about 2.0 MB\n")
+
+
+@two_groups
+async def test_only_a_command_that_awaits_moves_looks_for_unfinished_ones(world):
+    shard = await fill(world)
+    with mock.patch.object(change_map, "find_outgoing") as find_outgoing:
+        await admin(world, f"split {shard.id} a2 --wait")
+        await admin(world, f"move {shard.id} {3 - shard.gid}")
+    assert not find_outgoing.called
+
+
+@pytest.mark.parametrize(("source", "target"), [(None, 1), (1, None), (1, 1)])
+def test_a_move_without_a_copy_is_not_counted(source, target):
+    move = Move(1, b"", b"", source and Group(source, ()), target and Group(target, ()))
+    assert not move_cost.MoveCost([Change(3, moves=(move,))], 0.0).is_lower_bound
