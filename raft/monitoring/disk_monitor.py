@@ -50,6 +50,9 @@ def _update_space(replica: Replica, free_bytes: int, reserve_bytes: int, volume:
         amount = f"{free_bytes} bytes" if inodes is None else f"{inodes} inodes"
         log.log(level, "replica %d: disk space %s, %s are free", replica.core.id, space.name, amount)
     node.disk_space.update(space, free_bytes, free_bytes - reserve_bytes, volume)
-    if space is not Space.ENOUGH and not node.stopped:
+    if node.stopped:
+        return
+    replica.hooks.on_space_measured()
+    if space is not Space.ENOUGH:
         replica.hooks.on_low_space()
         node.give_way_if_unfit()

@@ -164,6 +164,12 @@ class Engine(Protocol):
     async def free_space(self, step: Range, free_bytes: int) -> bool:
         """Free the disk space of deleted keys in a range now. Returns False if it needs over `free_bytes`."""
 
+    def check_space(self) -> None:
+        """Pause or resume compactions, as the free disk space allows. The owner calls this regularly."""
+
+    def needed_free_bytes(self) -> int:
+        """The free disk space for which paused compactions wait, or 0."""
+
     async def flush(self) -> Index: ...
 
     def scrub_progress(self) -> ScrubProgress:
@@ -187,7 +193,7 @@ class Engine(Protocol):
         """The part of `pinned_bytes` that is in memory."""
 
     def uncompacted_tables(self) -> int:
-        """The number of tables in level 0, which grows while writes outpace compactions."""
+        """The number of tables in level 0, which grows while writes outpace compactions. It is 0 in a pause."""
 
     async def open_snapshot(self) -> SnapshotSource: ...
 

@@ -103,6 +103,12 @@ class MemoryEngine(InMemoryMachine):
     def discard_arrived(self) -> None:
         pass
 
+    def check_space(self) -> None:
+        pass
+
+    def needed_free_bytes(self) -> int:
+        return 0
+
     def scrub_progress(self) -> ScrubProgress:
         return ScrubProgress()
 

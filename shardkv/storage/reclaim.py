@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 import random
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import pairwise, zip_longest
@@ -23,7 +24,7 @@ from typing import Any
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict
 
 from shardkv.storage.engine import Range
-from shardkv.storage.tables import check_ended, live_tables, open_iterator, read_to_end, tables_in
+from shardkv.storage.tables import APPLIED_KEY, check_ended, live_tables, open_iterator, read_to_end, tables_in
 from shardkv.wire.util.bounded_json import parse_json
 
 # While a step runs, RocksDB sizes new tables so that pushing one down a level rewrites at most this much.
@@ -209,15 +210,39 @@ def compact(limit: CompactionLimit, step: Range, free_bytes: int, check: Callabl
     in_memory = database.property_int_value("rocksdb.cur-size-all-mem-tables") or 0
     if not _fits(database, in_memory, EVERYTHING, free_bytes, check):
         return False
+    # Check before the flush too, or each futile attempt would add a table to level 0.
+    if not _step_fits(database, step, free_bytes, check):
+        return False
     before = sum(table["size"] for table in database.live_files())
     database.flush()
-    tables = database.live_files()
-    free_bytes -= sum(table["size"] for table in tables) - before
-    if not all(_fits(database, size, span, free_bytes, check) for size, span in _compactions(tables, step)):
+    free_bytes -= sum(table["size"] for table in database.live_files()) - before
+    if not _step_fits(database, step, free_bytes, check):
         return False
     with limit.small_steps():
         database.compact_range(*step, _beside_others())
     return True
+
+
+def merge_level_0(database: Rdict) -> None:
+    """Compact all tables of level 0, which overlap in the applied index. Raises RocksDB's errors."""
+    database.compact_range(APPLIED_KEY, APPLIED_KEY + b"\0", _beside_others())
+
+
+def largest_compaction_bytes(database: Rdict) -> int:
+    """The most space that one automatic compaction of the present tables can take. Raises RocksDB's errors.
+
+    It merges all of level 0, or one table of another level, with the tables that it overlaps in the next level.
+    """
+    tables = _tables_as_rewritten(database)
+    levels: defaultdict[int, list[Table]] = defaultdict(list)
+    for table in tables:
+        levels[table["level"]].append(table)
+    # Level 0 is merged into the base level. The levels between those two are empty.
+    merges = [([table], table["level"] + 1) for table in tables if table["level"]]
+    if levels[0]:
+        merges.append((levels[0], _base_level(database)))
+    inputs = (upper + _within(levels[lower], lower, _span(upper)) for upper, lower in merges)
+    return max((sum(table["size"] for table in each) for each in inputs), default=0)
 
 
 def rewrite(database: Rdict, span: Range) -> None:
@@ -248,6 +273,26 @@ def _beside_others() -> CompactOptions:
     options = CompactOptions()
     options.set_exclusive_manual_compaction(False)
     return options
+
+
+def _base_level(database: Rdict) -> int:
+    return database.property_int_value("rocksdb.base-level") or 0
+
+
+def _tables_as_rewritten(database: Rdict) -> list[Table]:
+    """The tables, each with the size that it may have after a compaction.
+
+    Compactions into the base level do not compress (`database.py`). But that level moves down when the database
+    shrinks, and then has compressed tables.
+    """
+    base = _base_level(database)
+    ratio = max(1.0, float(database.property_value(f"rocksdb.compression-ratio-at-level{base}") or 1))
+    return [t | {"size": int(t["size"] * ratio)} if t["level"] == base else t for t in database.live_files()]
+
+
+def _step_fits(database: Rdict, step: Range, free_bytes: int, check: Callable[[int], None]) -> bool:
+    compactions = _compactions(_tables_as_rewritten(database), step)
+    return all(_fits(database, size, span, free_bytes, check) for size, span in compactions)
 
 
 def _compactions(tables: Sequence[Table], step: Range) -> Iterable[tuple[int, Range]]:

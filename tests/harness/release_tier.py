@@ -22,6 +22,7 @@ PATTERNS = (
     r"node/test_lost_majority.py::test_a_schedule_with_keep_1_holds_the_backup",
     r"celery/test_against_redis.py::test_no_task_fares_worse_than_on_redis\[(deploy|worker_is_paused)",
     # Further seeds and loads.
+    r"server/test_full_disk_walk.py::test_a_seed",
     r"majority/test_table.py::test_each_cell_holds\[nodes-narrow\]",
     r"majority/liveness/test_liveness.py::test_a_seed\[[3-7]\]",
     r"observe/test_check.py::test_replicas_agree_while_shards_move\w+\[[1-3]\]",

@@ -20,6 +20,8 @@ class TableList:
     def __init__(self, *tables, memtable_bytes=0):
         self.tables = list(tables)
         self.memtable_bytes = memtable_bytes
+        self.base_level = 6
+        self.base_compression_ratio = -1.0  # RocksDB reports this if it knows none.
         self.version = 1
         self.listings = 0
 
@@ -31,5 +33,10 @@ class TableList:
         properties = {
             "rocksdb.current-super-version-number": self.version,
             "rocksdb.cur-size-all-mem-tables": self.memtable_bytes,
+            "rocksdb.base-level": self.base_level,
         }
         return properties[name]
+
+    def property_value(self, name):
+        assert name == f"rocksdb.compression-ratio-at-level{self.base_level}"
+        return str(self.base_compression_ratio)

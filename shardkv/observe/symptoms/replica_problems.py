@@ -130,6 +130,10 @@ def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool 
     if status.space != "ENOUGH":
         space = _describe_space(status)
         found.append(Problem(ProblemKind.SPACE, f" {space}. {FREE_SPACE}", facts=[space]))
+    if status.needed_free_bytes:
+        needed = format_size(status.needed_free_bytes, "MB", decimals=0)
+        text = f" has paused its compactions until its disk has {needed} free. {FREE_SPACE}, or delete keys"
+        found.append(Problem(ProblemKind.SPACE, text, facts=["compactions"]))
     if not status.knows_users:
         found.append(Problem(ProblemKind.NO_USERS, f" {NO_USERS}"))
     if disk_hangs(status):

@@ -1,0 +1,209 @@
+"""Automatic compactions pause while they do not fit, and a failed one restarts the replica when that helps.
+
+The databases are real. The free space and RocksDB's count of errors are set by the tests.
+"""
+
+import errno
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+
+from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.storage import _compaction_guard
+from shardkv.storage._compaction_guard import RESTART_DELAY_SECONDS, CompactionGuard
+from shardkv.storage.database import STALL_TABLES, RocksOptions
+from shardkv.storage.reclaim import MIN_DEAD_BYTES, largest_compaction_bytes
+from shardkv.storage.rocks import RocksEngine
+from tests.helpers.waiting import until
+from tests.storage.table_lists import TableList, table
+
+VALUE_BYTES = 20_000
+DUE_TABLES = 4  # With this many tables in level 0, RocksDB compacts.
+LITTLE, PLENTY = VALUE_BYTES, 1 << 30
+
+
+class SmallDisk:
+    """An engine whose disk has `free_bytes` of space."""
+
+    def __init__(self, directory):
+        self.directory, self.free_bytes, self.now = directory, PLENTY, 0.0
+        self.faults = []
+        self.engine = RocksEngine(directory)
+
+    def add_tables(self, count, overwrites=False):
+        for number in range(count):
+            key = b"d%02d" % (0 if overwrites else number)
+            self.engine.write([], {key: Random(number).randbytes(VALUE_BYTES)}, SnapshotMeta(number + 1, 1))
+            self.engine._db.flush()
+
+    def reopen_with(self, tables, free_bytes, overwrites=False, options=None):
+        self.engine._db.set_options({"disable_auto_compactions": "true"})
+        self.add_tables(tables, overwrites)
+        self.engine.close()
+        self.free_bytes = free_bytes
+        self.engine = RocksEngine(self.directory, options)
+        self.engine.on_fault = self.faults.append
+
+    def poll(self, after_seconds=0.0):
+        self.now += after_seconds
+        self.engine.check_space()
+        self.settle()
+
+    def settle(self):
+        self.engine._background.submit(lambda: None).result()
+
+    def is_restart_requested(self):
+        self.poll()
+        self.poll(after_seconds=RESTART_DELAY_SECONDS[1])
+        return [fault.errno for fault in self.faults] == [errno.ENOSPC]
+
+    @property
+    def level_0(self):
+        return int(self.engine._db.property_value("rocksdb.num-files-at-level0"))
+
+    @property
+    def is_paused(self):
+        """What RocksDB itself has recorded."""
+        newest = max(self.directory.glob("db-*/OPTIONS-*[0-9]"))
+        return "disable_auto_compactions=true" in newest.read_text()
+
+
+@pytest.fixture
+def disk(tmp_path, monkeypatch):
+    disk = SmallDisk(tmp_path)
+    monkeypatch.setattr("shardkv.raft.disk.free_bytes", lambda path: disk.free_bytes)
+    monkeypatch.setattr(_compaction_guard, "monotonic", lambda: disk.now)
+    yield disk
+    disk.engine.close()
+
+
+@pytest.fixture
+def failed(disk, monkeypatch):
+    """A running database, one of whose compactions has just run out of space."""
+    disk.reopen_with(DUE_TABLES - 1, LITTLE)
+    monkeypatch.setattr(CompactionGuard, "has_failed", True)
+    return disk
+
+
+@pytest.mark.parametrize(
+    ("tables", "free_bytes", "is_paused"),
+    [(DUE_TABLES, LITTLE, True), (DUE_TABLES, PLENTY, False), (DUE_TABLES - 1, LITTLE, False)],
+)
+def test_a_database_opens_paused_if_a_due_compaction_does_not_fit(disk, tables, free_bytes, is_paused):
+    disk.reopen_with(tables, free_bytes)
+    assert disk.is_paused is is_paused
+    assert bool(disk.engine.needed_free_bytes()) is is_paused
+
+
+def test_a_scratch_database_is_never_paused(disk):
+    disk.reopen_with(DUE_TABLES, LITTLE, options=RocksOptions(scratch=True))
+    assert not disk.is_paused
+
+
+def test_the_pause_of_an_idle_database_ends_with_the_space_that_it_has_asked_for(disk):
+    disk.reopen_with(DUE_TABLES, LITTLE)
+    needed_bytes = disk.engine.needed_free_bytes()
+    assert 1.3 < needed_bytes / disk.engine.property("live-sst-files-size") < 1.4
+    disk.free_bytes = needed_bytes - 1
+    disk.poll()
+    assert disk.is_paused
+    disk.free_bytes = needed_bytes
+    disk.poll()
+    assert (disk.is_paused, disk.engine.needed_free_bytes()) == (False, 0)
+    until(lambda: disk.level_0 == 0)
+
+
+def test_overwritten_data_is_compacted_although_its_input_does_not_fit(disk):
+    disk.reopen_with(DUE_TABLES, 3 * VALUE_BYTES, overwrites=True)
+    disk.poll()
+    assert disk.level_0 == 0
+    disk.poll()
+    assert not disk.is_paused
+
+
+def test_live_data_is_counted_again_only_once_the_free_space_has_doubled(disk, monkeypatch):
+    disk.reopen_with(DUE_TABLES, LITTLE)
+    monkeypatch.setattr(_compaction_guard, "compact", compact := Mock())
+    for free_bytes, attempts in (LITTLE, 1), (2 * LITTLE, 1), (2 * LITTLE + 1, 2), (PLENTY, 2):
+        disk.free_bytes = free_bytes
+        disk.poll()
+        assert compact.call_count == attempts
+
+
+@pytest.mark.costly
+def test_a_pause_stalls_and_throttles_nothing_and_ends_without_a_stall(disk):
+    disk.reopen_with(DUE_TABLES, LITTLE)
+    disk.add_tables(STALL_TABLES - DUE_TABLES)
+    assert (disk.level_0, disk.engine.uncompacted_tables()) == (STALL_TABLES, 0)
+    disk.free_bytes = PLENTY
+    disk.poll()
+    assert (disk.is_paused, disk.level_0) == (False, 0)
+
+
+def test_a_paused_database_starts_no_compaction_of_tombstones(disk):
+    disk.reopen_with(DUE_TABLES, LITTLE)
+    disk.engine._drop_tombstones(b"d00", b"d99")
+    assert disk.level_0 == DUE_TABLES
+
+
+@pytest.mark.parametrize(("end", "tables"), [(b"d01", DUE_TABLES), (b"d99", 0)])
+def test_a_paused_database_compacts_a_dropped_shard_only_if_the_rest_fits(disk, end, tables):
+    disk.reopen_with(DUE_TABLES, 2 * LITTLE)
+    disk.engine.write([(b"d00", end)], {}, SnapshotMeta(9, 1))
+    disk.engine.reclaim(b"d00", end)
+    disk.settle()
+    assert disk.level_0 == tables, "a futile attempt must not even flush"
+
+
+def test_a_failure_pauses_compactions_but_restarts_nothing_while_it_would_recur(failed):
+    assert not failed.is_restart_requested()
+    assert failed.is_paused
+    assert failed.engine.needed_free_bytes() > failed.free_bytes
+
+
+@pytest.mark.parametrize(
+    ("change", "does_help"),
+    [
+        (lambda disk: setattr(disk, "free_bytes", PLENTY), True),
+        (lambda disk: disk.engine.count_deleted(b"d00", 1, MIN_DEAD_BYTES), True),
+        (lambda disk: disk.engine.count_deleted(b"d00", 1, MIN_DEAD_BYTES - 1), False),
+        (lambda disk: disk.engine.reclaim(b"x", b"y"), True),
+        (lambda disk: disk.engine.reclaim_at_once(b"x", b"y"), True),
+    ],
+    ids=["space", "deletes", "few deletes", "dropped shard", "trimmed changes"],
+)
+def test_a_failed_database_restarts_after_a_change_that_can_help(failed, change, does_help):
+    change(failed)
+    assert failed.is_restart_requested() is does_help
+
+
+def test_a_restart_waits_for_its_delay_and_for_the_end_of_a_full_disk(failed):
+    failed.engine.count_deleted(b"d00", 1, MIN_DEAD_BYTES)
+    failed.engine.is_disk_full = lambda: True
+    assert not failed.is_restart_requested()
+    failed.engine.is_disk_full = lambda: False
+    failed.poll()
+    failed.poll(after_seconds=RESTART_DELAY_SECONDS[0] / 2)
+    assert not failed.faults
+    failed.poll(after_seconds=RESTART_DELAY_SECONDS[1])
+    assert failed.faults
+
+
+@pytest.mark.parametrize(
+    ("tables", "base_level", "ratio", "largest_bytes"),
+    [
+        pytest.param([], 6, -1, 0, id="empty"),
+        pytest.param([table(b"a", b"b", 10), table(b"c", b"d", 20)], 6, 1, 20, id="last level"),
+        pytest.param([table(b"a", b"c", 1, 0), table(b"a", b"x", 2, 0), table(b"m", b"n")], 6, 1, 103, id="0"),
+        pytest.param(
+            [table(b"a", b"x", 1, 0), table(b"m", b"n"), table(b"o", b"p")], 5, 1, 100, id="empty base"
+        ),
+        pytest.param([table(b"a", b"m", 1, 5), table(b"m", b"n"), table(b"o", b"p")], 5, 1, 101, id="overlap"),
+        pytest.param([table(b"a", b"x", 1, 0), table(b"m", b"n")], 6, 3, 301, id="compressed base"),
+    ],
+)
+def test_the_largest_compaction_is_estimated_from_the_tables(tables, base_level, ratio, largest_bytes):
+    database = TableList(*tables)
+    database.base_level, database.base_compression_ratio = base_level, ratio
+    assert largest_compaction_bytes(database) == largest_bytes
