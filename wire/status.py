@@ -526,7 +526,7 @@ class ReplicaStatus(Document):
     operations: int = 0
     shards: dict[int, ShardStatus] = {}
     brief: BriefShards = BriefShards()  # It is empty in a full status.
-    needed_free_bytes: int = 0  # If this is not 0, compactions are paused until the disk has so much space.
+    needed_free_bytes: int = 0  # A replica sends this while its compactions wait for so much free space.
     scrub: ScrubProgress = ScrubProgress()
     undecided: Undecided = Undecided()
     locks: int = 0

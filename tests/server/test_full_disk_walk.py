@@ -117,6 +117,10 @@ class Walk:
         (status,) = self.cluster.json("admin", "status")["groups"]["1"].values()
         return status or {}
 
+    def is_compacting(self):
+        status = self.status()
+        return bool(status) and "needed_free_bytes" not in status
+
     def stops(self):
         """How often the replica has stopped by itself."""
         return (self.disk / "log").read_text().count("this replica has stopped")
@@ -148,7 +152,7 @@ def test_a_replica_recovers_from_a_compaction_that_has_filled_its_disk(start_wal
     walk.check()
     walk.delete_prefix(b"big/")
     until(walk.accepts_writes)
-    until(lambda: walk.status().get("needed_free_bytes") == 0)
+    until(walk.is_compacting)
     assert walk.stops() == 1
 
 
@@ -175,6 +179,6 @@ def test_a_seed(start_walk, seed):
     else:
         (walk.disk / "somebody-elses-file").unlink()
     until(walk.accepts_writes)
-    until(lambda: walk.status().get("needed_free_bytes") == 0)
+    until(walk.is_compacting)
     walk.check()
     print("stops", walk.stops(), "failed", walk.has_failed_compaction())

@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ import pytest
 from bench.live import LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
+from shardkv.raft.monitoring.disk_monitor import MAX_SPACE_POLL_SECONDS
 from shardkv.raft.protocol.space import Space, classify_space, quorum_has_space, spare_bytes
 from shardkv.wire.status import ReplicaStatus
 from tests.check.procedures import Procedure
@@ -83,6 +85,15 @@ async def test_a_disk_that_is_freed_while_the_leader_polls_a_silent_voter_blocks
     for _ in range(20):  # These writes outlast the poll.
         await clerk.put(b"key", b"1")
         await asyncio.sleep(0.1)
+
+
+@in_world(groups=(1,))
+async def test_an_idle_replica_with_enough_space_lets_its_engine_end_a_pause(world: World) -> None:
+    replica = world.of(1)[0].raft
+    assert replica.hooks.on_space_measured == replica.machine.engine.check_space
+    measured = asyncio.Event()
+    replica.hooks = replace(replica.hooks, on_space_measured=measured.set)
+    await asyncio.wait_for(measured.wait(), 2 * MAX_SPACE_POLL_SECONDS)
 
 
 @pytest.mark.costly
