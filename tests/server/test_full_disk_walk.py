@@ -3,16 +3,20 @@
 The simulator's disk has no RocksDB, so it cannot show what a compaction does to a disk that is nearly full.
 """
 
+import asyncio
 import os
 import shutil
 import subprocess
-from contextlib import suppress
+from contextlib import closing, suppress
 from random import Random
 
 import pytest
 
 from bench.live import LiveCluster
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
+from shardkv.raft.protocol.messages import SnapshotMeta
+from shardkv.storage.database import STOP_TABLES
+from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tombstones import OPTIONS
 from tests.helpers.waiting import until
 
@@ -74,7 +78,8 @@ class Walk:
     def restart(self):
         """Stopping writes a table, and the fourth one makes a compaction due."""
         self.cluster.cluster().stop_all()
-        self.cluster.up()
+        # The command fails if the group rejects writes, but leaves the processes running.
+        self.cluster.run("up", "--data", str(self.cluster.directory), "--detach", check=False)
 
     def kill(self):
         local = self.cluster.cluster()
@@ -154,6 +159,36 @@ def test_a_replica_recovers_from_a_compaction_that_has_filled_its_disk(start_wal
     until(walk.accepts_writes)
     until(walk.is_compacting)
     assert walk.stops() == 1
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=12m", "small", str(tmp_path)], check=True)
+    yield tmp_path
+    subprocess.run(["umount", "-l", str(tmp_path)], check=True)
+
+
+async def add_tables(engine, count, value_bytes):
+    """Flush new keys, and meanwhile check the space as a replica does."""
+    for _ in range(count):
+        index = engine.applied.index + 1
+        engine.write([], {b"d%d" % index: os.urandom(value_bytes)}, SnapshotMeta(index, 1))
+        flushing = asyncio.create_task(engine.flush())
+        while not flushing.done():
+            engine.check_space()
+            await asyncio.wait([flushing], timeout=0.01)
+        flushing.result()
+
+
+def test_flushes_end_although_live_data_does_not_fit_into_a_compaction(small_disk):
+    with closing(RocksEngine(small_disk)) as engine:
+        asyncio.run(add_tables(engine, 3, 2500_000))
+        engine.write([], {}, SnapshotMeta(4, 1))
+        engine._db.flush()
+        # The second error is a cancellation. By then, the output of the failed compaction has been deleted.
+        until(lambda: engine.property("background-errors") >= 2)
+        asyncio.run(add_tables(engine, STOP_TABLES, 1))
+        assert engine.needed_free_bytes() > shutil.disk_usage(small_disk).free
 
 
 @pytest.mark.parametrize("seed", range(8))

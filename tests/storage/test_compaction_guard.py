@@ -3,7 +3,9 @@
 The databases are real. The free space and RocksDB's count of errors are set by the tests.
 """
 
+import asyncio
 import errno
+from contextlib import closing
 from random import Random
 from unittest.mock import Mock
 
@@ -16,6 +18,7 @@ from shardkv.storage.database import STALL_TABLES, RocksOptions
 from shardkv.storage.reclaim import MIN_DEAD_BYTES, largest_compaction_bytes
 from shardkv.storage.rocks import RocksEngine
 from tests.helpers.waiting import until
+from tests.storage.rocks_files import META, filled, stream_into
 from tests.storage.table_lists import TableList, table
 
 VALUE_BYTES = 20_000
@@ -99,6 +102,29 @@ def test_a_database_opens_paused_if_a_due_compaction_does_not_fit(disk, tables, 
 def test_a_scratch_database_is_never_paused(disk):
     disk.reopen_with(DUE_TABLES, LITTLE, options=RocksOptions(scratch=True))
     assert not disk.is_paused
+
+
+def test_an_installed_snapshot_resumes_its_compactions(disk, tmp_path_factory):
+    async def install(sender):
+        source, sink = await sender.open_snapshot(), disk.engine.open_sink(META)
+        await stream_into(source, sink, lambda data: data)
+        disk.engine.install(META, sink)
+        source.close()
+
+    with closing(filled(tmp_path_factory.mktemp("sender"))) as sender:
+        asyncio.run(install(sender))
+    disk.settle()
+    assert not disk.is_paused
+
+
+def test_compressed_tables_count_with_the_size_that_a_compaction_gives_them(disk):
+    value_bytes = 100 * VALUE_BYTES
+    disk.engine._db.set_options({"bottommost_compression": "kLZ4Compression"})
+    for index in 1, 2:
+        disk.engine.write([], {b"d": bytes(value_bytes)}, SnapshotMeta(index, 1))
+        disk.engine._db.compact_range(None, None)
+    disk.reopen_with(DUE_TABLES, value_bytes // 2)
+    assert disk.engine.size_bytes < disk.free_bytes < value_bytes < disk.engine.needed_free_bytes()
 
 
 def test_the_pause_of_an_idle_database_ends_with_the_space_that_it_has_asked_for(disk):

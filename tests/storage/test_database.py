@@ -36,6 +36,7 @@ from tests.storage.logged_options import options_in_use
 from tests.storage.rocks_files import META, filled, stream_into, table_of
 
 TEMPORARY = {"target_file_size_base": "1234567", "max_compaction_bytes": "7654321"}
+PAUSED = {"disable_auto_compactions": "1"}  # A database with tables is opened so, and resumes afterwards.
 SMALL_CACHE = RocksOptions(block_cache_bytes=24 << 20)
 
 
@@ -51,7 +52,7 @@ def test_a_restart_keeps_the_options_and_forgets_temporary_values(tmp_path: Path
     assert (first["filter_policy"], first["capacity"]) == ("bloomfilter", str(64 << 20))
     assert first["strict_bytes_per_sync"] == "1" and "CompactOnDeletion" in first["table_properties_collectors"]
     assert TEMPORARY.keys() <= first.keys()
-    assert options_in_use(RocksEngine(tmp_path)) == first
+    assert options_in_use(RocksEngine(tmp_path)) == first | PAUSED
     assert options_in_use(RocksEngine(tmp_path, SMALL_CACHE))["capacity"] == str(24 << 20)
 
 
@@ -84,7 +85,7 @@ def test_an_installed_snapshot_has_the_options_of_its_receiver(tmp_path: Path) -
 
     asyncio.run(move())
     sender.close()
-    assert options_in_use(receiver) == options_in_use(RocksEngine(tmp_path / "new", SMALL_CACHE))
+    assert options_in_use(receiver) == options_in_use(RocksEngine(tmp_path / "new", SMALL_CACHE)) | PAUSED
 
 
 def test_a_scratch_database_does_not_pass_on_its_options(tmp_path: Path) -> None:
