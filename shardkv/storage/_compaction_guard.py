@@ -22,7 +22,6 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from functools import lru_cache
 from time import monotonic
 
@@ -67,9 +66,7 @@ class CompactionGuard:
         """Call this on the event loop, because the other threads may wait in a stall that only this ends."""
         if self.has_failed and not self.is_paused:
             self.is_paused = True
-            # The option applies even if RocksDB then has no space to record it in a file.
-            with suppress(Exception):
-                self._database.set_options({"disable_auto_compactions": "true"})
+            self._database.set_options({"disable_auto_compactions": "true"})
 
     def resume_if_fitting(self) -> None:
         """End the pause of a database that has not failed, if its compactions have enough space."""

@@ -188,6 +188,14 @@ def test_a_failure_pauses_compactions_but_restarts_nothing_while_it_would_recur(
     assert failed.engine.needed_free_bytes() > failed.free_bytes
 
 
+def test_a_pause_that_cannot_be_recorded_stops_nothing(failed):
+    failed.engine._guard._database = Mock(wraps=failed.engine._db)
+    failed.engine._guard._database.set_options.side_effect = Exception("IO error: No space left on device")
+    failed.poll()
+    assert not failed.faults
+    failed.engine._guard._database = failed.engine._db
+
+
 @pytest.mark.parametrize(
     ("change", "does_help"),
     [
