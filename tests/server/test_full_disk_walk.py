@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from bench.live import LiveCluster
-from shardkv.client.errors import OutcomeUnknown, OutOfSpace
+from shardkv.client.errors import BatchError, OutcomeUnknown, OutOfSpace
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage.database import STOP_TABLES
 from shardkv.storage.rocks import RocksEngine
@@ -60,7 +60,7 @@ class Walk:
     def write(self):
         """Write keys among all earlier ones, so that their tables overlap."""
         self.batches += 1
-        with suppress(OutOfSpace):
+        with suppress(OutOfSpace, BatchError):  # The disk may be LOW, or become so.
             for number in range(TABLE_KEYS):
                 key, value = b"big/%02d/%d" % (number, self.batches), self.rng.randbytes(VALUE_BYTES)
                 self.clerk.put(key, value)
@@ -216,4 +216,3 @@ def test_a_seed(start_walk, seed):
     until(walk.accepts_writes)
     until(walk.is_compacting)
     walk.check()
-    print("stops", walk.stops(), "failed", walk.has_failed_compaction())
