@@ -162,9 +162,12 @@ def test_a_pause_stalls_and_throttles_nothing_and_ends_without_a_stall(disk):
     disk.reopen_with(DUE_TABLES, LITTLE)
     disk.add_tables(STALL_TABLES - DUE_TABLES)
     assert (disk.level_0, disk.engine.uncompacted_tables()) == (STALL_TABLES, 0)
+    database = disk.engine._guard._database = Mock(wraps=disk.engine._db)
+    database.set_options = Mock()  # So no automatic compaction can empty level 0.
     disk.free_bytes = PLENTY
     disk.poll()
-    assert (disk.is_paused, disk.level_0) == (False, 0)
+    database.set_options.assert_called_once_with({"disable_auto_compactions": "false"})
+    assert disk.level_0 == 0
 
 
 def test_a_paused_database_starts_no_compaction_of_tombstones(disk):
