@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import shlex
 import tempfile
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 import click
 from click.core import ParameterSource
 
 from shardkv._former_paths import forward_former_paths
+from shardkv.backup.restoring._cut_window import IncompleteCut
 from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetTime
 from shardkv.cli.common import NonEmptyPath
 from shardkv.cli.output import print_line
 from shardkv.cli.times import parse_iso_time
 from shardkv.wire.util.text import format_time
+
+T = TypeVar("T")
 
 scratch_option = click.option(
     "--scratch",
@@ -34,6 +40,27 @@ cluster_option = click.option(
 
 def scratch_directory(parent: Path | None) -> tempfile.TemporaryDirectory[str]:
     return tempfile.TemporaryDirectory(prefix="shardkv-restore-", dir=parent, ignore_cleanup_errors=True)
+
+
+async def run_at_complete_time(
+    attempt: Callable[[RestorePoint, Path], Awaitable[T]],
+    point: RestorePoint,
+    scratch: Path,
+    warn: Callable[[str], None],
+) -> tuple[RestorePoint, T]:
+    """Run `attempt`, and repeat it a little earlier after an `IncompleteCut`. Also returns the point used.
+
+    Each attempt gets a new directory in `scratch`. One that fails in this way has not written to the cluster.
+    """
+    requested_ms = point.time_ms
+    while True:  # Each attempt has an earlier time, and that of the backup is complete.
+        try:
+            with scratch_directory(scratch) as directory:
+                return point, await attempt(point, Path(directory))
+        except IncompleteCut as error:
+            point = replace(point, time_ms=error.earlier_ms, requested_ms=requested_ms)
+            earlier = f"{format_time(point.time_ms)}, which is {requested_ms - point.time_ms} ms earlier"
+            warn(f"{error.reason}: using {earlier}")
 
 
 def parse_target_time(context: click.Context, parameter: click.Parameter, value: str | None) -> TargetTime:
@@ -67,8 +94,9 @@ def repeated_command(*words: str) -> str:
 
 def warn_and_keep(warnings: list[str], line: str) -> None:
     """Print a warning at once, while the user can still interrupt, and keep it for the JSON output."""
-    warnings.append(line)
-    print_line(f"! {line}", err=True)
+    if line not in warnings:  # A second attempt repeats the warnings of the first.
+        warnings.append(line)
+        print_line(f"! {line}", err=True)
 
 
 def point_json(point: RestorePoint) -> dict[str, object]:

@@ -116,6 +116,14 @@ def test_only_the_records_of_the_restored_cluster_apply():
     assert "of a is revoked" in restored.applied_changes()[-1] and not read(store, 30).applied_changes()
 
 
+def test_a_restore_that_goes_back_keeps_the_accounts_of_the_requested_time():
+    store = InMemory()
+    backup(store, 10, version(2, "a"))
+    record(store, 20, version(3, "ab"))
+    moved = replace(asyncio.run(choose_restore_point(store, "b10", 19)), requested_ms=20)
+    assert names(asyncio.run(read_accounts(store, moved, pytest.fail))) == "ab"
+
+
 def test_records_are_ordered_without_clocks_and_across_a_recovery():
     store = InMemory()
     backup(store, 10, version(2, "abc"))

@@ -12,7 +12,7 @@ logged after its cutoff.
 
 Some participants may have voted but still wait for the decision. They are resolved when the groups are rebuilt
 (restore.py). If an archive ends before a vote, it lacks a participant of the transaction, and the restore
-rejects that time. This module does no I/O.
+goes back a little (`restoring/_cut_window.py`). This module does no I/O.
 """
 
 from __future__ import annotations

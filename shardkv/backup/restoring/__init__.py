@@ -6,6 +6,7 @@ cluster. Begin with `restore.py`:
     restore.py              runs those steps
     restore_point.py        chooses the cluster, the backup and the time
     rebuilt_group.py        loads one group's state, and replays its log
+    _cut_window.py          finds a complete cut if the archive ends within a transaction or a migration
     cluster_writer.py       locks the cluster's shards, writes the data, and reopens them
     restored_accounts.py    computes the users and quotas to restore
     merge_users.py          adds them to those that the cluster has

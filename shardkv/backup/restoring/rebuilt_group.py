@@ -28,6 +28,7 @@ from shardkv.shardctrler.shard_map import Group
 from shardkv.state import commands, layout
 from shardkv.state.digests import ABOVE_ALL
 from shardkv.state.machine import ShardMachine
+from shardkv.state.txn.participant import ParticipantState
 from shardkv.state.values import HEADER, MARKER
 from shardkv.storage.database import RocksOptions
 from shardkv.storage.engine import Engine
@@ -114,6 +115,12 @@ class RebuiltGroup:
         """The participant list of each of the group's participants in cross-group transactions."""
         held = chain.from_iterable(self.machine.participants.by_shard.values())
         return {(participant.session, participant.number): participant.participant_list for participant in held}
+
+    def committed_transactions(self) -> set[tuple[bytes, ParticipantList]]:
+        """The session and the participant list of each participant that is committed, and not yet forgotten."""
+        held = chain.from_iterable(self.machine.participants.by_shard.values())
+        committed = (participant for participant in held if participant.state is ParticipantState.COMMITTED)
+        return {(participant.session, participant.participant_list) for participant in committed}
 
     def pairs(self, held_range: HeldRange) -> Iterator[tuple[bytes, bytes]]:
         """The pairs in a range, by engine keys."""

@@ -32,18 +32,13 @@ from pathlib import Path
 from shardkv.backup import release_0_1
 from shardkv.backup.history import archive
 from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog
-from shardkv.backup.history.consistent_cut import (
-    EntryEvents,
-    Handover,
-    ParticipantId,
-    committed_transactions,
-    consistent_cut,
-)
+from shardkv.backup.history.consistent_cut import Handover, Phase, committed_transactions, consistent_cut
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.incidents import has_drained
 from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ranges
 from shardkv.backup.history.log_reader import History, read_history
-from shardkv.backup.manifest import BackupError, Damaged, GroupBackup, Manifest
+from shardkv.backup.manifest import Damaged, GroupBackup, Manifest
+from shardkv.backup.restoring._cut_window import CutWindow, EntryId, IncompleteCut
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.backup.retention import catalog
@@ -89,6 +84,9 @@ class Restore:
         self._groups: dict[ArchivedGroup, RebuiltGroup] = {}
         self._lost_range: tuple[bytes, bytes] | None = None
         self._target_ms = 0  # The time that the rebuilt groups show.
+        self._window = CutWindow()
+        # The entries in that window that have installed a migrated shard, each with the migration's source.
+        self._installs: dict[EntryId, tuple[Handover, Group]] = {}
 
     @property
     def _store(self) -> Store:
@@ -104,11 +102,15 @@ class Restore:
     ) -> list[HeldRange]:
         """Rebuild all groups. Returns each range of keys with its holder. Raises BackupError.
 
+        The result never shows another time than `at_ms`. If the archive ends within a transaction or a
+        migration at that time, the error is an `IncompleteCut`, which names a slightly earlier one.
+
         With `lost_range`, only those keys are wanted, with their newest archived values up to `at_ms`. A log
         that ends earlier is then used up to its end, so a transaction may be half applied. Each group in
         `failures_ms` then has the log that it had at its time there (`RestorePoint.failures_ms`).
         """
         self._lost_range = lost_range
+        self._window, self._installs = CutWindow(), {}
         failures_ms = failures_ms or {}
         if at_ms == manifest.time_ms:
             at_ms = None  # The backup itself shows that time, so no archive is needed.
@@ -139,7 +141,7 @@ class Restore:
                 await self._rebuild_released_shards(source, manifest)
         until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
         ranges = self._held_ranges(f"at {format_time(until)}")
-        self._resolve_transactions(ranges, committed, until)
+        self._resolve_transactions(ranges, committed, manifest)
         return ranges
 
     def is_drained(self, name: ArchivedGroup) -> bool:
@@ -223,8 +225,8 @@ class Restore:
         """
         histories = {name: group.history for name, group in self._groups.items() if group.history is not None}
         cutoffs: dict[ArchivedGroup, Index] = {}
-        events: dict[ArchivedGroup, list[EntryEvents]] = {}
-        waiting: dict[ParticipantId, ParticipantList] = {}  # The participants that exist before those events.
+        window = self._window = CutWindow(histories)
+        events = window.events
         for name, history in histories.items():
             group = self._groups[name]
             cutoff = history.cutoff(at_ms)
@@ -237,14 +239,40 @@ class Restore:
                 last = history.cutoff(at_ms + TOLERANCE_MS).last
                 await self._replay(group, history, first)  # This rejects a newer level before it is parsed.
                 events[name] = await history.transaction_events(self._store, first, last)
-                waiting |= group.participants()
+                window.note_participants(group)
         cutoffs = consistent_cut(cutoffs, events)
         for name, last in cutoffs.items():
             group = self._groups[name]
+            for entry in events.get(name, []):
+                if entry.index <= last and entry.handover and entry.handover.phase is Phase.INSTALL:
+                    await self._replay_install(group, histories[name], entry.index, entry.handover)
             await self._replay(group, histories[name], last)
             later = [entry for entry in events.get(name, []) if entry.index > last]
             group.later_handovers = {entry.handover for entry in later if entry.handover}
-        return committed_transactions(cutoffs, events, waiting)
+        return committed_transactions(cutoffs, events, window.waiting)
+
+    async def _replay_install(
+        self, group: RebuiltGroup, history: History, index: Index, install: Handover
+    ) -> None:
+        """Replay up to a migration's last chunk. Record its source, and the participants that it brings."""
+        await self._replay(group, history, index - 1)  # The descriptor names the source only until the install.
+        descriptor = group.machine.ownership.descriptors.get(install.shard)
+        if descriptor and descriptor.state is State.PULLING and descriptor.epoch == install.epoch:
+            assert descriptor.peer is not None
+            self._installs[group.name, index] = install, descriptor.peer
+        await self._replay(group, history, index)
+        self._window.note_participants(group)
+
+    def _lacks_freeze(self, install: Handover, source: Group) -> bool:
+        """Whether a migration's source has its log up to the target time, but has not frozen the shard."""
+        for group in self._groups.values():
+            ownership = group.machine.ownership
+            if ownership.is_us(source.gid, source.joined):
+                descriptor = ownership.find(install.shard)
+                is_behind = descriptor is None or descriptor.epoch < install.epoch
+                is_lending = descriptor is not None and descriptor.epoch == install.epoch and descriptor.serves
+                return not group.failure and (is_behind or is_lending)
+        return False
 
     async def _rebuild_released_shards(self, source: RebuiltGroup, manifest: Manifest) -> None:
         """Add the copies that `source` has deleted, although no log shows that their targets served them."""
@@ -274,22 +302,30 @@ class Restore:
             async for entries in segments:
                 await self._use_database_on_thread(partial(group.replay, entries, until))
 
-    def _resolve_transactions(self, ranges: list[HeldRange], committed: Committed, until: int) -> None:
+    def _resolve_transactions(self, ranges: list[HeldRange], committed: Committed, manifest: Manifest) -> None:
         """Resolve the transactions that were in flight at the target time. Raises BackupError."""
         machines = [self._groups[held_range.group].machine for held_range in ranges]
         holders = [
             (held_range.start, machine.ownership.descriptors[held_range.shard], machine.participants)
             for held_range, machine in zip(ranges, machines, strict=True)
         ]
-        if self._lost_range is None and not are_complete(holders, committed):
-            raise BackupError(
-                f"at {format_time(until)} one group had done its part of a transaction, and the archive of "
-                "another group ends before that: choose a moment some seconds earlier, or let `shardkv "
-                "backup archive` catch up"
-            )
-        for item, value in writes_of_undecided(holders, committed).items():
+        if self._lost_range is None:
+            self._check_complete(holders, committed, manifest)
+        # The check omits the earlier commits, because their other participants may be forgotten for good.
+        all_committed = {*committed, *self._window.committed_earlier}
+        for item, value in writes_of_undecided(holders, all_committed).items():
             held_range = ranges[_position_of(item[1:], ranges)]
             self._groups[held_range.group].write({item: value})
+
+    def _check_complete(self, holders: Sequence[Holder], committed: Committed, manifest: Manifest) -> None:
+        """Raise IncompleteCut if a replayed entry depends on a vote or a freeze that is not archived."""
+        lacking_votes = [each for each in committed if not are_complete(holders, [each])]
+        unwanted = self._window.commits_of(lacking_votes)
+        unwanted += [entry for entry, migration in self._installs.items() if self._lacks_freeze(*migration)]
+        if unwanted:
+            at_ms = self._target_ms
+            earliest_ms = max(manifest.time_ms, at_ms - TOLERANCE_MS)  # The backup's own cut is complete.
+            raise IncompleteCut(at_ms, self._window.last_time_without(unwanted, earliest_ms, at_ms))
 
     def _held_ranges(self, when: str) -> list[HeldRange]:
         """Partition the key space, and assign each range to its holder after the latest migration."""

@@ -44,6 +44,8 @@ class RestorePoint:
     # failed, `time_ms` is the latest of these, and may lie in another one's gap or after its recovery.
     # A group has None if its archive does not continue the backup.
     failures_ms: Mapping[ArchivedGroup, int | None] = field(default_factory=dict, hash=False)
+    # The time that was chosen at first, if an `IncompleteCut` has moved `time_ms` back. Otherwise it is 0.
+    requested_ms: int = 0
 
 
 async def choose_restore_point(

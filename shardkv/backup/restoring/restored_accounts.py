@@ -188,7 +188,8 @@ async def read_accounts(
             continue  # It is of another cluster with the same name.
         # A rebuilt map forgets old groups, so later records may have only the new ones.
         groups |= record.groups
-        restored = restored or RestoredAccounts(point.time_ms)
+        # A round records the accounts just before it reads the logs, so going back would lose its record.
+        restored = restored or RestoredAccounts(point.requested_ms or point.time_ms)
         restored.add(record)
         restored.is_archived |= isinstance(source, str)
         while unreadable:

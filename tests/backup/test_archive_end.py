@@ -1,0 +1,240 @@
+"""The groups' archives end at different moments, and a lagging clock dates one group's later steps before that.
+
+Group 1's archive ends first. The times are milliseconds after `LATER`, by the clock of the group that logs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.backup.history.entry_times import TOLERANCE_MS
+from shardkv.backup.restoring._cut_window import IncompleteCut
+from shardkv.backup.restoring.restore import Restore
+from shardkv.backup.restoring.restore_point import choose_restore_point
+from shardkv.shardctrler.shard_map import Change, Group, Move
+from shardkv.state import commands, layout
+from shardkv.wire.kv.transactions import ResolveAction
+from shardkv.wire.util.text import format_time
+from tests.backup.archived_logs import ONE, TWO, Log, restored
+from tests.backup.in_memory import InMemory
+from tests.backup.two_phase_logs import LATER, Groups
+from tests.doubles import inline
+from tests.sim.workloads.console import Console
+from tests.sim.world import in_world
+
+pytestmark = pytest.mark.costly
+
+END = 5000
+BOTH = {"a": "1", "n": "1"}
+
+
+@pytest.fixture
+def groups() -> Groups:
+    return Groups(InMemory(), (0, 0))
+
+
+def archive(groups: Groups, *logs: Log, end_ms: int = LATER + END) -> None:
+    for log in logs or groups.logs:
+        asyncio.run(log.archive(groups.store, time_ms=end_ms))
+
+
+def write_at(log: Log, at_ms: int) -> Log:
+    """Let the log's next entry have this time."""
+    log.now_ms = LATER + at_ms - 1000
+    return log
+
+
+def at(groups: Groups, directory: Path, at_ms: int) -> dict[str, str]:
+    return asyncio.run(restored(groups.store, directory, at_ms))
+
+
+def earlier_time(groups: Groups, directory: Path, at_ms: int = LATER + END) -> int:
+    with pytest.raises(IncompleteCut) as raised:
+        at(groups, directory, at_ms)
+    assert str(raised.value).endswith(f"choose {format_time(raised.value.earlier_ms)}")
+    return raised.value.earlier_ms
+
+
+def decide_only_in_group_2(groups: Groups, action: ResolveAction, at_ms: int) -> None:
+    for group in (0, 1):
+        groups.prepare(group, 100, 1)
+    groups.resolve(1, at_ms, 1, action)
+
+
+# ---- A missing decision
+
+
+@pytest.mark.parametrize("decided_at", [200, END - TOLERANCE_MS, END - TOLERANCE_MS + 1])
+@pytest.mark.parametrize(("action", "expected"), [(ResolveAction.COMMIT, BOTH), (ResolveAction.ABORT, {})])
+def test_a_decision_counts_after_its_group_has_forgotten_it(groups, tmp_path, decided_at, action, expected):
+    decide_only_in_group_2(groups, action, decided_at)
+    groups.prepare(1, END - 10, 3, acked=3)
+    archive(groups)
+    assert at(groups, tmp_path, LATER + END) == expected
+
+
+def test_a_forgotten_commit_also_counts_for_the_keys_of_a_lost_group(groups, tmp_path):
+    decide_only_in_group_2(groups, ResolveAction.COMMIT, 200)
+    groups.prepare(1, END - 10, 3, acked=3)
+    archive(groups)
+    assert asyncio.run(before_loss(groups, tmp_path)) == [(b"a", b"1"), (b"n", b"1")]
+
+
+async def before_loss(groups: Groups, directory: Path) -> list[tuple[bytes, bytes]]:
+    point = await choose_restore_point(groups.store, "", None)
+    with closing(Restore(groups.store, directory)) as work:
+        return list(work.pairs(await work.rebuild(point.manifest, LATER + END, lost_range=(b"", b"m"))))
+
+
+def move_shard_2_into_the_window(groups: Groups) -> Log:
+    """By their clocks, group 2 deletes it before the tolerance begins, and group 3 installs it afterwards."""
+    one, source = groups.logs
+    target, begins_at = Log(3), END - TOLERANCE_MS
+    change = Change(2, moves=(Move(2, b"m", b"", TWO, Group(3, ("c:1",), 1)),))
+    install = pb.Install(shard=2, epoch=2, final=True, clock_ms=LATER + begins_at)
+    for bounds in (layout.data_range(b"m", b""), layout.participant_range(2)):
+        for key, value in source.machine.engine.scan(*bounds):
+            install.items.add(key=key, value=value)
+    for log in (source, target):
+        write_at(log, begins_at - 30).learn(change)
+    write_at(source, begins_at - 20).write(commands.freeze(2, 2))
+    write_at(target, begins_at + 10).write(commands.install(install))
+    write_at(source, begins_at - 10).write(commands.release(2, 2))
+    groups.logs = one, target
+    return source
+
+
+def test_a_commit_counts_after_its_shard_has_moved(groups, tmp_path):
+    decide_only_in_group_2(groups, ResolveAction.COMMIT, 200)
+    source = move_shard_2_into_the_window(groups)
+    groups.prepare(1, END - 10, 3, acked=3)
+    archive(groups, source, *groups.logs)
+    assert at(groups, tmp_path, LATER + END) == BOTH
+
+
+# ---- A missing vote
+
+
+def commit_without_the_vote_of_group_1(groups: Groups) -> None:
+    """The first transaction is complete. The second one is committed 20 ms before the end."""
+    decide_only_in_group_2(groups, ResolveAction.COMMIT, 200)
+    groups.resolve(0, 200, 1, ResolveAction.COMMIT)
+    groups.prepare(1, END - 30, 3, acked=3)
+    groups.resolve(1, END - 20, 3, ResolveAction.COMMIT)
+    archive(groups)
+
+
+def test_the_last_time_before_a_commit_that_lacks_a_vote_is_named(groups, tmp_path):
+    commit_without_the_vote_of_group_1(groups)
+    assert earlier_time(groups, tmp_path) == LATER + END - 21
+    assert earlier_time(groups, tmp_path, LATER + END - 20) == LATER + END - 21
+    assert at(groups, tmp_path, LATER + END - 21) == BOTH
+
+
+def test_the_keys_of_a_lost_group_keep_their_time_although_a_vote_is_missing(groups, tmp_path):
+    commit_without_the_vote_of_group_1(groups)
+    assert asyncio.run(before_loss(groups, tmp_path)) == [(b"a", b"1"), (b"n", b"3")]
+
+
+def test_a_missing_vote_is_noticed_after_the_other_participant_has_moved(groups, tmp_path):
+    groups.prepare(1, 100, 1)
+    source = move_shard_2_into_the_window(groups)
+    groups.resolve(1, END - 20, 1, ResolveAction.COMMIT)
+    archive(groups, source, *groups.logs)
+    assert earlier_time(groups, tmp_path) == LATER + END - 21
+
+
+def test_a_vote_may_be_missing_because_of_a_gap(groups, tmp_path):
+    one, two = groups.logs
+    write_at(one, END + 1).put("b")
+    groups.prepare(0, END + 2, 1)
+    groups.prepare(1, END - 30, 1)
+    groups.resolve(1, END - 20, 1, ResolveAction.COMMIT)
+    archive(groups, two, end_ms=LATER + 2 * END)
+    *_, with_the_vote = asyncio.run(one.archive(groups.store, size=1, time_ms=LATER + 2 * END))
+    del groups.store.objects[with_the_vote]
+    assert earlier_time(groups, tmp_path) == LATER + END - 21
+
+
+def test_a_restore_goes_back_no_further_than_its_backup(groups, tmp_path):
+    backup_ms = groups.logs[0].now_ms
+    groups.logs[1].now_ms -= 50
+    groups.prepare(1, backup_ms - LATER - 30, 1)
+    groups.resolve(1, backup_ms - LATER - 20, 1, ResolveAction.COMMIT)
+    archive(groups, end_ms=backup_ms + 10)
+    assert earlier_time(groups, tmp_path, backup_ms + 10) == backup_ms
+    assert at(groups, tmp_path, backup_ms) == {}
+
+
+# ---- A missing freeze
+
+
+@pytest.mark.parametrize("source_steps", range(4))
+def test_an_install_needs_the_freeze_at_its_source(groups, tmp_path, source_steps):
+    """The source's archive ends before the move, during the copy, after the freeze, or after the release."""
+    source, target = groups.logs
+    change = Change(2, moves=(Move(1, b"", b"m", ONE, TWO),))
+    if source_steps:
+        write_at(source, 100).learn(change)
+    for command in [commands.freeze(1, 2), commands.release(1, 2)][: max(0, source_steps - 1)]:
+        source.write(command)
+    write_at(target, 100).learn(change)
+    write_at(target, END - 20).install_all(1, 2, [("a", "1")])
+    archive(groups)
+    if source_steps < 2:
+        assert earlier_time(groups, tmp_path) == LATER + END - 21
+        assert at(groups, tmp_path, LATER + END - 21) == {}
+    else:
+        assert at(groups, tmp_path, LATER + END) == {"a": "1"}
+
+
+def test_an_install_needs_no_freeze_if_nothing_is_restored_from_its_source(groups, tmp_path):
+    source, target = groups.logs
+    write_at(target, 100).learn(Change(2, moves=(Move(1, b"", b"m", ONE, TWO),)))
+    write_at(target, END - 20).install_all(1, 2, [("a", "1")])
+    archive(groups, source, end_ms=LATER)
+    archive(groups, target)
+    assert at(groups, tmp_path, LATER + END) == {"a": "1"}
+
+
+# ---- The commands
+
+
+@pytest.mark.parametrize("command", [("restore",), ("backup", "put-back")])
+def test_the_listed_end_is_restored_and_the_time_used_is_printed(groups, monkeypatch, tmp_path, command):
+    commit_without_the_vote_of_group_1(groups)
+    monkeypatch.setattr(asyncio, "to_thread", inline)
+    for module in ("backup", "restore"):
+        monkeypatch.setattr(f"shardkv.cli.commands.{module}.open_given_store", lambda *_: groups.store)
+    used = format_time(LATER + END - 21)
+
+    @in_world(groups=(1,), shards=1, replicas=1, controllers=1)
+    async def scenario(world):
+        console, clerk = Console(world), world.clerk()
+
+        async def run(*options):
+            await clerk.delete_range(b"", b"")
+            done = await console.type(*command, "store", "--scratch", str(tmp_path), *options)
+            assert done.exit_code == 0, (done.output, done.exception)
+            assert [pair async for pair in clerk.scan()] == [(b"a", b"1"), (b"n", b"1")]
+            return done
+
+        table = (await console.type("backup", "list", "store")).stdout
+        _, listed_end = re.findall(r"\S+:\S+Z", table)
+        as_text = await run("--at", listed_end)
+        assert f"at {used}" in as_text.stdout
+        assert as_text.stderr.count(f"using {used}, which is 21 ms earlier") == 1
+
+        report = json.loads((await run("--at", "latest", "-o", "json")).stdout)
+        assert report["moment"] == used and f"using {used}" in report["warnings"][0]
+        assert "earlier" not in (await run("--at", used)).output
+
+    scenario()
+    assert not list(tmp_path.iterdir())
