@@ -444,10 +444,11 @@ def http(
 
 
 def _rotate_proxy_log() -> None:
-    """Bound the log of a proxy that `shardkv up` has started."""
-    from shardkv.observe.exporting.log_output import rotate_in_background
+    """Keep a proxy from waiting for its log, and bound that log if `shardkv up` has started the proxy."""
+    from shardkv.observe.exporting.log_output import queue_unhandled_warnings, rotate_in_background
     from shardkv.process.child import log_from_parent
 
+    queue_unhandled_warnings()
     file = log_from_parent()
     if file is not None:
         rotate_in_background(file)

@@ -4,11 +4,15 @@ A separate thread writes the log, because its disk may hang and the event loop m
 contain text from an unauthenticated client. So unprintable characters are escaped, long lines are truncated,
 and a token bucket limits the lines from each call site. The next line from that site reports how many were
 dropped.
+
+Other commands that run for a long time print through the same kind of queue and thread, because the reader of
+their output may hang or exit.
 """
 
 from __future__ import annotations
 
 import atexit
+import io
 import json
 import logging
 import os
@@ -16,7 +20,8 @@ import queue
 import sys
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from logging.handlers import QueueHandler, QueueListener
 from pathlib import Path
@@ -34,6 +39,8 @@ LINES_PER_SECOND, BURST_LINES = 10, 100
 MAX_CALL_SITES = 10_000
 MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces the previous one.
 ROTATION_SECONDS = 1.0  # The interval at which `rotate_in_background` checks the size.
+# When a command ends, it waits this long for its queued lines. It checks them at this interval.
+FLUSH_SECONDS, FLUSH_POLL_SECONDS = 2.0, 0.01
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 
@@ -133,6 +140,81 @@ class _ReopeningStderrHandler(logging.StreamHandler[TextIO]):
         if self._file is not None:
             _rotate_stderr(self._file)
         super().emit(record)
+
+
+class _StreamWriter(QueueListener):
+    """A writer thread for the descriptor of a standard stream. It drops the lines that cannot be written.
+
+    It bypasses the stream and `logging.Handler`. The interpreter takes the locks of both when it exits, so a
+    thread that hangs in a write must not hold them.
+    """
+
+    def __init__(self, stream: TextIO) -> None:
+        self.lines: queue.Queue[logging.LogRecord] = queue.Queue(MAX_QUEUED_LINES)
+        super().__init__(self.lines)
+        self._descriptor, self._encoding = stream.fileno(), stream.encoding
+        self.start()
+
+    def handle(self, record: logging.LogRecord) -> None:
+        line = logging.Formatter().format(record) + "\n"
+        unwritten = line.encode(self._encoding, "backslashreplace")
+        with suppress(OSError):
+            while unwritten:
+                unwritten = unwritten[os.write(self._descriptor, unwritten) :]
+
+
+class _QueuedStream(io.TextIOBase):
+    """Stands in for a standard stream, and queues each complete line. A full queue drops it."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._lines = _StreamWriter(stream).lines
+        self._descriptor = stream.fileno()
+        self._incomplete_line = ""
+        self.flush_until = 0.0  # `flush` waits for the writer thread only until this monotonic time.
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def write(self, text: str) -> int:
+        *lines, self._incomplete_line = (self._incomplete_line + text).split("\n")
+        for line in lines:
+            with suppress(queue.Full):  # A note about lost lines could break a reader of JSON.
+                self._lines.put_nowait(logging.makeLogRecord({"msg": line}))
+        return len(text)
+
+    def flush(self) -> None:
+        while self._lines.unfinished_tasks and time.monotonic() < self.flush_until:
+            time.sleep(FLUSH_POLL_SECONDS)
+
+
+@contextmanager
+def printing_in_background() -> Iterator[None]:
+    """Keep a reader of stdout or stderr that hangs or exits from stopping the command in this block.
+
+    The streams stay replaced afterwards, because the command's last message must not hang either.
+    """
+    streams = {name: _QueuedStream(getattr(sys, name)) for name in ("stdout", "stderr") if _is_original(name)}
+    for name, stream in streams.items():
+        setattr(sys, name, stream)
+    try:
+        yield
+    finally:
+        deadline = time.monotonic() + FLUSH_SECONDS
+        for stream in streams.values():
+            stream.flush_until = deadline
+            stream.flush()
+
+
+def queue_unhandled_warnings() -> None:
+    """Queue what Python prints on stderr while logging is not configured. This is for a proxy."""
+    if _is_original("stderr"):
+        logging.lastResort = _RateLimitedQueueHandler(_StreamWriter(sys.stderr).lines)
+        logging.lastResort.setLevel(logging.WARNING)
+
+
+def _is_original(stream_name: str) -> bool:
+    """Whether no program that embeds the command has redirected this standard stream."""
+    return getattr(sys, stream_name) is getattr(sys, f"__{stream_name}__")
 
 
 def _rotate_stderr(file: Path) -> None:
