@@ -11,7 +11,9 @@ from shardkv.backup.archiving.roster import Member, Roster, Stage
 from shardkv.backup.archiving.watermarks import Watermarks
 from shardkv.backup.history import entry_times
 from shardkv.backup.history.entry_times import EntryTimes
+from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring import restore
+from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.raft.compaction import LogCompactor
 from shardkv.raft.quiet_groups.log_aging import last_aged_index
 
@@ -74,6 +76,18 @@ def a_restore_cuts_each_log_by_its_own_clock(patch: pytest.MonkeyPatch) -> None:
 
 def a_restore_aborts_prepared_transactions(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(restore, "writes_of_undecided", lambda *arguments: {})
+
+
+def a_restore_knows_only_recent_commits(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RebuiltGroup, "committed_transactions", lambda self: set())
+
+
+def a_restore_never_goes_back(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(restore, "IncompleteCut", lambda *times_ms: BackupError("the cut is incomplete"))
+
+
+def a_restore_ignores_a_missing_freeze(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(restore.Restore, "_lacks_freeze", lambda *arguments: False)
 
 
 def a_restore_ignores_the_log_in_the_backup(patch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,8 @@ MUTANTS = [
     (backups.the_watermark_claims_a_later_time, 0),
     (backups.a_restore_cuts_each_log_by_its_own_clock, 9),
     (backups.a_restore_aborts_prepared_transactions, 30),
+    (backups.a_restore_knows_only_recent_commits, 7),
+    (backups.a_restore_never_goes_back, 0),
     (backups.a_restore_ignores_the_log_in_the_backup, 6),
     (backups.one_failed_call_ends_the_archive_of_a_leaving_group, 4),
     (backups.a_drained_group_is_archived_for_as_long_as_it_runs, 23),

@@ -19,7 +19,7 @@ Each part imports only from those above it in this list, which `suite/test_layou
     workloads/     the clients, each with the checks of its guarantees
     faults/        what goes wrong in a world, and what its admins do
     nodes/         a cluster of nodes, with its own rules and histories
-    backups/       the archiver and the writers of `backup_soak.py`
+    backups/       the archiver, the writers and the last phase of `backup_soak.py`
     scenarios/     scenarios that tests run with many parameters
     large/         clusters with terabytes of data, whose groups are a model
     seeds.py       the command line that the simulations share

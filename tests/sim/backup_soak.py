@@ -8,6 +8,8 @@ written to a new cluster.
 At some points of the run, the store and the status are recorded. Every time that `backup list` or `status`
 offers there must be restored exactly, and `status` must report an archive that has stopped advancing. A restore
 may reject only a time that `backup list` does not offer, because it is in a listed gap or after the window.
+
+Finally, `backups/archive_ends.py` ends the archive of a second cluster in the middle of transactions.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.in_memory import InMemory
 from tests.sim import loop
+from tests.sim.backups.archive_ends import ArchiveEnds, restore_pairs
 from tests.sim.backups.archiver import (
     MAX_UNREPORTED_SECONDS,
     ROUND_SECONDS,
@@ -444,7 +447,9 @@ class Scenario:
         for at_ms in [*self.times_to_restore(end_ms), *edges]:
             base = self.rng.choice(["", self.backups[0].id])
             may_fail = self.may_have_gaps and not await self.is_offered(base, at_ms)
-            await self.check_restore("restore of a given time", self.store, base, at_ms, may_fail)
+            used_ms = await self.check_restore("restore of a given time", self.store, base, at_ms, may_fail)
+            # The logs continue beyond this time, so only a gap is a reason to go back.
+            assert used_ms == at_ms or self.may_have_gaps, f"restore of {seconds(at_ms)}: it has gone back"
 
     async def check_restore_into_cluster(self) -> None:
         """Write the latest state to a new cluster, in runs of which the first ones are killed."""
@@ -454,8 +459,9 @@ class Scenario:
         await world.join(1, 2)
         await world.settle()
         point = await choose_restore_point(self.store, "", LATEST)
+        used_ms, _ = await restore_pairs(self.store, point)
         with tempfile.TemporaryDirectory() as path, closing(Restore(self.store, Path(path))) as restore:
-            ranges = await restore.rebuild(point.manifest, point.time_ms)
+            ranges = await restore.rebuild(point.manifest, used_ms)
 
             async def write(finish: Callable[[], Awaitable[None]] | None = None) -> None:
                 await restore.write(world.controller, world._dialer, ranges, point.manifest.id, finish)
@@ -522,26 +528,29 @@ class Scenario:
 
     async def check_restore(
         self, kind: str, store: InMemory, backup_id: str, at: TargetTime, may_fail: bool = False
-    ) -> None:
+    ) -> int:
+        """Returns the time that the restore has used, or rejected."""
         point = await choose_restore_point(store, backup_id, at)
-        with tempfile.TemporaryDirectory() as directory, closing(Restore(store, Path(directory))) as restore:
-            try:
-                ranges = await restore.rebuild(point.manifest, point.time_ms)
-                self.model.check(list(restore.pairs(ranges)), point.time_ms, self.slack_ms)
-            except (AssertionError, BackupError) as error:
-                if may_fail and isinstance(error, BackupError):
-                    self.counts["rejection of a time in a gap"] += 1
-                    return
-                subject = f"{kind} ({seconds(point.time_ms)}, backup of {seconds(point.manifest.time_ms)})"
-                raise AssertionError(f"{subject}: {error}") from error
+        try:
+            used_ms, pairs = await restore_pairs(store, point)
+            assert point.time_ms - used_ms <= self.slack_ms, f"it has gone back to {seconds(used_ms)}"
+            self.model.check(pairs, used_ms, self.slack_ms)
+        except (AssertionError, BackupError) as error:
+            if may_fail and isinstance(error, BackupError):
+                self.counts["rejection of a time in a gap"] += 1
+                return point.time_ms
+            subject = f"{kind} ({seconds(point.time_ms)}, backup of {seconds(point.manifest.time_ms)})"
+            raise AssertionError(f"{subject}: {error}") from error
         self.counts[kind] += 1
+        return used_ms
 
 
 def run_seed(seed: int) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
 
     async def run() -> Counter[str]:
-        return await Scenario(seed).run()
+        counts = await Scenario(seed).run()
+        return counts + await ArchiveEnds(seed).run()
 
     with loop.logging_disabled(), simulated_backups():
         return loop.run(run(), seed=seed)

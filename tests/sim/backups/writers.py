@@ -64,10 +64,10 @@ class Model:
                 clerk = self.world.clerk(WRITE_TIMEOUT_SECONDS)
             await self.write(clerk)
 
-    async def write(self, clerk: AsyncShardClerk) -> Write:
+    async def write(self, clerk: AsyncShardClerk, transaction_share: float = 0.5) -> Write:
         """Append to one new key, or write two in a transaction."""
         rng = self.rng
-        is_transaction = rng.random() < 0.5
+        is_transaction = rng.random() < transaction_share
         keys = [b"%c/%d/%d" % (rng.randrange(1, 255), len(self.writes), n) for n in range(1 + is_transaction)]
         write = Write(keys, rng.choice(COUNTERS) if is_transaction else None, true_ms())
         self.writes.append(write)

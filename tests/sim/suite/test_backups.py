@@ -12,4 +12,5 @@ from tests.sim import backup_soak
 def test_restores_match_the_model(seed: int) -> None:
     counts = backup_soak.run_seed(seed)
     assert counts["restore of a backup"] and counts["restore of a given time"]
+    assert counts["restore of a burst"]
     assert counts["compacted log"] or not backup_soak.has_fast_aging(seed)
