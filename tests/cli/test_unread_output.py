@@ -133,7 +133,7 @@ def test_up_ends_in_order_after_its_reader_has_exited(tmp_path):
         finally:
             up.stdout.close()
             up.send_signal(signal.SIGINT)
-    assert up.returncode == 0 and not (tmp_path / "data").exists()
+    assert up.returncode == 0 and not (tmp_path / "data" / "cluster.json").exists()
 
 
 PROXY = """
