@@ -105,7 +105,7 @@ def test_the_archiver_goes_on_and_ends_at_sigterm(tmp_path):
         for reader, more in options.items():
             pipe = stack.enter_context(unread_pipe(reader))
             command = [*SHARDKV, "backup", "archive", str(tmp_path / reader), "--interval", "0.1", *more]
-            archiver = subprocess.Popen(command, env=live.environment, stdout=pipe, stderr=pipe)
+            archiver = subprocess.Popen(command, env=os.environ | live.environment, stdout=pipe, stderr=pipe)
             stack.enter_context(archiver)
             stack.callback(archiver.kill)
             archivers.append(archiver)
