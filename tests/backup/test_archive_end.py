@@ -185,7 +185,7 @@ def test_an_install_needs_the_freeze_at_its_source(groups, tmp_path, source_step
         write_at(source, 100).learn(change)
     for command in [commands.freeze(1, 2), commands.release(1, 2)][: max(0, source_steps - 1)]:
         source.write(command)
-    write_at(target, 100).learn(change)
+    write_at(target, END - 30).learn(change)
     write_at(target, END - 20).install_all(1, 2, [("a", "1")])
     archive(groups)
     if source_steps < 2:
@@ -202,6 +202,12 @@ def test_an_install_needs_no_freeze_if_nothing_is_restored_from_its_source(group
     archive(groups, source, end_ms=LATER)
     archive(groups, target)
     assert at(groups, tmp_path, LATER + END) == {"a": "1"}
+
+
+def test_an_install_without_effect_needs_no_freeze(groups, tmp_path):
+    write_at(groups.logs[1], END - 20).install_all(1, 2, [("a", "1")])
+    archive(groups)
+    assert at(groups, tmp_path, LATER + END) == {}
 
 
 # ---- The commands
