@@ -18,6 +18,9 @@ time does not change. If a client's time is far behind, its write is rejected, t
 and the client reissues the write. When our own time jumps (a shard arrives from a group whose time is ahead, or
 the group was down), no entry expires for another `ttl_ms` (`SessionClock`), so the jump loses no session.
 
+A client without an issue time has only the entry's lifetime to rely on. A step of up to half of `ttl_ms` cannot
+be told from an idle period, so it does not count as a jump, and shortens that lifetime by its length.
+
 A write's number must be less than `MAX_SEQ_WINDOW` above the low-water mark. A higher one is rejected until the
 mark has risen. Each change rewrites the whole entry, so this limit keeps it small whatever the client does.
 
@@ -146,6 +149,12 @@ class SessionEntry:
 def used_ms_of(encoded: bytes) -> int:
     """Return the time of an encoded entry's last use, without decoding the rest."""
     return int(USED_MS.unpack_from(encoded)[0])
+
+
+def with_used_ms(encoded: bytes, used_ms: int) -> bytes:
+    """Return an encoded entry with another time of last use."""
+    acked_below, _, empty_count, other_count = HEADER.unpack_from(encoded)
+    return HEADER.pack(acked_below, used_ms, empty_count, other_count) + encoded[HEADER.size :]
 
 
 @dataclass(slots=True)
