@@ -11,7 +11,7 @@ pairs after a `Reset`, unless it has asked for `ChangesLost` instead.
 For backpressure, the clerk stops polling for a watch while the program has too many unconsumed events.
 
 Each reply *confirms* the segments that it brings up to date, like a progress notification in etcd. A replica
-serves polls only while it follows its leader, so a watch that is cut off from the quorum gets no confirmations.
+first proves that it is current, so a watch that is cut off from the quorum gets no confirmations.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A watcher polls with all ranges that it follows in this group. They are grouped into *segments*, each with a
 cursor: the position up to which the watcher has seen the changes. If there is nothing new, the call waits. Any
-replica can serve a poll, and keeps no state for a watcher between two polls.
+replica can serve a poll, and needs no state for a watcher between two polls. A reply also confirms that the
+watcher is current, if the replica can prove that (`_confirmations.py`).
 
 While polls wait, the replica periodically scans its new changes, once for all of them. It replies to a limited
 number of polls per second, and to fewer if they have many ranges. Changes accumulate meanwhile, so many
@@ -32,6 +33,7 @@ from itertools import pairwise
 from shardkv.raft.errors import Busy
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.replica import Replica
+from shardkv.server._confirmations import Confirmations, aligned_deadline, is_plain
 from shardkv.server.reads.pages import scan_page
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import Gid
@@ -70,6 +72,8 @@ class SharedReply:
     is_final: bool  # Whether the watcher cannot wait for these segments at this replica.
     # The segments with advanced cursors, on which a poll may wait afterwards.
     segments: tuple[WatchSegment, ...]
+    updates: Sequence[WatchUpdate] = ()  # What `encoded` contains.
+    is_current: bool = False  # Whether it was built right after a read barrier. Such a reply is not shared.
 
 
 @dataclass(slots=True, eq=False)
@@ -110,6 +114,8 @@ class WatchService(Service):
         self._replies_valid_for: tuple[ChangeBuffer, Index] = self._buffer, 0
         self._replies_bytes = 0  # The size of the cached replies and of their requests.
         self._next_at = 0.0  # The earliest time for the next batch, by the loop's clock.
+        self._confirmations = Confirmations(replica, machine)
+        self._to_reject: set[bytes] = set()  # The watchers whose last reply has followed a failed read barrier.
         self.resets = 0  # A metric: the pages of current pairs that were sent to watchers.
 
     @property
@@ -141,11 +147,16 @@ class WatchService(Service):
         _validate(requested)
         segments = tuple(requested)
         clock = asyncio.get_running_loop().time
-        deadline = clock() + min(wait_ms, MAX_WAIT_MS) / 1000
+        wait_seconds = min(wait_ms, MAX_WAIT_MS) / 1000
+        deadline = clock() + wait_seconds
+        if queued_ms is None:
+            min_seconds = self._confirmations.min_hold_seconds(segments, self.waiting)
+            deadline = aligned_deadline(clock(), max(wait_seconds, min_seconds))
         queued_at = None if queued_ms is None else clock() - queued_ms / 1000
         is_its_turn = queued_at is None  # An ordinary watcher never waits for a turn.
         self._replica.check_serving()
-        if self._replica.is_stalled:
+        if self._replica.is_stalled or watcher in self._to_reject:
+            self._to_reject.discard(watcher)
             return reject(Code.RETRY, "this replica cannot follow its leader: watch at another one")
         earlier = self.polls.get(watcher)
         if earlier is not None:
@@ -153,10 +164,12 @@ class WatchService(Service):
         while True:
             reply = await self._reply(segments, wants_previous, len(payload))
             is_new = reply.has_changes if queued_at is None else reply.has_deletion
-            if reply.is_final or (is_new and is_its_turn):
-                return reply.encoded
-            if clock() >= deadline:
-                if is_new:  # It is not this waiter's turn, so withhold the deletion, and keep its cursors.
+            is_due = reply.is_final or (is_new and is_its_turn)
+            if is_due or clock() >= deadline:
+                if queued_at is None:
+                    return await self._confirm(watcher, segments, reply, wants_previous, len(payload))
+                # A queued watcher has no `max_age`, and so needs no proof.
+                if is_new and not is_due:  # It is not its turn, so withhold the deletion, and keep its cursors.
                     return ok_reply(pack_updates([WatchUpdate()] * len(segments)))
                 return reply.encoded
             if not is_new:
@@ -168,6 +181,37 @@ class WatchService(Service):
                 segments = tuple([replace(segment, cursor=position) for segment in segments])
             if not may_wait:
                 deadline = 0.0  # The next iteration replies.
+
+    async def _confirm(
+        self,
+        watcher: bytes,
+        segments: tuple[WatchSegment, ...],
+        reply: SharedReply,
+        with_previous: bool,
+        size: int,
+    ) -> bytes:
+        """Turn a reply that is due into one that confirms only what this replica can prove."""
+        is_current = reply.is_current
+        if not is_current and any(map(is_plain, reply.updates)):
+            is_current = await self._confirmations.catch_up()
+            if is_current:
+                reply = await self._reply(segments, with_previous, size)
+            else:
+                self._reject_next_poll(watcher)
+        updates = [
+            self._confirmations.checked(segment, update, is_current)
+            for segment, update in zip(segments, reply.updates, strict=True)
+        ]
+        return reply.encoded if updates == reply.updates else ok_reply(pack_updates(updates))
+
+    def _reject_next_poll(self, watcher: bytes) -> None:
+        """Send a watcher to another replica, but only after it has received what this one has.
+
+        It needs its advanced cursors there. And if it reaches no other replica, it still gets its changes here.
+        """
+        if len(self._to_reject) >= MAX_WAITING_POLLS:
+            self._to_reject.clear()  # Some watchers never poll again.
+        self._to_reject.add(watcher)
 
     # ---- Waiting
 
@@ -314,7 +358,8 @@ class WatchService(Service):
                 self._replies_bytes += size + len(reply.encoded)
                 return reply
         await self._replica.read_barrier()
-        return _build_reply(segments, self._collect_updates(segments, with_previous, is_current=True))
+        updates = self._collect_updates(segments, with_previous, is_current=True)
+        return replace(_build_reply(segments, updates), is_current=True)
 
     def _collect_updates(
         self, segments: Sequence[WatchSegment], with_previous: bool, is_current: bool
@@ -359,9 +404,11 @@ class WatchService(Service):
         after, delivered = position.entry, position.delivered_changes
         if position.epoch:
             try:
-                after, delivered = buffer.arrival_index(position.shard, position.epoch), 0
+                arrival = buffer.arrival_index(position.shard, position.epoch)
             except ChangesGone:
-                after, delivered = log.reader.arrival_index(position.shard, position.epoch), 0
+                arrival = log.reader.arrival_index(position.shard, position.epoch)
+            # That entry may have changes too: a merge that has waited for the shard can commit transactions.
+            after, delivered = arrival - 1, 0
         # If the watcher has only some changes of the entry `after`, that entry must be read again.
         last_complete = after - 1 if delivered else after
         is_stored = 0 <= last_complete < buffer.base  # Then only the change log can have the changes.
@@ -373,9 +420,9 @@ class WatchService(Service):
         found = buffer.changes_after(segment.ranges, after, delivered, max_bytes, with_previous)
         upto = WatchCursor(self._machine.incarnation, found.upto, buffer.term_of(found.upto))
         update = WatchUpdate(found.changes, upto, versions=found.versions, previous=found.previous)
-        # A page of the log comes as a new segment. A plain update would confirm the watch as current, and an
-        # empty one would make the poll wait, and then skip the rest of the log.
-        if not found.ended and not is_stored:
+        # A page that may not be the last comes as a new segment. A plain update would confirm the watch as
+        # current, and an empty one would make the poll wait, and then skip the rest of the log.
+        if not found.ended and not is_stored and found.upto == buffer.last:
             return update, 0
         segments = [WatchSegment(tuple(found.ranges), upto, self._machine.gid)] if found.ranges else []
         for span, event in found.ended:
@@ -462,4 +509,5 @@ def _build_reply(segments: Sequence[WatchSegment], updates: Sequence[WatchUpdate
         has_deletion=None in last_values.values(),
         is_final=is_final,
         segments=tuple(advanced),
+        updates=updates,
     )

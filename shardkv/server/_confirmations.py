@@ -1,0 +1,102 @@
+"""Decides whether the reply to a watch's poll may confirm the watch as current. `max_age` rests on this.
+
+A clerk takes a *plain* update, which has a cursor and no new segments, as a confirmation. It may do so if
+
+1. the update reaches the last entry that the replica has applied (`watching.py` ensures that),
+2. the replica has passed a read barrier since the reply became due, and
+3. the group still serves the keys. The target of a frozen shard may already accept writes.
+
+No replica can prove the second condition alone. A follower or a learner may lag although it makes progress, and
+a leader may be deposed, or slow to apply. To deliver changes without a confirmation, an update names its own
+segment as a new one, which clerks of every release understand.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from math import floor, log2
+
+from shardkv.raft.errors import RaftError
+from shardkv.raft.monitoring.stall import STALL_SECONDS
+from shardkv.raft.replica import Replica
+from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import Ownership, State
+from shardkv.wire.kv.key_ranges import KeyRanges
+from shardkv.wire.kv.watches import WatchSegment, WatchUpdate
+
+# A follower gives up its barrier after `STALL_SECONDS`. The leader is a watcher's last resort, so it takes most
+# of the 5 s by which a clerk lets a reply be late.
+LEADER_BARRIER_SECONDS = 4.0
+EARLY_END_FRACTION = 1 / 16  # An idle poll may end early by this share of its wait, to share a barrier.
+# A watcher that is not confirmed polls again without a wait. So a poll of frozen keys is held at least this
+# long, and longer if the waiting polls would otherwise exceed the rate.
+FROZEN_HOLD_SECONDS = 0.1
+FROZEN_POLLS_PER_SECOND = 1000
+
+
+def is_plain(update: WatchUpdate) -> bool:
+    """Whether a clerk takes this update of a segment with a cursor as a confirmation."""
+    return update.cursor is not None and not update.segments
+
+
+def aligned_deadline(now: float, seconds: float) -> float:
+    """A time at or shortly before `now + seconds`, at which other idle polls end too."""
+    if not seconds:
+        return now
+    step = 2.0 ** floor(log2(seconds * EARLY_END_FRACTION))  # Polls with similar waits get the same step.
+    return (now + seconds) // step * step
+
+
+class Confirmations:
+    """Checks the conditions for a confirmation at one replica."""
+
+    def __init__(self, replica: Replica, machine: ShardMachine) -> None:
+        self._replica, self._machine = replica, machine
+        self._served = self._frozen = KeyRanges.of([])
+        # The state from which those two were computed. Only a step or a snapshot changes them.
+        self._computed_for: tuple[Ownership, int] | None = None
+
+    async def catch_up(self) -> bool:
+        """Apply all writes that were acknowledged before this call. Returns False if that fails or is slow."""
+        if self._replica.is_stalled:
+            return False
+        try:
+            async with asyncio.timeout(LEADER_BARRIER_SECONDS if self._replica.is_leader else STALL_SECONDS):
+                await self._replica.read_barrier()
+        except (RaftError, TimeoutError):
+            return False
+        return True
+
+    def min_hold_seconds(self, segments: Sequence[WatchSegment], waiting_polls: int) -> float:
+        """How long a poll without changes must wait, even if its watcher has asked for less."""
+        self._update_ranges()
+        if self._frozen and any(map(self._has_frozen_keys, segments)):
+            return max(FROZEN_HOLD_SECONDS, waiting_polls / FROZEN_POLLS_PER_SECOND)
+        return 0.0
+
+    def checked(self, segment: WatchSegment, update: WatchUpdate, is_current: bool) -> WatchUpdate:
+        """The update itself, or one with the same changes if it must not confirm the segment."""
+        if not is_plain(update):
+            return update
+        self._update_ranges()
+        is_served = all(self._served.covers(*span) for span in segment.ranges)
+        if is_current and is_served:
+            return update
+        # A reassignment drops keys without an event in the change buffer. A listing finds their new owner.
+        is_dropped = is_current and not self._has_frozen_keys(segment)
+        successor = WatchSegment(segment.ranges, None if is_dropped else update.cursor, self._machine.gid)
+        return replace(update, segments=(successor,))
+
+    def _has_frozen_keys(self, segment: WatchSegment) -> bool:
+        return any(self._frozen.overlaps(*span) for span in segment.ranges)
+
+    def _update_ranges(self) -> None:
+        ownership = self._machine.ownership
+        state = ownership, self._machine.steps
+        if state != self._computed_for:
+            self._computed_for = state
+            served = [each for each in ownership.descriptors.values() if each.serves]
+            self._served = KeyRanges.of((each.start, each.end) for each in served)
+            self._frozen = KeyRanges.of((each.start, each.end) for each in ownership.in_state(State.FROZEN))
