@@ -28,8 +28,8 @@ def a_gap_in_the_change_buffer_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_current_pairs_are_read_without_a_barrier(patch: pytest.MonkeyPatch) -> None:
-    async def reply_wrongly(self: WatchService, parts):  # type: ignore[no-untyped-def]
-        return watching._build_reply(parts, self._collect_updates(parts, True))
+    async def reply_wrongly(self: WatchService, parts, with_previous, size):  # type: ignore[no-untyped-def]
+        return watching._build_reply(parts, self._collect_updates(parts, with_previous, is_current=True))
 
     patch.setattr(WatchService, "_reply", reply_wrongly)
 

@@ -14,7 +14,7 @@ from typing import ClassVar
 import pytest
 
 from shardkv.client import AsyncShardClerk, BadRequest, ClerkClosed
-from shardkv.client.watches.manager import Change, Reset
+from shardkv.client.watches.manager import Change, Reset, Synced
 from shardkv.wire.calls import Code, ok_reply, parse_reply, reject
 from shardkv.wire.kv.frames import DELETE, PUT
 from shardkv.wire.kv.watches import (
@@ -244,7 +244,8 @@ def test_the_current_pairs_include_all_acknowledged_writes() -> None:
 
     async def scenario() -> None:
         async with AsyncShardClerk(["c:1"], dialer=Lagging()) as clerk:
-            assert await next_pairs(clerk.watch("a/"), 2) == [(b"a/", b"a0"), (b"a/1", b"new")]
+            events = clerk.watch("a/", synced=True)
+            assert [type(await anext(events)) for _ in range(3)] == [Reset, Change, Synced]
 
     asyncio.run(scenario())
 
