@@ -65,6 +65,14 @@ def test_a_session_entry_keeps_its_age_at_the_target(source_level, used_ms, targ
     assert list(dated) == chunk.keys  # The chunk lists its TTLs in this order.
 
 
+@pytest.mark.parametrize(("item", "target_ms"), [(b"dkey", 5000), (SESSION, 1000)])
+def test_a_chunk_that_needs_no_new_dates_is_not_packed_again(item, target_ms):
+    reply = pb.PullReply(clock_ms=1000)
+    put_items(reply, {item: session_entry(900)}, LEVEL)
+    chunk = Chunk.parse(ONE, pb.PullRequest(level=LEVEL), reply.SerializeToString(), 0.0)
+    assert with_target_dates(chunk, target_ms) is chunk.reply
+
+
 @pytest.mark.parametrize(("now_ms", "expected_ms"), [(5000, 5000), (5999, 5000), (6000, 10)])
 def test_a_session_entry_that_a_jump_keeps_leaves_with_the_time_of_the_jump(now_ms, expected_ms):
     items = {SESSION: session_entry(10)}

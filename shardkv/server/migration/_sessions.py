@@ -31,7 +31,8 @@ def with_target_dates(chunk: Chunk, now_ms: int) -> pb.PullReply:
     """
     ahead_ms = now_ms - chunk.reply.clock_ms
     first, _ = layout.ALL_SESSIONS
-    if ahead_ms <= 0 or max(chunk.keys, default=b"") < first:
+    has_only_data = max(chunk.keys, default=b"") < first  # Most chunks do, and need not be packed again.
+    if ahead_ms <= 0 or has_only_data:
         return chunk.reply
     items = items_of(chunk.reply)
     _raise_dates(items, lambda used_ms: min(used_ms + ahead_ms, now_ms))
