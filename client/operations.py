@@ -9,8 +9,9 @@ remembers the numbers that it has applied, until the clerk promises never to sen
 The direct path (`transport/direct.py`) has sessions of its own.
 
 Ordering: a clerk's writes to one key take effect in the order of the calls. Each write links to its
-`predecessor`. It is sent once that write has finished, or behind it in the same section of a frame. Until then
-it is parked as the predecessor's `successor`. A transaction joins this chain at every key that it writes.
+`predecessor`. It is sent once that write has finished, or behind it in the same section of a frame if it cannot
+overtake it there (`Operation.holds_back`). Until then it is parked as the predecessor's `successor`. A
+transaction joins this chain at every key that it writes.
 
 This module does no I/O.
 """
@@ -29,7 +30,15 @@ from shardkv.raft.protocol.clock import EstimatedClock
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.frames import ABANDON, SETTLE, TRANSACT, TRANSACT_FULL, TRANSACT_OVER_RANGES
+from shardkv.wire.kv.frames import (
+    ABANDON,
+    EXPIRE,
+    RENEW,
+    SETTLE,
+    TRANSACT,
+    TRANSACT_FULL,
+    TRANSACT_OVER_RANGES,
+)
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import MAX_PART_BYTES, MAX_PART_KEYS, Body, pack
 
@@ -40,6 +49,8 @@ MAX_UNACKED = 4096
 MAX_SMALL_CALL_OPERATIONS = 64
 # No shard has this id. Its session is used only for its session id, which read frames carry.
 NO_SHARD = 0
+# These writes change only a key's deadline, so they pass some of the locks that postpone other writes.
+_DEADLINE_KINDS = frozenset((EXPIRE, RENEW))
 
 
 class Waiter(Protocol):
@@ -149,10 +160,19 @@ class Operation:
             predecessor.frame == frame
             and predecessor.shard == self.shard
             and predecessor.session is self.session
+            and predecessor.holds_back(self)
         ):
-            return True  # A section is applied in order.
+            return True
         predecessor.park(self)
         return False
+
+    def holds_back(self, successor: Operation) -> bool:
+        """Return whether `successor` cannot take effect before this write, if it follows it in one section.
+
+        A section is applied in order. But a server may postpone a write, and then it must postpone the
+        successor too.
+        """
+        return successor.kind not in _DEADLINE_KINDS or successor.kind == self.kind
 
     def park(self, operation: Operation) -> None:
         """Park a later write until this one has finished."""
@@ -168,11 +188,13 @@ class Operation:
             last_writes[self.key] = predecessor
 
     def unpark_successors(self) -> list[Operation]:
-        """Unpark and return the writes that waited for this one, directly or through others, in order."""
+        """Unpark and return the writes that waited for this one, as far as they may share a frame, in order."""
         unparked: list[Operation] = []
         successor, self.successor = self.successor, None
         while successor is not None:
             unparked.append(successor)
+            if successor.successor is not None and not successor.holds_back(successor.successor):
+                break  # Unparking the remainder for each frame would take quadratic time.
             successor.successor, successor = None, successor.successor
         return unparked
 
@@ -389,6 +411,10 @@ class TransactionOperation(Operation):
     def unfinished_predecessor(self) -> Operation | None:
         # This must leave `predecessor` set, which shows that there may be one at any of the keys.
         return next(filter(None, map(self._unfinished_predecessor_at, sorted(self.written))), None)
+
+    def holds_back(self, successor: Operation) -> bool:
+        # An abandoned transaction may start over (`restart`), and its request names only the primary key.
+        return self.kind != ABANDON and super().holds_back(successor)
 
     def park(self, operation: Operation) -> None:
         self._followers.append(operation)

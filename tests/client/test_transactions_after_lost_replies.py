@@ -3,40 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from random import Random
 
 import pytest
 
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
-from shardkv.client.transport.router import Router
 from shardkv.client.txn.idempotent import transact
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.reads import validation
-from shardkv.shardctrler.shard_map import Config, Group
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import APPEND, NO_SESSION, PREPARE, Status
 from shardkv.wire.kv.transactions import Body
 from tests.client.one_clerk import against_one_group
 from tests.client.one_group import DONE, LATE, LOST, MUTE, Fate, OneGroup, operations
+from tests.client.two_shards import HIGH, LOW, separate_shards
 from tests.doubles.dialling import Scripted
 from tests.helpers.cases import cases
 from tests.sim.loop import run
-
-LOW, HIGH = b"\x01", b"\xf0"
-
-
-def separate_shards(router: Router) -> None:
-    """Make the clerk route the second shard to another group. The frames of both groups arrive at the same
-    machine.
-    """
-    assert router.config is not None
-    one = router.config.groups[1]
-    gids = {shard.id: 1 if shard.contains(LOW) else 2 for shard in router.config.by_id.values()}
-    shards = [replace(router.config.by_id[id], gid=gid, holder=gid) for id, gid in gids.items()]
-    router.config = Config.of(router.config.num, shards, [one, Group(2, one.addresses)])
-    router._remember_addresses(router.config)
 
 
 @pytest.mark.parametrize("first", [MUTE, LOST])
