@@ -14,15 +14,17 @@ from datetime import datetime, timedelta
 from shardkv.client._sync.transactions import Transactions
 from shardkv.client.change_history.pager import to_absolute
 from shardkv.client.entries import to_entry
-from shardkv.client.errors import ChangesLost
-from shardkv.client.operations import WRITE_TRAFFIC
-from shardkv.client.requests import Key, check_seconds, watch_range
+from shardkv.client.errors import ChangesLost, ShardKVError
+from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
+from shardkv.client.requests import Key, TtlPager, check_seconds, watch_range
 from shardkv.client.undo.checks import (
     added_ttl_warning,
     check_complete,
     check_gap,
     check_no_conflict,
+    expire_warning,
     transaction_warnings,
+    ttl_finding,
 )
 from shardkv.client.undo.pager import TimedChange, UndoPager
 from shardkv.client.undo.plan import KeyRecord, UndoPlan, temporary_plan
@@ -30,6 +32,12 @@ from shardkv.client.undo.results import UndoOutcome, UndoResult, count_key
 from shardkv.client.undo.rules import Decision, UndoRules
 from shardkv.wire.kv.entries import FOR_READ
 from shardkv.wire.kv.frames import Status
+from shardkv.wire.kv.watches import Span
+
+# The search for a key with a TTL gives up after this many locks, which bounds its duration.
+_MAX_SKIPPED_LOCKS = 2000
+# Only an entry shows whether a key is a lock. It includes the value, so the search reads few at a time.
+_ENTRIES_PER_READ = 20
 
 
 class Undo(Transactions):
@@ -58,7 +66,8 @@ class Undo(Transactions):
         call is not atomic. After a failure, repeat it with the same `since` and `until`. A timedelta names a
         later time at each call, so give datetimes if you may have to repeat it.
 
-        Skipping a key may revert only a part of a transaction. The result then has `warnings`.
+        Skipping a key may revert only a part of a transaction. The result then has `warnings`. It also has one
+        if keys have TTLs or have expired, because a mistaken `expire` is not logged, and so is not reverted.
 
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
@@ -91,6 +100,7 @@ class Undo(Transactions):
                 gap = check_gap(str(error), span, pager.retention, partial)
                 plan.clear()
                 until = self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
+            ttl_warning = self._check_ttls(plan, span, seconds)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, strict)
             found: UndoResult[bytes] = UndoResult(until)
             if strict or not partial:
@@ -103,7 +113,7 @@ class Undo(Transactions):
             if on_start is not None:
                 on_start(until)
             result: UndoResult[bytes] = UndoResult(until, gap)
-            self._undo_pages(plan.pages(), rules, result, seconds, dry_run, on_key)
+            self._undo_pages(plan.pages(), rules, result, seconds, dry_run, on_key, ttl_warning)
             return result
 
     def _plan_undo(self, plan: UndoPlan, pager: UndoPager, timeout: float) -> datetime:
@@ -117,6 +127,34 @@ class Undo(Transactions):
             if pager.is_done:
                 return until
 
+    def _check_ttls(self, plan: UndoPlan, span: Span, timeout: float) -> str:
+        """Return a warning if an `expire` in the period may have doomed a key, or else an empty string."""
+        key = plan.key_with_ttl()
+        if key is not None:
+            return expire_warning(ttl_finding(key))
+        try:
+            finding = self._find_unplanned_ttl(plan, span, timeout)
+        except ShardKVError as error:  # The undo does not depend on this read.
+            finding = f"The keys' TTLs could not be read ({error})"
+        return expire_warning(finding) if finding else ""
+
+    def _find_unplanned_ttl(self, plan: UndoPlan, span: Span, timeout: float) -> str:
+        """Look for a key with a TTL that is neither a lock nor in the plan, and describe any finding."""
+        pager = TtlPager(*span)
+        skipped = 0
+        while (request := pager.next_request()) is not None:
+            _, page = self._submit(*request, READ_TRAFFIC, timeout)
+            keys = [key for key, _ in pager.on_page(page) if not plan.has_record(key)]
+            for first in range(0, len(keys), _ENTRIES_PER_READ):
+                if skipped >= _MAX_SKIPPED_LOCKS:
+                    return f"The search for keys with a TTL has ended after {skipped} locks"
+                entries = self._read_entries(keys[first : first + _ENTRIES_PER_READ], FOR_READ, timeout)
+                for key, entry in entries.items():
+                    if entry is not None and not entry.is_lock:
+                        return ttl_finding(key)
+                skipped += len(entries)
+        return ""
+
     def _undo_pages(
         self,
         pages: Iterable[list[KeyRecord]],
@@ -125,6 +163,7 @@ class Undo(Transactions):
         timeout: float,
         dry_run: bool,
         on_key: Callable[[bytes, UndoOutcome], object] | None = None,
+        ttl_warning: str = "",
     ) -> int:
         """Undo these keys, and add their outcomes and any warnings to `result`.
 
@@ -142,8 +181,11 @@ class Undo(Transactions):
                 if on_key is not None:
                     on_key(record.key, outcome)
         result.warnings.extend(transaction_warnings(result, written_back))
-        if added_ttls:
-            result.warnings.append(added_ttl_warning(added_ttls))
+        ttl_warnings = [added_ttl_warning(added_ttls)] if added_ttls else []
+        if ttl_warning:
+            ttl_warnings.append(ttl_warning)
+        if ttl_warnings:
+            result.warnings.append(". ".join(ttl_warnings))
         return written_back
 
     def _undo_page(

@@ -2,6 +2,7 @@
 
 import json
 import re
+from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
@@ -77,3 +78,8 @@ def test_the_command_previews_writes_and_can_be_repeated():
                 overtaken = run(repeated, "app")
             assert overtaken.exit_code == 1 and "after the check" in overtaken.stderr
             assert run(repeated, "app").exit_code == 0 and clerk.get("app/new") is None
+
+            since = datetime.fromtimestamp(next_millisecond(), UTC).isoformat()
+            clerk.expire(b"app/\xff", 600)
+            doomed = run(f"undo app/ --since {since}", "reader")
+            assert doomed.exit_code == 0 and "An `expire` in the period is not undone" in doomed.stderr
