@@ -87,6 +87,24 @@ async def test_one_worker_gets_one_producers_jobs_in_order(world: World) -> None
     await queue.finish(atomic=clerk.atomic())
 
 
+@in_small_world
+async def test_puts_that_overlap_have_no_order(world: World) -> None:
+    queue, call, delays = world.clerk().queue("mail"), world.network.call, [1.0]
+
+    async def delay_one_write(source, address, method, payload, timeout):
+        if method == "kv.write" and delays:
+            await asyncio.sleep(delays.pop())
+        return await call(source, address, method, payload, timeout)
+
+    world.network.call = delay_one_write
+    slow_put = asyncio.ensure_future(queue.put("first"))
+    await asyncio.sleep(0.1)
+    await queue.put("second")
+    assert payloads(await queue.take(2)) == [b"second"]
+    await slow_put
+    assert payloads(await queue.take(2)) == [b"first"]
+
+
 @pytest.mark.costly
 @pytest.mark.parametrize("count", [JOBS_PER_COMMIT, JOBS_PER_COMMIT + 1, 3 * JOBS_PER_COMMIT])
 def test_a_large_batch_is_taken_renewed_and_finished(count: int) -> None:
