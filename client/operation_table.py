@@ -230,7 +230,9 @@ class OperationTable:
             if error is not None:
                 error.claim = operation.claim()
         operation.waiter = DETACHED
-        operation.kind, operation.value = ABANDON, b""
+        # A query stays one: the number of a cross-group transaction's part is only for the coordinator to use.
+        if not isinstance(operation, OutcomeQuery):
+            operation.kind, operation.value = ABANDON, b""
         operation.deadline = self._clock() + ABANDON_SECONDS
         if error is not None and not waiter.done():
             waiter.set_exception(error)

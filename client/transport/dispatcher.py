@@ -171,9 +171,11 @@ class Dispatcher:
             operation.kind, operation.value = ABANDON, b""
             return primary
         # No earlier single-group attempt was applied, or ever will be.
-        if operation.wants_results:
+        if not operation.may_send_or_park():
+            return None  # It is routed again once earlier writes have finished.
+        if operation.wants_results:  # Its caller will read the keys, and must see those writes.
             self.operations.fail(operation, InSeveralGroups("the transaction was not done"))
-        elif operation.may_send_or_park():  # Otherwise it is routed again once earlier writes have finished.
+        else:
             self._coordinator.begin(operation)
         return None
 

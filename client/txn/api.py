@@ -38,6 +38,7 @@ from shardkv.client.errors import (
     NotANumber,
     OutcomeUnknown,
     PermissionDenied,
+    SessionExpired,
     ShardKVError,
     TransactionConflict,
     TransactionMisused,
@@ -67,6 +68,7 @@ from shardkv.client.txn.blocks import current_owner, ends_block
 from shardkv.client.txn.buffer import (
     DEFAULT_ATTEMPTS,
     OVERLAP,
+    UNLIMITED_ATTEMPTS,
     AsyncTransactionBase,
     ContentionLocks,
     Pair,
@@ -93,8 +95,10 @@ from shardkv.wire.kv.versions import conditions_of, expected_version
 P = ParamSpec("P")
 T = TypeVar("T")
 
+# The errors of a write that is impossible with the key's present value.
+_IMPOSSIBLE_WRITES = (CounterOverflow, NotANumber, ValueTooLarge)
 # The errors that mean that a transaction was rejected, and applied nothing.
-REJECTIONS = (BadRequest, CounterOverflow, NotANumber, ValueTooLarge)
+REJECTIONS = (BadRequest, *_IMPOSSIBLE_WRITES)
 # These errors reach the caller at once, without a validation of the function's reads.
 FINAL_ERRORS = (Busy, DeadlineExceeded, ForkedClerk, LockLost, TransactionTooLarge, Unavailable)
 # The errors that an async clerk may raise only because it has not learned the servers' limits yet.
@@ -256,14 +260,19 @@ class AsyncTransactions(AsyncSnapshots):
         """Return whether a transaction that raised OutcomeUnknown has committed. If it has not, it never will.
 
         `unknown` is the error or its `claim`. A claim can be pickled, and settled by another process of the
-        same user. Raises OutcomeUnknown while the servers are unreachable, and SessionExpired once they have
-        forgotten the transaction, after an hour.
+        same user. Raises OutcomeUnknown with the same claim while the servers are unreachable, and
+        SessionExpired once they have forgotten the transaction, after an hour.
         """
+        claim = claim_of(unknown, self._user)
         try:
-            status, _ = await self._send(partial(OutcomeQuery, claim_of(unknown, self._user)), timeout)
+            status, _ = await self._send(partial(OutcomeQuery, claim), timeout)
             return status == Status.OK
         except REJECTIONS:
             return False
+        except OutcomeUnknown as error:
+            if not isinstance(error, SessionExpired):
+                error.claim = claim
+            raise
 
     # ---- Internal methods for transactions
 
@@ -286,10 +295,12 @@ class AsyncTransactions(AsyncSnapshots):
         timeout: float | None,
         deadline: float = inf,
         may_queue: bool = True,
+        may_nest: bool = False,
     ) -> T:
         """Run `function` as a transaction until it has no conflict.
 
-        `timeout` applies to each call in the transaction, and `deadline` to all attempts together.
+        `timeout` applies to each call in the transaction, and `deadline` to all attempts together. With
+        `may_nest`, the caller may be inside another transaction.
         """
         # If the servers give no reservation, the next attempt takes turns at this key within the clerk.
         local_key: bytes | None = None
@@ -299,6 +310,7 @@ class AsyncTransactions(AsyncSnapshots):
                 tx._final_deadline = deadline
                 tx._may_rerun = attempt < attempts
                 tx._may_queue = may_queue
+                tx._may_nest = may_nest
                 assumed_limits = self._limits.key_bytes, self._limits.value_bytes
                 # The key of this attempt's conflict. It is empty if the key is unknown, and None if the attempt
                 # has failed without a conflict.
@@ -393,8 +405,11 @@ class AsyncTransactions(AsyncSnapshots):
 
         Returns the result of each write, and the key whose expectation did not hold, if any.
         """
+        last_attempt: AsyncTransaction | None = None
 
         async def execute(tx: AsyncTransaction) -> tuple[list[int], bytes | None]:
+            nonlocal last_attempt
+            last_attempt = tx
             conditions = conditions_of(body)
             if conditions.expected:
                 status, key = await self._transact(conditions, self._remaining(deadline))
@@ -415,7 +430,17 @@ class AsyncTransactions(AsyncSnapshots):
                 add_write(tx, kind, argument, key)
             return results, None
 
-        return await self._retry(execute, DEFAULT_ATTEMPTS, self._remaining(deadline), deadline)
+        # Within one group, `execute` has no conflicts, and is allowed inside a transaction.
+        timeout = self._remaining(deadline)
+        try:
+            return await self._retry(execute, UNLIMITED_ATTEMPTS, timeout, deadline, may_nest=True)
+        except OutcomeUnknown as error:
+            if last_attempt is None or last_attempt._buffer.has_writes:
+                raise
+            # This commit only validated reads. `settle` would confirm it, although nothing was written.
+            raise DeadlineExceeded(
+                "the transaction was not done before the timeout: its expectations were still being checked"
+            ) from error
 
 
 async def fetch_limits_for(
@@ -438,13 +463,13 @@ class AsyncAtomic(AtomicBuilder):
     async def commit(self, *, timeout: float | None = None) -> bool:
         """Apply all writes atomically if all expectations hold, and return whether they held.
 
-        After False, `unexpected` is the key whose expectation did not hold. A lock that was passed to `require`
+        After False, `unexpected` is a key whose expectation did not hold. A lock that was passed to `require`
         raises LockLost instead.
         """
         body, deadline = self._finish(), self._clerk._deadline(timeout)
-        is_done = self._record_outcome(await self._clerk._transact(body, timeout))
+        is_done = self._record_outcome(await self._commit(body, timeout, deadline))
         if not is_done and (adapted := await self._adapt_to_stored(body, deadline)):
-            return self._record_outcome(await self._clerk._transact(adapted, self._clerk._remaining(deadline)))
+            return self._record_outcome(await self._commit(adapted, self._clerk._remaining(deadline), deadline))
         return is_done
 
     async def execute(self, *, timeout: float | None = None) -> list[int] | None:
@@ -472,6 +497,20 @@ class AsyncAtomic(AtomicBuilder):
         }
         expectations = tuple(replacements.get(each, each) for each in body.expected)
         return Body(expectations, (), body.writes) if replacements else None
+
+    async def _commit(self, body: Body, timeout: float | None, deadline: float) -> Outcome:
+        """Commit the body. A failed expectation takes precedence over an impossible write, as in one group."""
+        try:
+            return await self._clerk._transact(body, timeout)
+        except _IMPOSSIBLE_WRITES:
+            # One group may have rejected the write before another has reported a failed expectation.
+            if body.expected:
+                with suppress(ShardKVError):
+                    timeout = self._clerk._remaining(deadline)
+                    status, key = await self._clerk._transact(Body(body.expected), timeout)
+                    if status != Status.OK:
+                        return status, key
+            raise
 
     async def _execute(self, body: Body, timeout: float | None, deadline: float) -> list[int] | None:
         try:
@@ -837,17 +876,17 @@ class AsyncTransaction(AsyncTransactionBase):
         return check_body(self._limits, self._buffer.body())
 
     async def _commit(self) -> None:
-        if self._buffer.is_single_read and not self._buffer.has_writes:
+        if not self._buffer.needs_commit:
             self._committed = True
             return
-        with self._wait_guard:
-            body = self._checked_body()
-            deadline = self._call_deadline()
-            if self._reservation is not None or self._clerk._reservations.hot:
-                await self._wait_to_commit(body, deadline)
-        timeout = self._clerk._remaining(deadline)
-        self._may_have_committed = True
         try:
+            with self._wait_guard:
+                body = self._checked_body()
+                deadline = self._call_deadline()
+                if self._reservation is not None or self._clerk._reservations.hot:
+                    await self._wait_to_commit(body, deadline)
+            timeout = self._clerk._remaining(deadline)
+            self._may_have_committed = True
             outcome = await self._clerk._transact(body, timeout, may_use_snapshot=self._may_use_snapshot)
         except OutcomeUnknown as error:
             self._claim = error.claim
@@ -856,6 +895,9 @@ class AsyncTransaction(AsyncTransactionBase):
             # One group may reject a write before another reports a changed read, so a rerun may succeed.
             self._committed = self._may_have_committed = False
             self._buffer.record_rejection()
+            raise
+        except ShardKVError:
+            self._committed = False  # Only OutcomeUnknown leaves the outcome open.
             raise
         self._record_outcome(outcome)
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 import threading
 from abc import abstractmethod
 from bisect import bisect_left
@@ -109,6 +110,7 @@ class AsyncTransactionBase(Block):
         self._read_requests = 0  # The calls that have tried to read, including the rejected ones.
         self._forks = 0  # The fork generation in which the transaction was opened.
         self._has_ended = False
+        self._may_nest = False  # Whether it carries out a call that is allowed inside another transaction.
         # Whether the transaction committed. None means that this is not known, or not yet.
         self._committed: bool | None = None
         # It is set before the commit is sent, and cleared only by a reply that the commit has failed.
@@ -149,9 +151,7 @@ class AsyncTransactionBase(Block):
         """
         with self._mutex:
             self._check_open()
-            key, value = required_pair(lock)
-            self._buffer.record_value(key, value)
-            self._buffer.required.add(key)
+            self._buffer.require(*required_pair(lock))
 
     def __setitem__(self, key: Key, value: Key) -> None:
         self.put(key, value)
@@ -178,7 +178,7 @@ class AsyncTransactionBase(Block):
         caller = current_owner()
         if self._owner is not None:
             raise TransactionClosed("a transaction can be opened only once: ask the clerk for a new one")
-        if not self._try_open_block(frame, caller):
+        if not self._may_nest and not self._try_open_block(frame, caller):
             raise TransactionMisused(
                 "this thread or task already has an open transaction: end it before you begin another one"
             )
@@ -212,7 +212,7 @@ class AsyncTransactionBase(Block):
 
     def _end(self, has_failed: bool) -> None:
         """Leave the block. If the block raised an exception, no error of the transaction replaces it."""
-        if self._owner is not None:
+        if self._owner is not None and not self._may_nest:
             self._close_block()
         with self._mutex:
             try:
@@ -306,7 +306,7 @@ class TransactionBuffer:
         self._entries: dict[bytes, WireEntry | None] = {}  # Keys in `_read` whose TTL was read too.
         # The keys of required locks. Only their values are validated, because a renewal changes the deadline.
         self.required: set[bytes] = set()
-        self.conditions = Body()  # Expectations of versions, which the commit validates besides the reads.
+        self.conditions = Body()  # Further expectations, which the commit validates besides the reads.
         # The reads that have added no key or page: entries after their values, and a rejected commit.
         self._second_reads = 0
         # Each key's writes, starting with its last put or delete.
@@ -322,6 +322,12 @@ class TransactionBuffer:
     def record_value(self, key: bytes, value: bytes | None) -> None:
         """Record that `key` has `value` on the servers."""
         self._read[key] = value
+
+    def require(self, key: bytes, value: bytes) -> None:
+        """Expect a lock's `key` to have `value`. Whatever was expected of that key before stays expected."""
+        self.required.add(key)
+        if self._read.setdefault(key, value) != value:
+            self.conditions = Body((*self.conditions.expected, (key, fingerprint(value))))
 
     def needs_entry(self, key: bytes) -> bool:
         """Return whether `entry(key)` needs an entry that has not been read from the servers yet."""
@@ -464,6 +470,11 @@ class TransactionBuffer:
     @property
     def has_writes(self) -> bool:
         return bool(self._writes)
+
+    @property
+    def needs_commit(self) -> bool:
+        """Whether the servers must apply or validate anything. No server has confirmed a required lock yet."""
+        return self.has_writes or bool(self.required) or not self.is_single_read
 
     @property
     def is_single_read(self) -> bool:
@@ -641,6 +652,7 @@ def _split_served(body: Body, not_served: set[int]) -> tuple[Body, Body | None]:
 L = TypeVar("L")
 
 DEFAULT_ATTEMPTS = 20  # The default number of attempts for a transaction that keeps conflicting.
+UNLIMITED_ATTEMPTS = sys.maxsize  # For a call that ends only at its deadline, and never with a conflict.
 CONFLICT_BACKOFF_SECONDS = (0.002, 0.1)  # The first and the longest backoff after a conflict.
 
 
