@@ -38,8 +38,10 @@ async def test_a_mistaken_expire_causes_a_warning_whatever_has_happened_to_the_k
     until = await now(world)
     await asyncio.sleep(6)
     for key in keys:
-        for options in ({"dry_run": True}, {"strict": True}):
-            (warning,) = (await clerk.namespace(f"{key}/").undo(since=since, until=until, **options)).warnings
+        for dry_run in (True, False):
+            (warning,) = (
+                await clerk.namespace(f"{key}/").undo(since=since, until=until, dry_run=dry_run)
+            ).warnings
             assert f"Keys such as '{key}/k' have a TTL" in warning and "`expire` in the period" in warning
 
 
