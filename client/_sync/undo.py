@@ -17,14 +17,13 @@ from shardkv.client.entries import to_entry
 from shardkv.client.errors import ChangesLost, ShardKVError
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC
 from shardkv.client.requests import Key, TtlPager, check_seconds, watch_range
+from shardkv.client.undo._expire_warning import expire_warning, ttl_finding
 from shardkv.client.undo.checks import (
     added_ttl_warning,
     check_complete,
     check_gap,
     check_no_conflict,
-    expire_warning,
     transaction_warnings,
-    ttl_finding,
 )
 from shardkv.client.undo.pager import TimedChange, UndoPager
 from shardkv.client.undo.plan import KeyRecord, UndoPlan, temporary_plan

@@ -540,6 +540,7 @@ class AsyncTransaction(AsyncTransactionBase):
         self._final_deadline = inf  # No call of the transaction lasts beyond this.
         self._may_rerun = False  # Whether the clerk runs the function again after a conflict.
         self._may_queue = True  # Whether it may wait for a turn at contended keys.
+        self._may_nest = False  # Whether it carries out a call that is allowed inside another transaction.
         # The attempts of one function share these two.
         self._reservation: Reservation | None = None
         self._wait_guard = WaitGuard()
@@ -549,7 +550,7 @@ class AsyncTransaction(AsyncTransactionBase):
         self._read_ahead: dict[bytes, bytes | None] = {}  # Values that were fetched, but not yet used.
 
     async def __aenter__(self) -> Self:
-        self._begin(currentframe())
+        self._begin(currentframe(), self._may_nest)
         return self
 
     @ends_block

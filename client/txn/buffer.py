@@ -110,7 +110,7 @@ class AsyncTransactionBase(Block):
         self._read_requests = 0  # The calls that have tried to read, including the rejected ones.
         self._forks = 0  # The fork generation in which the transaction was opened.
         self._has_ended = False
-        self._may_nest = False  # Whether it carries out a call that is allowed inside another transaction.
+        self._has_block = False  # Whether it was recorded as its owner's open block (`blocks.py`).
         # Whether the transaction committed. None means that this is not known, or not yet.
         self._committed: bool | None = None
         # It is set before the commit is sent, and cleared only by a reply that the commit has failed.
@@ -172,16 +172,17 @@ class AsyncTransactionBase(Block):
     def _running_loop(self) -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
 
-    def _begin(self, frame: FrameType | None) -> None:
+    def _begin(self, frame: FrameType | None, may_nest: bool = False) -> None:
         """Open the transaction for the caller of `frame`. Raises TransactionClosed or TransactionMisused."""
         forks.detect()
         caller = current_owner()
         if self._owner is not None:
             raise TransactionClosed("a transaction can be opened only once: ask the clerk for a new one")
-        if not self._may_nest and not self._try_open_block(frame, caller):
+        if not may_nest and not self._try_open_block(frame, caller):
             raise TransactionMisused(
                 "this thread or task already has an open transaction: end it before you begin another one"
             )
+        self._has_block = not may_nest
         self._owner, self._loop, self._forks = caller, self._running_loop(), forks.generation
 
     def _check_open(self) -> None:
@@ -212,7 +213,7 @@ class AsyncTransactionBase(Block):
 
     def _end(self, has_failed: bool) -> None:
         """Leave the block. If the block raised an exception, no error of the transaction replaces it."""
-        if self._owner is not None and not self._may_nest:
+        if self._has_block:
             self._close_block()
         with self._mutex:
             try:

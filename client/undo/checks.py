@@ -50,17 +50,6 @@ def added_ttl_warning(count: int) -> str:
     )
 
 
-def ttl_finding(key: bytes) -> str:
-    return f"Keys such as {quoted(key)} have a TTL, or have expired"
-
-
-def expire_warning(finding: str) -> str:
-    return (
-        f"{finding}. An `expire` in the period is not undone, because the log lacks changes of only a TTL: "
-        "if the mistake may include one, check the TTLs yourself"
-    )
-
-
 def transaction_warnings(result: UndoResult[bytes], written_back: int) -> list[str]:
     """Say why a transaction may be reverted only in part.
 

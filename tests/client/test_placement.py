@@ -220,13 +220,18 @@ def test_a_failed_expectation_takes_precedence_over_an_impossible_write():
 
 def test_execute_sees_the_earlier_writes_of_its_clerk():
     async def scenario(world):
-        clerk = world.clerk()
-        atomic = clerk.atomic().expect(LOW, "1").add(LOW).add(HIGH)
-        return await asyncio.gather(
-            clerk.put(LOW, "0"), clerk.expire(LOW, 60), clerk.incr(LOW), atomic.execute()
-        )
+        clerk, call = world.clerk(), world.network.call
 
-    assert same_results(scenario) == [None, True, 1, [2, 1]]
+        async def delay_writes(source, address, method, payload, timeout):
+            if method == "kv.write":
+                await asyncio.sleep(0.5)
+            return await call(source, address, method, payload, timeout)
+
+        world.network.call = delay_writes
+        atomic = clerk.atomic().expect(LOW, "1").add(LOW).add(HIGH)
+        return await asyncio.gather(clerk.put(LOW, "1"), atomic.execute())
+
+    assert same_results(scenario) == [None, [2, 1]]
 
 
 @in_groups(1, 2)
