@@ -88,3 +88,14 @@ async def test_a_failed_search_is_only_a_warning(world):
         result = await clerk.undo("", since=since)
     assert result.counts["restored"] == 1 and await clerk.get("a") == b"good"
     assert "TTLs could not be read (no reply)" in result.warnings[0]
+
+
+@with_two_groups
+async def test_a_lock_that_is_released_during_the_search_causes_no_warning(world):
+    clerk, since = await before_the_mistake(world)
+    requests = [api.TtlPager(b"", b"").next_request(), None]
+    with (
+        mock.patch.object(api.TtlPager, "next_request", side_effect=requests),
+        mock.patch.object(api.TtlPager, "on_page", return_value=[(b"released", 5.0)]),
+    ):
+        assert not (await clerk.undo("", since=since)).warnings
