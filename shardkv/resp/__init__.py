@@ -12,10 +12,11 @@ with the help of `shardkv/proxy/`. A command passes these files in order:
 
 Several commands may run together:
 
-    pipeline.py     batches pipelined commands, so that other clients still observe them in order
-    multi.py        MULTI and EXEC
-    transaction.py  runs commands inside an optimistic transaction
-    read_budget.py  bounds the memory of concurrent reads
+    pipeline.py       batches pipelined commands, so that other clients still observe them in order
+    multi.py          MULTI and EXEC
+    _watched_keys.py  WATCH, and what EXEC expects of the watched keys
+    transaction.py    runs commands inside an optimistic transaction
+    read_budget.py    bounds the memory of concurrent reads
 
 `info.py` builds the reply to INFO.
 """

@@ -48,17 +48,17 @@ from shardkv.resp.work import (
     was_done,
 )
 from shardkv.wire.calls import Reason
-from shardkv.wire.kv.entries import FOR_TRANSACTION
+from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, WireEntry
 from shardkv.wire.kv.frames import DELETE, GET, PUT, Status
 from shardkv.wire.kv.transactions import (
     MAX_KEYS,
     MAX_PART_KEYS,
     Body,
     fingerprint,
-    fingerprint_of_entry,
     unpack_write_results,
     without_ttl,
 )
+from shardkv.wire.kv.versions import conditions_of
 
 MAX_READS_IN_FLIGHT = 1024  # One command has at most this many reads in flight.
 SNAPSHOT_READ_KEYS = 64  # An MGET checks its `ReadBudget` after reading this many keys from a snapshot.
@@ -142,6 +142,12 @@ class ProxyClerk(LoginClerk):
             with suppress(InSeveralGroups):
                 replies = await self.commit_blind(writes, expected)
                 return None if replies is None else join_replies(works, replies)
+        conditions = conditions_of(Body(tuple(expected)))
+        if conditions.expected:
+            # Each version counts towards the limits. If they do not fit, the transaction's reads still compare
+            # them, and the client cannot have read a change that comes after those.
+            with suppress(TransactionTooLarge):
+                return await self.run_optimistically(works, expected, conditions=conditions)
         return await self.run_optimistically(works, expected)
 
     async def commit_blind(self, writes: Sequence[Step], expected: Expected) -> list[Reply] | None:
@@ -165,6 +171,8 @@ class ProxyClerk(LoginClerk):
             is_waiting_for_upgrade = reason_of(error) is Reason.FEATURE_NOT_ENABLED
             if wants_results and (isinstance(error, BadRequest) or is_waiting_for_upgrade):
                 raise InSeveralGroups("groups of version 0.2 do not return results") from error
+            if isinstance(error, BadRequest) and conditions_of(body).expected:
+                raise InSeveralGroups("a key has moved to a group without versions") from error
             raise
         if status != Status.OK:
             return None
@@ -173,9 +181,16 @@ class ProxyClerk(LoginClerk):
         return [step[4](Status.OK, b"") for step in writes]
 
     async def run_optimistically(
-        self, works: Sequence[TransactionalWork], expected: Expected, attempts: int = DEFAULT_ATTEMPTS
+        self,
+        works: Sequence[TransactionalWork],
+        expected: Expected,
+        attempts: int = DEFAULT_ATTEMPTS,
+        conditions: Body | None = None,
     ) -> list[Reply] | None:
-        """Execute the works as an optimistic transaction: it reads first, and runs again after a conflict."""
+        """Execute the works as an optimistic transaction: it reads first, and runs again after a conflict.
+
+        `conditions` has those expected versions that the commit must validate again.
+        """
         reads = plan_reads(works) | {key: True for key, _ in expected}
         ended, runs = asyncio.Event(), 0
 
@@ -190,6 +205,8 @@ class ProxyClerk(LoginClerk):
                 await executor.prefetch(reads)
                 if expected and not tx.has_read(expected):
                     return None
+                if conditions is not None:
+                    tx.require_versions(conditions)
                 replies = [await executor.do_work(work) for work in works]
                 await executor.flush()
             return replies
@@ -208,16 +225,15 @@ class ProxyClerk(LoginClerk):
             for ended in [self.contended[step[1]] for step in writes if step[1] in self.contended]:
                 await ended.wait()
 
-    async def fingerprints(self, keys: list[bytes]) -> Expected:
-        """Expectations that hold while these keys keep their current values and deadlines."""
-        found: list[tuple[bytes, bytes | None]] = []
+    async def read_watched(self, keys: list[bytes]) -> dict[bytes, WireEntry | None]:
+        """Read values with their versions and the stamps of their deadlines, exactly as a transaction does."""
         with ReadBudget():
-            entries = await self._internals.read_entries(keys, FOR_TRANSACTION, None)
-        for key, entry in entries.items():
-            if entry is None or entry.stamp is None:
-                found.append((key, entry and fingerprint(entry.value)))
-            else:
-                found.append((key, fingerprint_of_entry(entry.value, entry.stamp)))
+            found = await self._internals.read_entries(keys, FOR_BOTH, None)
+        # Servers up to 0.8 send a stamp only to a request for nothing else.
+        unstamped = [key for key, entry in found.items() if entry is not None and entry.stamp is None]
+        if unstamped:
+            with ReadBudget():
+                found |= await self._internals.read_entries(unstamped, FOR_TRANSACTION, None)
         return found
 
     # ---- Deletes
@@ -252,7 +268,7 @@ class ProxyClerk(LoginClerk):
         for key in keys:
             atomic.delete(key)
         await atomic.commit()
-        return [existed.pop(step[1], 0) for step in deletes]
+        return [_reply_for_existence(step, existed.pop(step[1], 0)) for step in deletes]
 
     # ---- Reads
 
@@ -290,7 +306,8 @@ class ProxyClerk(LoginClerk):
         replies, is_one_instant = await self._read_each(probes)
         if not is_one_instant:
             with suppress(CommandError):
-                return await self._get_atomically([get(step[1], step[4]) for step in probes])
+                found = await self._get_atomically([get(step[1], was_done) for step in probes])
+                return list(map(_reply_for_existence, probes, found))
         return replies
 
     async def _get_atomically(self, gets: Sequence[Step]) -> list[Reply]:
@@ -338,6 +355,10 @@ class ProxyClerk(LoginClerk):
                 )
                 results += _results_of(reads[start:])
         return [step[4](*result) for step, result in zip(steps, results, strict=True)], saw_one_instant(reads)
+
+
+def _reply_for_existence(step: Step, exists: Reply) -> Reply:
+    return step[4](Status.OK if exists else Status.NOT_FOUND, b"")
 
 
 def _results_of(reads: Sequence[Read], return_errors: bool = False) -> list[Any]:

@@ -6,7 +6,8 @@ the first reply, so in the second case it keeps reading. If both buffers are ful
 waiting would deadlock.
 
 A write with an unknown outcome may still take effect. So the commands that wait behind it are rejected, because
-they could overtake it.
+they could overtake it. Those behind a failed WATCH are rejected too, because they would lead to an EXEC that
+checks nothing. Either rejection ends with the pipeline: redis-py puts such a connection back into its pool.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.dispatch import COMMANDS, work_of
-from shardkv.resp.parser import Command, Parser, ProtocolError
+from shardkv.resp.parser import Command, Parser, ProtocolError, is_watch
 from shardkv.resp.pipeline import MAX_STEPS, Outcome, Run
 from shardkv.resp.replies import CommandError, encode, error_reply
 from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
@@ -34,6 +35,10 @@ MAX_BUFFER_BYTES = 64 << 20  # The hard limit of each of the two buffers.
 MAX_BYTES_BEFORE_LOGIN = 64 << 10
 UNREAD_REPLIES = f"ERR nothing was done: {format_mib(MAX_BUFFER_BYTES)} of replies wait to be read"
 BEHIND_UNKNOWN = "UNAVAILABLE nothing was done: the outcome of an earlier write in this pipeline is unknown"
+BEHIND_FAILED_WATCH = "UNAVAILABLE nothing was done: an earlier WATCH in this pipeline has failed"
+# A failed WATCH takes at least this long, so that the rest of its pipeline arrives before its error is sent.
+# That leaves time for TCP to retransmit a segment, which Linux does after 0.2 s at the earliest.
+FAILED_WATCH_SECONDS = 0.5
 # These words of an HTTP request abort the connection. Otherwise a web page could make a browser send commands
 # to a proxy on the browser's machine.
 HTTP_WORDS = (b"POST", b"HOST:")
@@ -53,7 +58,7 @@ class Connection(asyncio.Protocol):
         self._commands: deque[Command] = deque()
         self._parsed_bytes = 0  # An upper bound on the bytes in `_commands` and in the parser.
         self._running_bytes = 0  # An estimate of the bytes of the commands that have started.
-        self._is_behind_unknown = False
+        self._rejection: str | None = None  # The error for the rest of the current pipeline.
         self._protocol_error: ProtocolError | None = None  # It is reported after the commands before it.
         self._run: Run | None = None
         self._replies: list[bytes] = []
@@ -114,8 +119,8 @@ class Connection(asyncio.Protocol):
         self._parse()
         while (self._commands or self._run) and self._may_start():
             self._start_next()
-        if self._is_behind_unknown and not (self._has_waiting_commands() or self._parser.held_bytes):
-            self._is_behind_unknown = False
+        if self._rejection is not None and self._has_pipeline_ended():
+            self._rejection = None
         if self._input and self._may_start():
             self._loop.call_soon(self._advance)  # Other connections get a turn first.
         self._flush()
@@ -136,6 +141,10 @@ class Connection(asyncio.Protocol):
 
     def _has_waiting_commands(self) -> bool:
         return bool(self._input or self._commands or self._run)
+
+    def _has_pipeline_ended(self) -> bool:
+        """RESP does not mark the end of a pipeline. But a client can know of no error that was not sent yet."""
+        return self._is_idle() and not self._has_waiting_commands() and not self._parser.is_inside_command
 
     def _update_sizes(self) -> None:  # Hot path: runs per command.
         """Track the memory of parsed commands without measuring each of them."""
@@ -212,7 +221,7 @@ class Connection(asyncio.Protocol):
     # ---- Running commands
 
     def _start_next(self) -> None:  # Hot path: runs per command.
-        rejection = BEHIND_UNKNOWN if self._is_behind_unknown else None
+        rejection = self._rejection
         if self._is_client_slow and self._unsent_bytes() > MAX_BUFFER_BYTES:
             rejection = UNREAD_REPLIES
         if self._run is not None:
@@ -243,7 +252,8 @@ class Connection(asyncio.Protocol):
         elif session.clerk is None or not (steps := self._take_steps(session.clerk)):
             self._spawn(self._do(self._commands.popleft()))
         elif len(steps) > 1 or steps[0][1] in session.clerk.contended:
-            self._run = Run(session.clerk, steps)
+            on_read = session.watched.on_result if session.watched.states else None
+            self._run = Run(session.clerk, steps, on_read)
         else:
             self._step = steps[0]
             try:
@@ -254,10 +264,13 @@ class Connection(asyncio.Protocol):
     def _take_steps(self, clerk: ProxyClerk) -> list[Step]:  # Hot path: runs per command.
         """Take the next commands, as long as they are all single reads or all single writes."""
         commands, prefix, steps = self._commands, self._session.prefix, list[Step]()
+        watched = self._session.watched
         while commands and len(steps) < MAX_STEPS:
             try:
                 work = work_of(commands[0], prefix)
                 if type(work) is not tuple or (steps and work[3] != steps[0][3]):
+                    break
+                if watched.states and watched.needs_transaction(work):
                     break
                 clerk.check(work)
             except (CommandError, ShardKVError):
@@ -279,11 +292,18 @@ class Connection(asyncio.Protocol):
             self._advance()
 
     async def _do(self, command: Command) -> None:
+        session, began_at = self._session, self._loop.time()
         try:
-            reply = await self._session.do(command)
+            reply = await session.do(command)
         except (CommandError, ShardKVError) as error:
+            # As in Redis, a WATCH without keys or inside MULTI is only a mistake, and protects nothing.
+            if is_watch(command) and len(command) > 1 and session.queue is None and self._rejection is None:
+                self._rejection = BEHIND_FAILED_WATCH
+                await asyncio.sleep(began_at + FAILED_WATCH_SECONDS - self._loop.time())
             self._reply(error)
             return
+        if self._rejection is not None and session.queue is not None:
+            session.queue.fail()  # This was a MULTI, whose other commands may arrive after the rejection ends.
         if isinstance(reply, list) and command[0].upper() == b"MGET":
             self._statistics.misses += reply.count(None)
             self._statistics.hits += len(reply) - reply.count(None)
@@ -303,6 +323,9 @@ class Connection(asyncio.Protocol):
 
     def set_result(self, result: tuple[int, bytes], /) -> None:  # Hot path: runs per command.
         assert self._step is not None
+        watched = self._session.watched
+        if watched.states:
+            watched.on_result(self._step, *result)
         self._end_step(self._step, self._step[4](*result))
 
     def set_exception(self, exception: Exception, /) -> None:
@@ -327,7 +350,8 @@ class Connection(asyncio.Protocol):
             outcome = outcome.reply
         elif isinstance(outcome, Exception):
             assert isinstance(outcome, ShardKVError)
-            self._is_behind_unknown |= isinstance(outcome, OutcomeUnknown)
+            if isinstance(outcome, OutcomeUnknown):
+                self._rejection = BEHIND_UNKNOWN
             if isinstance(outcome, PermissionDenied):
                 self._session.on_denied(str(outcome))
             outcome = error_reply(outcome, self._session.has_login)

@@ -93,13 +93,15 @@ class MultiQueue:
             raise CommandError(f"ERR {name.decode()} cannot be a part of a transaction")
         return work
 
-    async def execute(self, clerk: ProxyClerk, watched: Expected, version: int) -> Reply:
+    async def execute(self, clerk: ProxyClerk, watched: Expected | None, version: int) -> Reply:
         """Return the replies of all commands, or a null array if a watched key has changed.
 
-        Raises CommandError or ShardKVError.
+        `watched` is None if that is known already. Raises CommandError or ShardKVError.
         """
         if self._has_failed:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
+        if watched is None:
+            return NULL_ARRAYS[version]
         try:
             # The works are built only now, because they convert timestamps such as PXAT to TTLs.
             works = [self._work_of(*queued) for queued in self._commands]

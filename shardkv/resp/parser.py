@@ -22,6 +22,7 @@ MAX_LENGTH_BYTES = 16  # The size limit of a length, including its type byte and
 
 Command = list[bytes]
 TOO_LARGE = b"\0too large"  # This name replaces a command that was too large.
+WATCH_TOO_LARGE = (TOO_LARGE, b"WATCH")  # A WATCH stays recognizable, because later commands depend on it.
 _WORD = re.compile(rb"""\s*(?:"((?:[^"\\]|\\.)*)"|'([^']*)'|(\S+))(?=\s|$)""")
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
 _ESCAPES = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"a": b"\a", b"b": b"\b"}
@@ -49,6 +50,10 @@ class Parser:
     @property
     def held_bytes(self) -> int:
         return self._held + min(self._size, MAX_COMMAND_BYTES)
+
+    @property
+    def is_inside_command(self) -> bool:
+        return bool(self._held or self._missing or self._skipped)
 
     def feed(self, data: bytes) -> list[Command]:
         """Add input, and return the commands that it completes. Raises ProtocolError."""
@@ -104,7 +109,8 @@ class Parser:
             after = stop + length + 4
             if size + length > MAX_COMMAND_BYTES:
                 _parse_length(digits, MAX_STRING_BYTES)
-                command, size = [TOO_LARGE], MAX_COMMAND_BYTES + 1
+                command = [*WATCH_TOO_LARGE] if command and is_watch(command) else [TOO_LARGE]
+                size = MAX_COMMAND_BYTES + 1
                 self._skipped = max(0, after - end)
             elif after > end:
                 self._needed = after - at
@@ -130,6 +136,10 @@ class Parser:
         if command := split_line(data[at:stop]):
             found.append(command)
         return stop + 1, True
+
+
+def is_watch(command: Command) -> bool:
+    return command[0].upper() == b"WATCH" or tuple(command) == WATCH_TOO_LARGE
 
 
 def split_line(line: bytes) -> Command:

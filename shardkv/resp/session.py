@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from shardkv.proxy.audit import CallerAudit
+from shardkv.resp._watched_keys import WatchedKeys
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix, select
 from shardkv.resp.commands.expiration import current_time
@@ -61,7 +62,7 @@ class Session:
         self.prefix = proxy.prefix_of(0)
         self.is_over = False  # It is set by QUIT or a failed login, and closes the connection.
         self.queue: MultiQueue | None = None  # It is set between MULTI and EXEC.
-        self._watched: dict[bytes, bytes | None] = {}
+        self.watched = WatchedKeys()
         self._watched_bytes = 0
         self.has_login = self.has_failed_login = False
         self._name = b""
@@ -72,7 +73,7 @@ class Session:
         return len(self._name) + self._watched_bytes + (self.queue.size if self.queue is not None else 0)
 
     def _forget_watches(self) -> None:
-        self._watched, self._watched_bytes = {}, 0
+        self.watched, self._watched_bytes = WatchedKeys(), 0
 
     def _end_transaction(self) -> None:
         self.queue = None
@@ -119,7 +120,9 @@ class Session:
                     self.queue.fail()
                 raise wrong_argument_count(name)
             return await handler(self, arguments)
-        return await self._require_clerk().do(work_of(command, self.prefix))
+        clerk = self._require_clerk()
+        work = work_of(command, self.prefix)
+        return await clerk.do(self.watched.observed(work, self.prefix))
 
     # ---- Commands on the connection
 
@@ -261,8 +264,9 @@ class Session:
     async def _exec(self, arguments: list[bytes]) -> Reply:
         if self.queue is None:
             raise CommandError("ERR EXEC without MULTI")
+        expected = None if self.watched.has_seen_change else self.watched.expected
         try:
-            return await self.queue.execute(self._require_clerk(), list(self._watched.items()), self.version)
+            return await self.queue.execute(self._require_clerk(), expected, self.version)
         finally:
             self._end_transaction()
 
@@ -273,13 +277,14 @@ class Session:
         return OK
 
     async def _watch(self, arguments: list[bytes]) -> Reply:
-        """EXEC compares values and deadlines: a key that was changed and changed back counts as unchanged."""
         if self.queue is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
-        new = [self.prefix + key for key in arguments if self.prefix + key not in self._watched]
-        if len(new) + len(self._watched) > MAX_WATCHED:
+        new = [self.prefix + key for key in arguments if self.prefix + key not in self.watched.states]
+        if len(new) + len(self.watched.states) > MAX_WATCHED:
             raise CommandError(f"ERR at most {MAX_WATCHED} keys can be watched")
-        self._watched |= await self._require_clerk().fingerprints(new)
+        entries = await self._require_clerk().read_watched(new)
+        for key, entry in entries.items():
+            self.watched.add(key, entry)
         self._watched_bytes += sum(map(len, new)) + STRING_OVERHEAD_BYTES * len(new)
         return OK
 

@@ -45,6 +45,7 @@ from shardkv.wire.kv.frames import (
 )
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, MAX_PARTS, PUT_KEEP_TTL, Body, without_ttl
 from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, unpack_with_ttl
+from shardkv.wire.kv.versions import fingerprint_of_version
 
 MAX_OPERATIONS = MAX_PARTS * MAX_PART_KEYS  # The reads and writes that the servers accept in one transaction.
 
@@ -67,7 +68,16 @@ class ProxyTransaction(AsyncTransaction):
 
     def has_read(self, expected: Expected) -> bool:
         """Whether the transaction has read these keys, and found what is expected."""
-        return set(self._buffer.read_set().expected).issuperset(expected)
+        found = set(self._buffer.read_set().expected)
+        for key, _ in expected:
+            entry = self._buffer.entry(key)
+            if entry is not None and entry.version is not None:
+                found.add((key, fingerprint_of_version(entry.version)))
+        return found.issuperset(expected)
+
+    def require_versions(self, conditions: Body) -> None:
+        """Let the commit validate these versions. By itself, it validates only values and deadlines."""
+        self._buffer.conditions = conditions
 
 
 def plan_reads(works: Sequence[TransactionalWork]) -> dict[bytes, bool]:
@@ -138,6 +148,9 @@ class BufferedExecutor:
 
     async def replace_value(self, key: bytes, value: bytes) -> None:
         await self._apply(PUT_KEEP_TTL, key, value)
+
+    def written_keys(self) -> list[bytes]:
+        return list(self._writes)
 
     def check_value_size(self, size: int) -> None:
         if size > self._limits.value_bytes:

@@ -73,6 +73,8 @@ class TransactionContext(Protocol):
     async def replace_value(self, key: bytes, value: bytes) -> None:
         """Write a value, and leave the key's deadline unchanged."""
 
+    def written_keys(self) -> list[bytes]: ...
+
     def check_value_size(self, size: int) -> None:
         """Raises ValueTooLarge if the cluster does not store values of this size."""
 

@@ -7,4 +7,5 @@ commands to the proxy and to a real `redis-server`, and compares their replies.
     raw_client.py    a minimal Redis client that shows replies as they were sent
     simulated.py     connections to a proxy in a simulated cluster
     concurrency.py   concurrent clients on keys that are spread over groups
+    watch_cases.py   what can happen between WATCH and EXEC, for the simulator, Redis and old servers
 """

@@ -46,6 +46,7 @@ class SimulatedClient:
 
     def __init__(self, proxy):
         self._received, self._has_data = b"", asyncio.Event()
+        self.proxy = proxy
         self.is_reading = True
         self.inbound = Inbound("client:1", "client", 0.0, Untracked())
         self.connection = Connection(proxy, self.inbound, 1)

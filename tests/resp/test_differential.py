@@ -3,6 +3,7 @@
 import platform
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import cycle
 from random import Random
 
 import pytest
@@ -11,6 +12,7 @@ from shardkv.resp.commands.floats import add_floats
 from shardkv.resp.dispatch import COMMANDS
 from shardkv.resp.replies import CommandError
 from tests.helpers.real_redis import redis_server
+from tests.resp import watch_cases
 from tests.resp.raw_client import RawClient
 
 VALUES = ["0", "7", "-3", "007", "1.5", " 1", "", "text", b"\0\xff\r\n", 2**63 - 1, -(2**63)]
@@ -168,6 +170,16 @@ def test_transactions_get_the_same_replies(proxy, real):
 def test_connection_commands_get_the_same_replies(proxy, real, script):
     commands = [command.split() for command in script.split(";")]
     assert_same(commands, proxy.pipeline(commands), real.pipeline(commands))
+
+
+@pytest.mark.processes
+def test_watches_stop_the_same_transactions(proxy, real, two_groups, redis_port):
+    scripts = [*watch_cases.ABORTING, *watch_cases.ABORTING_WITH_VERSIONS, *watch_cases.COMMITTING]
+    with RawClient(two_groups) as other_at_proxy, RawClient(redis_port) as other_at_redis:
+        for number, (script, queued) in enumerate(zip(scripts, cycle(watch_cases.TRANSACTIONS))):
+            ours = watch_cases.play(proxy, other_at_proxy, script, queued.format(number))
+            assert ours == watch_cases.play(real, other_at_redis, script, queued.format(number)), script
+            assert (ours[-1] != "*-1") == (script in watch_cases.COMMITTING), script
 
 
 @pytest.mark.processes
