@@ -101,6 +101,29 @@ def test_a_write_between_two_slices_of_a_frame_is_noticed(cause):
 
 
 @pytest.mark.costly
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_reads_never_see_half_of_a_write_on_a_slow_disk(world):
+    writer, reader = (SimulatedProxy(world).connect() for _ in range(2))
+    keys, numbers = [f"a{number}" for number in range(30)], count()
+    for process in world.of(1):
+        process.reads.seconds, process.reads.cache_keys = 0.002, 8
+
+    async def write():
+        number = next(numbers)
+        await writer("MSET", *(word for key in keys for word in (key, number)))
+        await asyncio.sleep(world.rng.uniform(0, 0.1))
+        if number % 2:
+            await writer("DEL", *keys)
+
+    async def read():
+        for _ in range(30):
+            assert len(set(await reader("MGET", *keys))) == 1
+            assert await reader("EXISTS", *keys) in (0, len(keys))
+
+    await alongside([write], read())
+
+
+@pytest.mark.costly
 @in_world(shards=1, controllers=1)
 async def test_exists_works_on_values_that_are_too_large_to_validate(world):
     await spread(world)

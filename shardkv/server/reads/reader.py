@@ -2,15 +2,16 @@
 
 A frame has a section for each shard. It is executed in time slices, and other tasks run between them. A slice
 may cover several sections or end within one, and is full once it has spent its budget. This file schedules the
-slices, and uses three parts:
+slices, and uses four parts:
 
     budget.py        how much one slice and the whole reply may read
     prefetching.py   what a slice waits for while the disk is slow
     operations.py    what each operation does, and `FrameRead`, the progress of one frame
+    _one_instant.py  when a reply must end after a pause
 
 A slice never waits, so it reads the state at one instant between the request and its reply. Two slices may see
 different states, and the shard may even migrate away between them, so each slice checks the ownership again.
-Clerks know which frames need only one slice (`client/transport/replies.py`).
+But a reply to gets that is smaller than a full slice always shows one instant, and clerks rely on that.
 
 Operations that do not fit into the reply get the status `NOT_ANSWERED`, and the clerk sends them again at once.
 
@@ -32,6 +33,7 @@ from contextlib import AbstractContextManager, suppress
 from math import inf
 
 from shardkv.raft.errors import Busy
+from shardkv.server.reads._one_instant import SliceInstant
 from shardkv.server.reads.operations import FrameRead, ReadOperations
 from shardkv.server.reads.prefetching import prefetch_slice
 from shardkv.server.reads.validation import LogAfter
@@ -66,6 +68,7 @@ class Reader:
         self._machine = machine
         self._engine_guard = engine_guard
         self._now_ms = now_ms
+        self._log_after = log_after
         self._operations = ReadOperations(machine, now_ms, log_after, upgrade_is_imminent)
         self._long_frames = FairLock()  # A long frame holds this from its first yield to its end.
         self._long_frame: FrameRead | None = None  # The frame that holds that lock.
@@ -79,13 +82,19 @@ class Reader:
         With `is_stale`, the read ignores the locks of transactions. Raises Busy if the reply would be ready
         only after `deadline`, which is a time of the event loop's clock.
         """
-        read = FrameRead(frames.unpack_sections(frame), is_stale)
+        sections = list(frames.unpack_sections(frame))
+        read = FrameRead(sections, is_stale)
+        previous_slice: SliceInstant | None = None
         try:
             while read.unread:
                 if self._must_yield_before(read.unread[0]):
                     await self._yield(read, deadline)
                 await prefetch_slice(self._machine, read, deadline, self._now_ms)
+                if previous_slice is not None and previous_slice.must_end_reply(read, sections):
+                    read.budget.end_reply()
                 is_section_finished = self._run_slice(read)
+                if read.unread:
+                    previous_slice = SliceInstant(self._machine, self._log_after)
                 if not is_section_finished:
                     await self._yield(read, deadline)
         finally:
