@@ -28,6 +28,10 @@ NUMBERS_PER_BATCH = SESSIONS_PER_CALLER = 1024
 # An operation with one of these errors fails the whole call. It can succeed later, or the error concerns the
 # caller or the identity.
 CALL_ERRORS = (*TEMPORARY, *INCONCLUSIVE, ErrorCode.BUSY, ErrorCode.DENIED, ErrorCode.UNACKNOWLEDGED)
+READ_BEFORE_WRITE = (
+    "gRPC has repeated the batch, so this read might see the batch's later write to its key: "
+    "to read a key and then write it, use `Txn` with `read`"
+)
 
 
 class Method(NamedTuple):
@@ -138,6 +142,8 @@ async def run_batch(
 ) -> pb.BatchReply:
     """Execute a batch. `is_repetition` means that gRPC has sent the call before. Raises CallFailed."""
     operations, stages = _plan(request)
+    if is_repetition and identity is not None:
+        _fail_reads_before_writes(stages)
     numbers = _identity_of_writes(identity) if identity is not None else None
     for stage in stages:
         parts = []
@@ -206,6 +212,20 @@ def _plan(request: pb.BatchRequest) -> tuple[list[tuple[str, KeyOperation]], lis
             stages[number].reads.append(operation)
         operations.append((name, operation))
     return operations, stages
+
+
+def _fail_reads_before_writes(stages: list[Stage]) -> None:
+    """Fail each read whose key the batch writes later.
+
+    A repetition skips the writes that an earlier call has applied, but no group has recorded the results of
+    the reads. They would run again, and so take effect after those writes.
+    """
+    written_later: set[bytes] = set()
+    for stage in reversed(stages):
+        for read in (*stage.reads, *stage.stale_reads):
+            if read.key in written_later:
+                read.fail(CallFailed(ErrorCode.REFUSED, READ_BEFORE_WRITE))
+        written_later.update(write.key for write in stage.writes)
 
 
 def _check_stage(stage: Stage, stages: list[Stage]) -> None:

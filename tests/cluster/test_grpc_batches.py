@@ -11,7 +11,17 @@ from shardkv.gateway.batch import MAX_OPERATIONS, _identity_of_writes
 from shardkv.gateway.dispatch import WriteIdentity
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.wire.kv.frames import Limits
-from tests.cluster.grpc_world import HERE, SESSION, THERE, Context, failure, follower, identity, service_at
+from tests.cluster.grpc_world import (
+    HERE,
+    SESSION,
+    THERE,
+    Context,
+    after_attempts,
+    failure,
+    follower,
+    identity,
+    service_at,
+)
 from tests.sim.world import World, in_world
 
 
@@ -96,6 +106,32 @@ async def test_a_batch_that_was_partly_done_can_be_repeated(world: World) -> Non
     assert [result.incr.value for result in (await service.Batch(request, Context(30))).results] == [1, 1]
     request.identity.seq = 2
     assert [result.incr.value for result in (await service.Batch(request, Context())).results] == [2, 2]
+
+
+@in_world(replicas=1, controllers=1)
+async def test_a_read_that_grpc_repeats_does_not_see_a_later_write_of_its_batch(world: World) -> None:
+    service = service_at(world, world.of(1)[0].server)
+    operations = [
+        {"get": {"key": HERE}},
+        {"get": {"key": THERE, "stale": True}},
+        {"incr": {"key": HERE, "by": 1}},
+        {"ttl": {"key": HERE}},
+        {"put": {"key": THERE}},
+        {"expire": {"key": HERE, "ttl_ms": 60_000}},
+        {"get": {"key": HERE}},
+        {"get": {"key": b"only read"}},
+    ]
+    request = pb.BatchRequest(operations=operations, identity=identity(1))
+    first = await service.Batch(request, Context())
+    repeated = await service.Batch(request, Context(metadata=after_attempts(1)))
+    assert (first.errors, repeated.errors) == (0, 3)
+    for at, (original, result) in enumerate(zip(first.results, repeated.results, strict=True)):
+        assert result.error.reason == "refused" if at in (0, 1, 3) else result == original
+
+    # The manual states that the caller's own repetition reads again. Without an identity, it all runs again.
+    assert (await service.Batch(request, Context())).results[0].get.value == b"1"
+    request.ClearField("identity")
+    assert not (await service.Batch(request, Context(metadata=after_attempts(1)))).errors
 
 
 def test_the_numbers_of_batches_never_collide_and_only_acknowledged_ones_are_forgotten() -> None:
