@@ -307,16 +307,18 @@ class Rebalance(_message.Message):
     def __init__(self) -> None: ...
 
 class Initialize(_message.Message):
-    __slots__ = ("shards", "auto", "level", "founding")
+    __slots__ = ("shards", "auto", "level", "founding", "founder_level")
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     AUTO_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_FIELD_NUMBER: _ClassVar[int]
+    FOUNDER_LEVEL_FIELD_NUMBER: _ClassVar[int]
     shards: int
     auto: str
     level: int
     founding: bytes
-    def __init__(self, shards: _Optional[int] = ..., auto: _Optional[str] = ..., level: _Optional[int] = ..., founding: _Optional[bytes] = ...) -> None: ...
+    founder_level: int
+    def __init__(self, shards: _Optional[int] = ..., auto: _Optional[str] = ..., level: _Optional[int] = ..., founding: _Optional[bytes] = ..., founder_level: _Optional[int] = ...) -> None: ...
 
 class Act(_message.Message):
     __slots__ = ("num", "reason", "split", "merge", "move", "tail", "to", "size", "slow")

@@ -73,6 +73,8 @@ class LevelUpgrader:
         # Members may still be starting for the first time, so the level does not rise past them by itself.
         self.awaits_members = False
         self.oldest_member = OldestMember(replica.directory, newest)
+        # This runs before an upgrade, because a poll may reveal an older member, and so lower the goal.
+        self.on_polled: Callable[[], None] = lambda: None
         self._last_poll: Poll = {}
         self._task: asyncio.Task[None] | None = None
 
@@ -148,6 +150,7 @@ class LevelUpgrader:
         backoff = MIN_BACKOFF_SECONDS
         while self._should_poll:
             poll = await self.poll()
+            self.on_polled()
             if self.is_due:
                 await self._upgrade(poll)
                 # This comes after the proposal, so that callers also wait for a level below the goal.

@@ -98,6 +98,16 @@ def test_a_new_group_gets_its_shard_and_its_history_with_a_replica_down(is_froze
 
 
 @in_world(groups=(), controllers=1, shards=1)
+async def test_a_new_group_reaches_the_newest_level_after_an_early_restart(world: World) -> None:
+    late = await start_without_last_replica(world, 1)
+    for process in world.of(1):
+        if process is not late:
+            await world.restart(process)
+    await world.start(late)
+    assert await levels_of(world, 1) == {LEVEL}
+
+
+@in_world(groups=(), controllers=1, shards=1)
 async def test_a_founder_of_an_older_release_may_start_last(world: World) -> None:
     with replicas_reporting({"g1-3:1": RELEASE_LEVELS["0.9"]}):
         late = await start_without_last_replica(world, 1)

@@ -13,8 +13,13 @@ UNMARKED = 1 << 63
 
 def founded_by_an_earlier_release():
     """That release has left its new cluster at the automatic level."""
-    never = property(lambda _: False, lambda *_: None)
-    return mock.patch.object(ControllerServer, "_is_founder", never, create=True)
+    initialize = ControllerServer._initialize
+
+    async def without_founder_level(self):
+        self._initial_settings.ClearField("founder_level")
+        await initialize(self)
+
+    return mock.patch.object(ControllerServer, "_initialize", without_founder_level)
 
 
 @contextlib.contextmanager
