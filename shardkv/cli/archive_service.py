@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import pwd
-import stat
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -41,9 +39,7 @@ def install_archiver(
     url = normalize_url(url)
     directory = Path(url.removeprefix("file://")) if url.startswith("file:///") else None
     systemd.check_machine(*([directory] if directory else []))
-    _check_reachable(Path(sys.executable), "install shardkv elsewhere, such as with PIPX_HOME=/opt/pipx")
     if directory is not None:
-        _check_reachable(directory, "choose another directory, such as /var/lib/shardkv-backups")
         # The service's user becomes the owner of the directory, which must not affect other files.
         if (other := _find_other_file(directory)) is not None:
             advice = "move them away, or give the backups a directory of their own"
@@ -103,14 +99,3 @@ def _s3_environment(service: systemd.Service, endpoint: str, region: str) -> dic
     if found.get("AWS_SESSION_TOKEN"):
         warn("shardkv: these S3 credentials expire: repeat this command with permanent ones, or with a role")
     return {name: value for name, value in found.items() if value}
-
-
-def _check_reachable(path: Path, advice: str) -> None:
-    """Raise Failed if the service's user may not enter a directory above `path`, such as /root."""
-    user = next((each for each in pwd.getpwall() if each.pw_name == systemd.USER), None)
-    # With a symbolic link, the user must pass both the directories above the link and those above its target.
-    for parent in filter(Path.exists, (*path.parents, *path.parent.resolve().parents)):
-        found = parent.stat()
-        is_ours = user is not None and (found.st_uid == user.pw_uid or found.st_gid == user.pw_gid)
-        if not is_ours and not found.st_mode & stat.S_IXOTH:
-            raise Failed(f"the service runs as the user {systemd.USER}, who may not enter {parent}: {advice}")

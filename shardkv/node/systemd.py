@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from string import Template
 
+from shardkv.node._service_user import find_denied_path
 from shardkv.node.addresses import check_addresses
 from shardkv.node.checks import LoginRejected, check_directory, check_join, check_options, claim_ports
 from shardkv.node.options import SupervisorOptions
@@ -206,12 +207,24 @@ def own_unit() -> str:
 
 
 def check_machine(*directories: Path) -> None:
-    """Raise CannotStart unless this process can install a unit that names these directories."""
+    """Raise CannotStart unless this process can install a working unit that names these directories."""
     for path in (*directories, *map(Path.resolve, directories), Path(sys.executable)):
         if not re.fullmatch(r"[\w/.+-]+", str(path)):
             raise CannotStart(f"a unit cannot name {path}: choose a path without spaces and symbols")
     if os.geteuid() or not shutil.which("systemctl"):
         raise CannotStart("--install needs systemd, and must run as root")
+    reinstall = "install shardkv with the system's Python and for all users, such as with PIPX_HOME=/opt/pipx"
+    _check_access(Path(sys.executable), os.X_OK, reinstall)
+    _check_access(Path(__file__), os.R_OK, reinstall)
+    for directory in directories:  # The installation gives the directory itself to the user.
+        _check_access(directory, os.F_OK, "choose another directory, such as one in /var/lib")
+
+
+def _check_access(path: Path, mode: int, advice: str) -> None:
+    denied = find_denied_path(USER, path, mode)
+    if denied is not None:
+        verb = "enter" if denied.is_dir() else "use"
+        raise CannotStart(f"the service runs as the user {USER}, who may not {verb} {denied}: {advice}")
 
 
 async def check_installation(options: SupervisorOptions) -> str:

@@ -33,7 +33,7 @@ def test_no_file_of_another_program_gets_a_new_owner(
     monkeypatch.setattr(archive_service.pwd, "getpwall", lambda: users)
     monkeypatch.setattr(systemd.Service, "install", install)
     monkeypatch.setattr(systemd, "check_machine", lambda *_: None)
-    for step in ("_check_reachable", "find_tls", "find_login"):
+    for step in ("find_tls", "find_login"):
         monkeypatch.setattr(archive_service, step, lambda *_: None)
     (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / name).touch()

@@ -12,7 +12,6 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, LiveCluster, attempt
-from shardkv.cli import archive_service
 from shardkv.cli.main import main
 from shardkv.cli.options import ConnectionOptions
 from shardkv.node import systemd
@@ -30,7 +29,6 @@ def test_an_installed_schedule_prunes_in_s3_and_restores_with_users(tmp_path, mo
     monkeypatch.setattr(systemd, "_run", lambda *command: calls.append(command))
     monkeypatch.setattr(systemd, "check_machine", lambda *_: None)
     monkeypatch.setattr(systemd.pwd, "getpwnam", lambda _: user)
-    monkeypatch.setattr(archive_service, "_check_reachable", lambda *_: None)
     monkeypatch.setattr("shardkv.cli.options._options", ConnectionOptions())
     (tmp_path / "profile").write_text("[default]\naws_access_key_id=id\naws_secret_access_key=hidden$1\n")
     with object_server() as endpoint, LiveCluster(**SMALL) as old, LiveCluster(**SMALL) as new:

@@ -44,7 +44,6 @@ PROGRAMS = {
     "shardkv": RUN_SHARDKV,
     "pipx": 'wheel=${*: -1}; ls "${wheel%[*}" > installed',
     "scp": 'to=${*: -1}; to=${to#*@}; cp "${@:1:$#-1}" "$HOME/../${to/://}"',
-    "useradd": 'echo "${*: -1}:x:900:900::/:/bin/false" >> /etc/passwd',
     "sudo": '[ "$1" != -u ] || shift 2; exec "$@"',
     "runuser": 'shift 2; [ "$1" != -- ] || shift; exec "$@"',
     "systemctl": """
@@ -118,7 +117,8 @@ class Drill:
         """Create a machine's namespaces. They last until the input of their first process is closed."""
         home = self.homes[host]
         (home / "etc/systemd/system").mkdir(parents=True)
-        (home / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\n")
+        # The service's user must reach Python, which may be in a directory that only root can enter.
+        (home / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\nshardkv:x:0:0::/:/bin/false\n")
         (home / "etc/hosts").write_text("127.0.0.1 localhost\n")
         with suppress(FileNotFoundError):
             shutil.copy("/etc/ld.so.cache", home / "etc")

@@ -26,7 +26,6 @@ PROGRAMS = {
         cd "$HOME/../${{1#*@}}"; unset "${{!SHARDKV_@}}"
         HOME=$PWD exec ip netns exec "$(<namespace)" unshare --mount bash -c "{MOUNTS}${{*:2}}"
     """,
-    "useradd": 'echo "${*: -1}:x:900:900::/:/bin/false" >> /etc/passwd',
     "systemctl": """
         cd; is_active() { [ -f node.pid ] && [ -e "/proc/$(<node.pid)" ]; }
         stop() { ! is_active || kill "$(<node.pid)"; while is_active; do sleep 0.05; done; }
@@ -66,13 +65,12 @@ class Machines:
             (home / "lib").mkdir()
             (home / "namespace").write_text(namespace)
             (home / OLD_WHEEL).touch()
-            (home / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\n")
+            # The services' user must reach Python and the data, in directories that only root may enter.
+            (home / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\nshardkv:x:0:0::/:/bin/false\n")
             with suppress(FileNotFoundError):
                 shutil.copy("/etc/ld.so.cache", home / "etc")
         (self.homes[ADMIN] / WHEEL).touch()
         (self.homes[ADMIN] / "etc/host.conf").write_text("multi on\n")
-        # The archiver's user must reach Python, which may be in a directory that only root can enter.
-        (self.homes[ADMIN] / "etc/passwd").write_text("root:x:0:0::/:/bin/sh\nshardkv:x:0:0::/:/bin/false\n")
         self._nurseries = [
             self.start(host, RUN_NURSERY, stdin=subprocess.PIPE) for host in (ADMIN, *with_nursery)
         ]

@@ -1,0 +1,51 @@
+"""Predicts whether a service's user may use a path, as path_resolution(7) describes.
+
+It cannot ask the kernel, because the user may not exist yet, and a rejected installation must create nothing.
+"""
+
+from __future__ import annotations
+
+import os
+import pwd
+from collections.abc import Iterator
+from pathlib import Path
+
+ACL_ATTRIBUTE = "system.posix_acl_access"
+
+
+def find_denied_path(name: str, path: Path, mode: int) -> Path | None:
+    """The directory or file that keeps this user from using `path`, if any. `mode` is that of `os.access`."""
+    user = next((each for each in pwd.getpwall() if each.pw_name == name), None)
+    needed = [(directory, os.X_OK) for directory in _directories_entered(path)]
+    needed.append((path, mode))
+    return next((each for each, bits in needed if each.exists() and not _is_permitted(user, each, bits)), None)
+
+
+def _directories_entered(path: Path) -> Iterator[Path]:
+    """The directories above `path`, and above the target of each symbolic link on the way."""
+    for step in (*reversed(path.parents), path):
+        yield step.parent
+        if step.is_symlink() and step.exists():  # A loop of links does not exist.
+            yield from _directories_entered(step.parent / step.readlink())
+
+
+def _is_permitted(user: pwd.struct_passwd | None, path: Path, mode: int) -> bool:
+    found = path.stat()
+    granted = found.st_mode  # Its lowest three bits are for other users, which includes a new one.
+    if user is not None:
+        if user.pw_uid == 0:
+            return True
+        if user.pw_uid == found.st_uid:
+            granted >>= 6
+        elif found.st_gid in os.getgrouplist(user.pw_name, user.pw_gid):
+            granted >>= 3
+        elif _has_acl(path):  # The list may name the user. The group's bits are the most that it can grant.
+            granted |= granted >> 3
+    return granted & mode == mode
+
+
+def _has_acl(path: Path) -> bool:
+    try:
+        return ACL_ATTRIBUTE in os.listxattr(path)
+    except OSError:  # The file system has no extended attributes.
+        return False

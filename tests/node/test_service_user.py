@@ -1,0 +1,127 @@
+"""`--install` rejects a Python, a package or a directory that the service's user cannot reach."""
+
+import os
+import pwd
+import sys
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from shardkv.node import _service_user, systemd
+from shardkv.process.directory.identity import CannotStart
+from shardkv.process.local_cluster import free_port_base
+from tests.node.command_line import elsewhere, run  # noqa: F401
+
+STRANGER = 54321
+
+
+@pytest.fixture
+def top(monkeypatch):
+    """A machine without the service's user, with a public directory `opt` and a private one `home`."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:  # Only its owner may enter `tmp_path`.
+        top = Path(name).resolve()
+        for directory in ("opt", "home"):
+            (top / directory).mkdir()
+            for file in ("python", "systemd.py"):
+                (top / directory / file).touch()
+        for path in (top, *top.rglob("*")):
+            path.chmod(0o755)
+        (top / "home").chmod(0o700)
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+        monkeypatch.setattr(systemd.shutil, "which", lambda name: name)
+        monkeypatch.setattr(pwd, "getpwall", list)
+        monkeypatch.setattr(sys, "executable", str(top / "opt/python"))
+        monkeypatch.setattr(systemd, "__file__", str(top / "opt/systemd.py"))
+        yield top
+
+
+@pytest.mark.parametrize(
+    ("links", "python", "is_denied"),
+    [
+        ({}, "opt/python", False),
+        ({"opt/a": "python"}, "opt/a", False),
+        ({}, "home/python", True),
+        ({"opt/a": "../home/python"}, "opt/a", True),
+        ({"home/a": "../opt/python"}, "home/a", True),
+        ({"opt/a": "../home/b", "home/b": "../opt/python"}, "opt/a", True),
+        ({"opt/a": "../home/b", "home/b": "../opt"}, "opt/a/python", True),
+    ],
+)
+def test_the_user_must_reach_every_link_to_python(top, monkeypatch, links, python, is_denied):
+    for link, target in links.items():
+        (top / link).symlink_to(target)
+    monkeypatch.setattr(sys, "executable", str(top / python))
+    if is_denied:
+        with pytest.raises(CannotStart, match=r"may not enter \S+/home: install shardkv"):
+            systemd.check_machine()
+    else:
+        systemd.check_machine(top / "opt/new/data")
+
+
+@pytest.mark.parametrize(("name", "mode"), [("python", 0o744), ("systemd.py", 0o711)])
+def test_the_user_must_execute_python_and_read_the_package(top, name, mode):
+    (top / "opt" / name).chmod(mode)
+    with pytest.raises(CannotStart, match=f"may not use {top}/opt/{name}"):
+        systemd.check_machine()
+
+
+def test_the_user_must_reach_the_data_directory_which_may_itself_be_private(top):
+    systemd.check_machine(top / "home")
+    with pytest.raises(CannotStart, match=f"may not enter {top}/home: choose another directory"):
+        systemd.check_machine(top / "home/data")
+
+
+@pytest.mark.parametrize(
+    ("relation", "mode", "is_permitted"),
+    [
+        ("root", 0o000, True),
+        ("owner", 0o700, True),
+        ("owner", 0o077, False),
+        ("member", 0o710, True),
+        ("member", 0o707, False),
+        ("in an ACL", 0o710, True),
+        ("in an ACL", 0o701, True),
+        ("in an ACL", 0o700, False),
+        ("stranger", 0o701, True),
+        ("stranger", 0o776, False),
+    ],
+)
+def test_an_existing_user_has_the_permissions_of_its_class(monkeypatch, relation, mode, is_permitted):
+    uid = {"root": 0, "owner": 1}.get(relation, STRANGER)
+    user = SimpleNamespace(pw_name=systemd.USER, pw_uid=uid, pw_gid=STRANGER)
+    path = mock.Mock(stat=lambda: SimpleNamespace(st_mode=mode, st_uid=1, st_gid=2))
+    monkeypatch.setattr(os, "getgrouplist", lambda *_: [STRANGER, 2] if relation == "member" else [STRANGER])
+    monkeypatch.setattr(os, "listxattr", lambda _: [_service_user.ACL_ATTRIBUTE] * (relation == "in an ACL"))
+    assert _service_user._is_permitted(user, path, os.X_OK) == is_permitted
+
+
+def test_the_permissions_are_those_of_the_services_user(top, monkeypatch):
+    users = [SimpleNamespace(pw_name="owner", pw_uid=os.getuid(), pw_gid=os.getgid())]
+    monkeypatch.setattr(pwd, "getpwall", lambda: users)
+    assert _service_user.find_denied_path("owner", top / "home/python", os.X_OK) is None
+    assert _service_user.find_denied_path("other", top / "home/python", os.X_OK) == top / "home"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "node --install --address 127.0.0.1 --port {port} --join 127.0.0.1:{port} --slots 1 --data {top}/opt/new",
+        "backup archive {top}/opt/new --install --controllers 127.0.0.1:{port}",
+    ],
+)
+def test_a_rejected_installation_changes_nothing(top, monkeypatch, line):
+    monkeypatch.setattr(sys, "executable", str(top / "home/python"))
+    monkeypatch.setattr(systemd.Service, "install", install := mock.Mock())
+    result = run(line.format(top=top, port=free_port_base(1)))
+    assert result.exit_code == 1 and f"may not enter {top}/home" in result.stderr
+    assert not install.called and not (top / "opt/new").exists()
+
+
+def test_the_first_installation_creates_the_user(monkeypatch):
+    monkeypatch.setattr(pwd, "getpwnam", mock.Mock(side_effect=[KeyError, "user"]))
+    monkeypatch.setattr(systemd, "_run", command := mock.Mock())
+    assert systemd._ensure_user(Path("/data")) == "user"
+    assert command.call_args.args[0] == "useradd"
