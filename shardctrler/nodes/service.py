@@ -17,6 +17,7 @@ from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.balance.state import BALANCER_USER
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.nodes._links import find_missing_link
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
 from shardkv.shardctrler.nodes.corrupt_logs import corruption_of, describe_corrupt_log
 from shardkv.shardctrler.nodes.executor import Executor
@@ -69,6 +70,7 @@ class NodeService:
         self._replica = replica
         self._machine = machine
         self._cluster = cluster
+        self._dialer = dialer
         self._clock = asyncio.get_running_loop().time
         self.executor = Executor(replica, machine, dialer, on_event)
         # The last reply of `list_nodes`, its term and version of the state, and the time when it expires.
@@ -274,7 +276,7 @@ class NodeService:
         if operation == "can_stop":
             stopping = [each.node.id for each in stopped_with(listed, name)]
             reply.node = stopping[-1]
-            self._check_can_stop(stopping, await self._poll_groups_of(stopping))
+            await self._check_can_stop(stopping, await self._poll_groups_of(stopping))
             return None
         reply.node = choose_node(listed, name, is_cancel=operation == "cancel").node.id
         if operation == "cancel":
@@ -335,16 +337,31 @@ class NodeService:
                 RejectionCode.UNSAFE, f"node {node.address} cannot be decommissioned: {reason}"
             )
 
-    def _check_can_stop(self, nodes: Collection[int], reports: dict[int, pb.GroupReport]) -> None:
-        """Raise AdminRejection unless every group keeps a majority without these nodes."""
+    async def _check_can_stop(self, nodes: Collection[int], reports: dict[int, pb.GroupReport]) -> None:
+        """Raise AdminRejection unless every group keeps a connected majority without these nodes."""
         table = self._machine.nodes
         stopping = {each.replica for node in nodes for each in table.replicas_on(node)}
         node_by_group = {each.gid: table.nodes[each.node] for each in self._running_on(nodes)}
-        for gid, node in sorted(node_by_group.items()):
-            reason = _obstacle_to_stop(reports.get(gid), stopping)
+        gids = sorted(node_by_group)
+        reasons = [_obstacle_to_stop(reports.get(gid), stopping) for gid in gids]
+        if not any(reasons):
+            reasons = await asyncio.gather(
+                *(self._obstacle_to_election(reports[gid], stopping) for gid in gids)
+            )
+        for gid, reason in zip(gids, reasons, strict=True):
             if reason:
-                text = f"node {node.address} cannot stop now: {name_of(gid)} {reason}"
+                text = f"node {node_by_group[gid].address} cannot stop now: {name_of(gid)} {reason}"
                 raise AdminRejection(RejectionCode.UNSAFE, text)
+
+    async def _obstacle_to_election(self, report: pb.GroupReport, stopping: Collection[int]) -> str:
+        """Like `_obstacle_to_stop`, for the links between the voters that stay."""
+        all_voters = [member for member in report.members if member.is_voter]
+        staying = [each.address for each in all_voters if each.replica not in stopping and is_dependable(each)]
+        quorum = majority(len(all_voters))
+        link = await find_missing_link(self._dialer, staying, quorum, self.executor.options.call_seconds)
+        if link is None:
+            return ""
+        return f"could not elect a leader. First repair the network between {' and '.join(link)}"
 
 
 def _obstacle_to_stop(report: pb.GroupReport | None, stopping: Collection[int]) -> str:

@@ -71,5 +71,11 @@ class Hosts:
     def plug_in(self, host: int) -> None:
         ip("-n", self.switch, "link", "set", f"port{host + 1}", "up")
 
+    def set_link(self, one: int, other: int, is_broken: bool) -> None:
+        """Let the switch drop or pass the packets between two hosts. At most one link can be broken."""
+        for host in (one, other):
+            port = "link", "set", f"port{host + 1}", "type", "bridge_slave"
+            ip("-n", self.switch, *port, "isolated", "on" if is_broken else "off")
+
     def on(self, host: int, *command: str) -> list[str]:
         return ["ip", "netns", "exec", self.names[host], *command]
