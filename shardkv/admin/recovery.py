@@ -37,6 +37,7 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.server.recovery.tail import Takeover, unproven_takeovers
+from shardkv.shardctrler.access._lost_changes import describe_lost_changes
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
 from shardkv.shardctrler.nodes.state import name_of
@@ -88,6 +89,8 @@ async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> 
                 index, before = await _make_only_voter(directory, survivor.identity, address)
                 await record_recovery(directory, read_membership(directory, survivor.identity))
             lines.append(_describe(survivor, index, before))
+    if any(each.identity.gid == CONTROLLER_GROUP for each in survivors):
+        lines.append(f"! {describe_lost_changes('that no surviving replica has')}")
     return "\n".join([*lines, *_next_steps_on_nodes(survivors)])
 
 

@@ -21,6 +21,7 @@ from shardkv.backup.restoring.merge_users import merge_users
 from shardkv.backup.restoring.restored_accounts import RestoredAccounts
 from shardkv.backup.stores.store import Store
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.access._lost_changes import describe_lost_changes
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.security.tls import Tls
@@ -28,14 +29,6 @@ from shardkv.wire.security.tls import Tls
 LATER_REVOCATIONS = (
     "revocations made after the backup were not restored, unless a later backup has them: check `shardkv admin "
     "revoke --list`, and repeat those that are missing"
-)
-LATER_USERS = (
-    "users and tokens that were removed after the newest backup have returned, and later users and revocations "
-    "are missing: check `shardkv admin user list` and `shardkv admin revoke --list`"
-)
-UNARCHIVED_CHANGES = (
-    "any users, tokens and certificates that were withdrawn after the archiver's last round have returned: "
-    "check `shardkv admin user list` and `shardkv admin revoke --list`"
 )
 BY_HAND = (
     "`shardkv admin user add` and `shardkv admin quota set` create them, and `shardkv admin access enable` "
@@ -129,7 +122,8 @@ async def restore_users(
             users_warning += ". Or restore into an empty cluster again, with --merge-users"
 
     is_archived = accounts is not None and accounts.is_archived
-    unknown_changes = _describe_unknown_changes(is_merging, is_archived, has_tls=tls is not None)
+    has_users = is_merging or bool(users_done)
+    unknown_changes = _describe_unknown_changes(has_users, is_archived, has_tls=tls is not None)
     warnings = users_warning, revocations_warning, unconfirmed_warning(session.controller), unknown_changes
     return _join(users_done, revocations_done), _join(*warnings)
 
@@ -162,13 +156,13 @@ def _accounts_in(state: bytes) -> ctl.Accounts:
     return ctl.Accounts.FromString(ctl.ExportedState.FromString(state).accounts)
 
 
-def _describe_unknown_changes(is_merging: bool, is_archived: bool, has_tls: bool) -> str:
+def _describe_unknown_changes(has_users: bool, is_archived: bool, has_tls: bool) -> str:
     """Warn of access that may have been withdrawn after the newest record of the accounts."""
-    if not is_merging and not has_tls:
-        return ""  # The cluster has no certificates to revoke, and the restore leaves access control off.
+    if not has_users and not has_tls:
+        return ""  # No user has returned, and the cluster has no certificates to revoke.
     if is_archived:
-        return UNARCHIVED_CHANGES
-    return LATER_USERS if is_merging else LATER_REVOCATIONS
+        return describe_lost_changes("after the archiver's last round")
+    return describe_lost_changes("after the newest backup") if has_users else LATER_REVOCATIONS
 
 
 def _join(*messages: str) -> str:
