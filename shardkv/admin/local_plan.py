@@ -57,6 +57,11 @@ def prepare_plan(data: Path, options: PlanOptions, tls: TlsOptions, notify: Call
             raise Failed(cluster.describe_foreign_server(foreign))
         options = _reconcile_options(cluster, options)
         _switch_tls(cluster, tls)
+        if cluster.ephemeral and not options.ephemeral:
+            notify(
+                f"shardkv: the cluster in {data} began with --ephemeral, so stopping it deletes its data. For "
+                "a persistent cluster, stop this one first, or choose another --data"
+            )
     else:
         cluster = _new_cluster(data, options, tls)
     _switch_read_lease(cluster, options.read_lease, notify)

@@ -154,6 +154,8 @@ class Cluster:
     processes: list[Process] = field(default_factory=list)
     # The groups that have left the shard map and are no longer needed. They stay stopped until they join again.
     left: list[int] = field(default_factory=list)
+    # The files that an ephemeral cluster has found in its directory, and so must not delete.
+    earlier_files: list[str] = field(default_factory=list)
 
     # ---- The manifest
 
@@ -182,6 +184,7 @@ class Cluster:
                 read_lease=found.get("read_lease", False),
                 processes=[Process(**process) for process in found["processes"]],
                 left=list(map(int, found.get("left", []))),
+                earlier_files=list(map(str, found.get("earlier_files", []))),
             )
         except (KeyError, TypeError, AttributeError, ValueError) as error:
             raise ClusterError(
@@ -295,6 +298,7 @@ class Cluster:
             "tls": self.tls,
             "read_lease": self.read_lease,
             "left": self.left,
+            "earlier_files": self.earlier_files,
         }
         try:
             replace_file(path, (json.dumps(manifest, indent=1) + "\n").encode())
@@ -460,10 +464,15 @@ class Cluster:
         self.save()
         return down
 
+    @property
+    def is_in_default_directory(self) -> bool:
+        """Whether commands find this cluster without options."""
+        # `resolve` would fail if the working directory has been deleted.
+        return os.path.exists("data") and self.directory.resolve() == Path("data").resolve()
+
     def stop_command(self, gid: int) -> str:
         """The command with which a user stops a group that has left."""
-        is_default = self.directory.resolve() == Path("data").resolve()
-        data = [] if is_default else ["--data", str(self.directory)]
+        data = [] if self.is_in_default_directory else ["--data", str(self.directory)]
         return shlex.join(["shardkv", "down", "--group", str(gid), *data])
 
     def kill(self, process: Process) -> None:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import os
 import shlex
-import shutil
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
+from shardkv.process._ephemeral_files import delete_own_files, record_earlier_files
 from shardkv.process.local_cluster import (
     HTTP_PROXY,
     PROXIES,
@@ -51,7 +52,8 @@ class PlanOptions:
 def extend_plan(cluster: Cluster, options: PlanOptions) -> None:
     """Add the missing processes to the plan, and create the cluster's directory and secret.
 
-    Raises ClusterError, before anything is written, if a new port is in use.
+    Raises ClusterError, before anything is written, if a new port is in use, or if an ephemeral cluster would
+    start on the data of another.
     """
     existing, data = list(cluster.processes), cluster.directory
     port = options.port or free_port_base(options.controllers + options.groups * options.replicas)
@@ -70,6 +72,11 @@ def extend_plan(cluster: Cluster, options: PlanOptions) -> None:
         check_free((process.address for process in new if process.role == role), option=f"--{role}-port")
     check_free((process.metrics for process in new), option="--metrics-port")
     check_free((process.web for process in new), option="--web-port")
+    if cluster.ephemeral:
+        new_directories = {Path(each.data) for each in new} - {Path(each.data) for each in existing}
+        record_earlier_files(cluster, sorted(new_directories))
+        if not existing and cluster.secret_file.exists():
+            cluster.earlier_files.append(SECRET)
     make_directory(data)
     # Each process restricts the permissions of its own directory.
     for path in (data, data / MANIFEST, data / SECRET):
@@ -94,13 +101,9 @@ def stop_started(cluster: Cluster, started: Sequence[Process], admitted: Collect
 
 
 def delete_if_ephemeral(cluster: Cluster) -> None:
-    """Delete the files of an ephemeral cluster after it has stopped."""
+    """Delete the files that an ephemeral cluster has created, after it has stopped."""
     if cluster.ephemeral:
-        for process in cluster.processes:
-            if not process.started_as:  # Keep the data of a process that a user started by hand.
-                shutil.rmtree(process.data, ignore_errors=True)
-        (cluster.directory / MANIFEST).unlink()
-        cluster.secret_file.unlink(missing_ok=True)
+        delete_own_files(cluster)
 
 
 def is_stopped_by_command(cluster: Cluster) -> bool:
