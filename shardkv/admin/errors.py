@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -86,7 +87,7 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
             advice = "Check this machine's name servers, or correct --controllers"
             return f"{error}. {advice}. If they are only slow, raise --timeout", UNREACHABLE
         case ControllerUnavailable():
-            how = "(`shardkv up` on this machine)" if is_local else "or their nodes"
+            how = "(`shardkv up --detach` on this machine)" if is_local else "or their nodes"
             return f"{error}. Start the controllers {how}, or correct --controllers", UNREACHABLE
         case PartlyDeleted():
             return f"{error}. Repeat the command to delete the rest", UNREACHABLE
@@ -118,6 +119,8 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
             return with_upgrade_hint(f"{type(error).__name__}: {error}"), REJECTED
         case BrokenPipeError():
             return None  # The reader of the output has exited, and click ends the command silently.
+        case FileNotFoundError(filename=None) if _is_working_directory_deleted():
+            return "the working directory has been deleted: change to another one with `cd`", REJECTED
         case OSError() if error.filename is not None or error.errno in (errno.EMFILE, errno.ENFILE):
             return describe_os_error(error), REJECTED
         case OSError() if error.errno in DISK_ERRNOS:
@@ -131,3 +134,11 @@ def explain_error(error: Exception, is_local: bool = False) -> tuple[str, int] |
                 REJECTED,
             )
     return None
+
+
+def _is_working_directory_deleted() -> bool:
+    try:
+        os.getcwd()
+    except FileNotFoundError:
+        return True
+    return False
