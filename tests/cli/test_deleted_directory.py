@@ -18,7 +18,7 @@ def deleted(tmp_path, monkeypatch):
     (tmp_path / "gone").rmdir()
 
 
-@pytest.mark.parametrize("line", ["up --detach", "backup list ./backups"])
+@pytest.mark.parametrize("line", ["up --detach", "backup list ./backups", "recover . --writes-may-be-lost"])
 def test_a_command_that_needs_the_directory_says_that_it_is_deleted(deleted, line):
     forget()
     result = CliRunner().invoke(main, line.split())

@@ -108,7 +108,7 @@ def test_the_permissions_are_those_of_the_services_user(top, monkeypatch):
 @pytest.mark.parametrize(
     "line",
     [
-        "node --install --address 127.0.0.1 --port {port} --join 127.0.0.1:{port} --slots 1 --data {top}/opt/new",
+        "node --install --address 127.0.0.1 --port {port} --join 127.0.0.1:{port} --data {top}/opt/new",
         "backup archive {top}/opt/new --install --controllers 127.0.0.1:{port}",
     ],
 )

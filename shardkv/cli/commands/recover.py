@@ -70,6 +70,8 @@ def recover(data: tuple[Path, ...], address: str, writes_may_be_lost: bool, forc
     try:
         summary = asyncio.run(recover_replicas(data, own_address, force))
     except (StorageError, OSError) as error:
+        if isinstance(error, FileNotFoundError) and error.filename is None:
+            raise  # The working directory has been deleted, which `handle_errors` explains.
         raise Failed(str(error)) from None
     if output == "json":
         print_json({"ok": True, "done": summary})
