@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.access._lost_changes import describe_lost_changes
+from shardkv.shardctrler.access._lost_changes import RECOVERY_WARNING
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
@@ -203,7 +203,7 @@ class ForeignGroups:
         message.accounts = users
         message.nodes, node_lines = self.recovered_nodes()
         lines += node_lines
-        lines.append(f"! {describe_lost_changes('that no surviving replica has')}")
+        lines.append(RECOVERY_WARNING)
         creations = change_from_pb(message.changes[-1]).moves  # These moves create the empty shards.
         lost = [*creations, *reassignment.lost]
         digest = plan_digest(message, reassignment)

@@ -37,7 +37,7 @@ from shardkv.raft.protocol.membership import Membership
 from shardkv.raft.protocol.messages import Entry, Index
 from shardkv.raft.replica import membership_of, wall_ms
 from shardkv.server.recovery.tail import Takeover, unproven_takeovers
-from shardkv.shardctrler.access._lost_changes import describe_lost_changes
+from shardkv.shardctrler.access._lost_changes import RECOVERY_WARNING
 from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.machine import recovered_command as map_in_doubt
 from shardkv.shardctrler.nodes.state import name_of
@@ -90,7 +90,7 @@ async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> 
                 await record_recovery(directory, read_membership(directory, survivor.identity))
             lines.append(_describe(survivor, index, before))
     if any(each.identity.gid == CONTROLLER_GROUP for each in survivors):
-        lines.append(f"! {describe_lost_changes('that no surviving replica has')}")
+        lines.append(RECOVERY_WARNING)
     return "\n".join([*lines, *_next_steps_on_nodes(survivors)])
 
 

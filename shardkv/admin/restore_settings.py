@@ -21,7 +21,7 @@ from shardkv.backup.restoring.merge_users import merge_users
 from shardkv.backup.restoring.restored_accounts import RestoredAccounts
 from shardkv.backup.stores.store import Store
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.access._lost_changes import describe_lost_changes
+from shardkv.shardctrler.access._lost_changes import WHAT_TO_REPEAT
 from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
 from shardkv.wire.security.tls import Tls
@@ -29,6 +29,14 @@ from shardkv.wire.security.tls import Tls
 LATER_REVOCATIONS = (
     "revocations made after the backup were not restored, unless a later backup has them: check `shardkv admin "
     "revoke --list`, and repeat those that are missing"
+)
+LATER_USERS = (
+    "users and tokens that were removed after the newest backup have returned, and later users and revocations "
+    f"are missing: check `shardkv admin user list` and `shardkv admin revoke --list`, and {WHAT_TO_REPEAT}"
+)
+UNARCHIVED_CHANGES = (
+    "any users, tokens and certificates that were withdrawn after the archiver's last round have returned: "
+    f"check `shardkv admin user list` and `shardkv admin revoke --list`, and {WHAT_TO_REPEAT}"
 )
 BY_HAND = (
     "`shardkv admin user add` and `shardkv admin quota set` create them, and `shardkv admin access enable` "
@@ -161,8 +169,8 @@ def _describe_unknown_changes(has_users: bool, is_archived: bool, has_tls: bool)
     if not has_users and not has_tls:
         return ""  # No user has returned, and the cluster has no certificates to revoke.
     if is_archived:
-        return describe_lost_changes("after the archiver's last round")
-    return describe_lost_changes("after the newest backup") if has_users else LATER_REVOCATIONS
+        return UNARCHIVED_CHANGES
+    return LATER_USERS if has_users else LATER_REVOCATIONS
 
 
 def _join(*messages: str) -> str:

@@ -14,7 +14,7 @@ The folders make up a server. Within this package, each imports only the files a
 These files manage a local cluster:
 
     local_cluster.py    records, starts and stops its processes
-    supervision.py      plans new processes, monitors them, and cleans up
+    supervision.py      plans new processes, monitors them, and cleans up with `_ephemeral_files.py`
     lost_disks.py       finds the replicas that have lost their data, and explains the repair
     watchdog.py         kills a throwaway cluster once its owner has ended
 

@@ -20,6 +20,7 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
+from shardkv.admin.restore_settings import LATER_USERS
 from shardkv.backup import source as source_module
 from shardkv.backup.creation import create, log_tail
 from shardkv.backup.manifest import BackupError, Manifest
@@ -28,7 +29,6 @@ from shardkv.backup.stores.open import open_store
 from shardkv.backup.stores.store import ZLIB_LEVEL, chunk_name
 from shardkv.cli.main import main
 from shardkv.client import BeingRestored
-from shardkv.shardctrler.access._lost_changes import describe_lost_changes
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer
 from tests.backup.object_servers import CREDENTIALS, object_server
@@ -148,8 +148,7 @@ def test_users_quotas_and_tokens_are_restored(tmp_path: Path) -> None:
         restored = run_json(new, "restore", url)
         assert restored["users"] == "restored 2 users with tokens, and 1 quota"
         assert restored["warnings"] == [
-            "access control was on, and is OFF here: run `shardkv admin access enable`; "
-            + describe_lost_changes("after the newest backup")
+            f"access control was on, and is OFF here: run `shardkv admin access enable`; {LATER_USERS}"
         ]
         assert run_json(new, "admin", "quota", "list")["quotas"] == quotas
         run_json(new, "admin", "access", "enable")
