@@ -36,3 +36,10 @@ def test_an_error_about_a_file_still_names_it(deleted):
 
 def test_an_existing_directory_is_not_blamed():
     assert explain_error(FileNotFoundError(errno.ENOENT, "No such file or directory")) is None
+
+
+@pytest.mark.parametrize("name", ["data", "other"])
+def test_only_the_cluster_in_data_is_the_default_one(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "data").mkdir()
+    assert Cluster(tmp_path / name).is_in_default_directory == (name == "data")
