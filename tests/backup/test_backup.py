@@ -20,6 +20,7 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
+from shardkv.admin.restore_settings import LATER_USERS
 from shardkv.backup import source as source_module
 from shardkv.backup.creation import create, log_tail
 from shardkv.backup.manifest import BackupError, Manifest
@@ -147,7 +148,7 @@ def test_users_quotas_and_tokens_are_restored(tmp_path: Path) -> None:
         restored = run_json(new, "restore", url)
         assert restored["users"] == "restored 2 users with tokens, and 1 quota"
         assert restored["warnings"] == [
-            "access control was on, and is OFF here: run `shardkv admin access enable`"
+            f"access control was on, and is OFF here: run `shardkv admin access enable`; {LATER_USERS}"
         ]
         assert run_json(new, "admin", "quota", "list")["quotas"] == quotas
         run_json(new, "admin", "access", "enable")
