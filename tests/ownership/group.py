@@ -164,6 +164,9 @@ class Group(Process):
         tasks._tracker.stalls.update(state.stalls)
         self._load_memory(state.memory)
 
+    def now_ms(self):
+        return self.machine.clock_ms
+
     def claim(self):
         return ctl.Claim(
             gid=self.gid,
