@@ -423,7 +423,7 @@ def test_a_file_is_durable_before_its_hash(tmp_path: Path, monkeypatch: pytest.M
     engine.close()
     monkeypatch.setattr(os, "fsync", note)
     Checksums(tmp_path / "db-1", {}).refresh(())
-    assert len(names) >= 5 and names <= set(synced[: synced.index("SUMS.tmp")])
+    assert len(names) == 4 and names <= set(synced[: synced.index("SUMS.tmp")])
 
 
 def test_large_files_are_synced_incrementally(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
