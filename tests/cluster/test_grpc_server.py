@@ -129,7 +129,8 @@ def test_calls_that_wait_for_python_are_not_cancelled(monkeypatch: pytest.Monkey
         server = GrpcServer(AllowAll(), 1 << 20, add_services)
         with grpc.insecure_channel(f"unix:{await server.address()}") as channel:
             check = health_pb2_grpc.HealthStub(channel).Check
-            await asyncio.to_thread(check, REQUEST)
+            # This call only connects. With a limit of 0 s, it may be cancelled too.
+            await asyncio.to_thread(check.future(REQUEST).code)
             # From here on, the server's event loop is blocked.
             calls = [check.future(REQUEST) for _ in range(10)]
             # gRPC rejects this call without Python, and has then received the earlier ones.
