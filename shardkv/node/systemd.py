@@ -213,7 +213,7 @@ def check_machine(*directories: Path) -> None:
             raise CannotStart(f"a unit cannot name {path}: choose a path without spaces and symbols")
     if os.geteuid() or not shutil.which("systemctl"):
         raise CannotStart("--install needs systemd, and must run as root")
-    reinstall = "install shardkv with the system's Python and for all users, such as with PIPX_HOME=/opt/pipx"
+    reinstall = "install shardkv for all users and on the system's Python, such as with PIPX_HOME=/opt/pipx"
     _check_access(Path(sys.executable), os.X_OK, reinstall)
     _check_access(Path(__file__), os.R_OK, reinstall)
     for directory in directories:  # The installation gives the directory itself to the user.
