@@ -379,9 +379,9 @@ class AsyncTransactions(AsyncSnapshots):
         With `wants_results`, the outcome's detail has the results of the writes, and this raises
         InSeveralGroups unless one group serves all keys.
         """
+        deadline = self._deadline(timeout)
         if not body.writes:
             validation = ReadValidation(body, self._limits.value_bytes)
-            deadline = self._deadline(timeout)
             while (request := validation.next_request()) is not None:
                 _, reply = await self._submit(*request, READ_TRAFFIC, self._remaining(deadline))
                 validation.on_reply(reply)
@@ -398,6 +398,16 @@ class AsyncTransactions(AsyncSnapshots):
             if may_use_snapshot and not (body.writes or body.deadline_keys or conditions_of(body).expected):
                 with suppress(SnapshotsUnsupported):
                     return await self._validate_in_snapshot(body, deadline)
+            raise
+        except _IMPOSSIBLE_WRITES:
+            # Within one group, a failed expectation takes precedence. Across groups, one may have rejected the
+            # write before another has reported such a failure.
+            if body.writes and (body.expected or body.ranges) and not wants_results:
+                with suppress(ShardKVError):
+                    expectations = Body(body.expected, body.ranges)
+                    status, key = await self._transact(expectations, self._remaining(deadline))
+                    if status != Status.OK:
+                        return status, key
             raise
 
     async def _execute_across_groups(self, body: Body, deadline: float) -> tuple[list[int], bytes | None]:
@@ -467,9 +477,9 @@ class AsyncAtomic(AtomicBuilder):
         raises LockLost instead.
         """
         body, deadline = self._finish(), self._clerk._deadline(timeout)
-        is_done = self._record_outcome(await self._commit(body, timeout, deadline))
+        is_done = self._record_outcome(await self._clerk._transact(body, timeout))
         if not is_done and (adapted := await self._adapt_to_stored(body, deadline)):
-            return self._record_outcome(await self._commit(adapted, self._clerk._remaining(deadline), deadline))
+            return self._record_outcome(await self._clerk._transact(adapted, self._clerk._remaining(deadline)))
         return is_done
 
     async def execute(self, *, timeout: float | None = None) -> list[int] | None:
@@ -497,20 +507,6 @@ class AsyncAtomic(AtomicBuilder):
         }
         expectations = tuple(replacements.get(each, each) for each in body.expected)
         return Body(expectations, (), body.writes) if replacements else None
-
-    async def _commit(self, body: Body, timeout: float | None, deadline: float) -> Outcome:
-        """Commit the body. A failed expectation takes precedence over an impossible write, as in one group."""
-        try:
-            return await self._clerk._transact(body, timeout)
-        except _IMPOSSIBLE_WRITES:
-            # One group may have rejected the write before another has reported a failed expectation.
-            if body.expected:
-                with suppress(ShardKVError):
-                    timeout = self._clerk._remaining(deadline)
-                    status, key = await self._clerk._transact(Body(body.expected), timeout)
-                    if status != Status.OK:
-                        return status, key
-            raise
 
     async def _execute(self, body: Body, timeout: float | None, deadline: float) -> list[int] | None:
         try:

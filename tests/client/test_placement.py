@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv import JSON, ShardKVError, TransactionMisused
+from shardkv import JSON, ShardKVError, TransactionConflict, TransactionMisused
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS
 from tests.helpers.cases import cases
 from tests.server.retained_changes import retain
@@ -216,6 +216,24 @@ def test_a_failed_expectation_takes_precedence_over_an_impossible_write():
         return results
 
     assert same_results(scenario)[0] == (False, LOW.encode())
+
+
+def test_a_conflict_takes_precedence_over_an_impossible_write():
+    async def block(clerk, read, key, counter):
+        async with clerk.transaction() as tx:
+            await read(tx, key)
+            await clerk.append(key, "x")
+            tx.add(counter)
+
+    async def scenario(world):
+        clerk, results = world.clerk(), []
+        await clerk.atomic().put(LOW, "text").put(HIGH, "text").commit()
+        for read in (lambda tx, key: tx.get(key), lambda tx, key: tx.scan(prefix=key)) * 5:
+            for key, counter in ((LOW, HIGH), (HIGH, LOW)):
+                results.append(await outcome(block(clerk, read, key, counter)))
+        return results
+
+    assert set(same_results(scenario)) == {TransactionConflict}
 
 
 def test_execute_sees_the_earlier_writes_of_its_clerk():
