@@ -138,12 +138,12 @@ class Undo(Transactions):
         return expire_warning(finding) if finding else ""
 
     def _find_unplanned_ttl(self, plan: UndoPlan, span: Span, timeout: float) -> str:
-        """Look for a key with a TTL that is neither a lock nor in the plan, and describe any finding."""
+        """Describe a key with a TTL that the undo leaves alone and that is no lock, if there is one."""
         pager = TtlPager(*span)
         skipped = 0
         while (request := pager.next_request()) is not None:
             _, page = self._submit(*request, READ_TRAFFIC, timeout)
-            keys = [key for key, _ in pager.on_page(page) if not plan.has_record(key)]
+            keys = [key for key, _ in pager.on_page(page) if not plan.may_revert(key)]
             for first in range(0, len(keys), _ENTRIES_PER_READ):
                 if skipped >= _MAX_SKIPPED_LOCKS:
                     return f"The search for keys with a TTL has ended after {skipped} locks"

@@ -68,7 +68,7 @@ _UPDATE_LATEST = """
 _SELECT = f"""
     SELECT {", ".join(KeyRecord.__match_args__)} FROM earlier CROSS JOIN latest USING (key)
     WHERE ? OR NOT is_value_known OR NOT is_ttl_known ORDER BY key"""
-_HAS_RECORD = "SELECT 1 FROM latest WHERE key = ?"
+_MAY_REVERT = "SELECT 1 FROM latest WHERE key = ? AND NOT is_written_later"
 _SELECT_EXPIRING = """
     SELECT key FROM earlier CROSS JOIN latest USING (key)
     WHERE deadline IS NOT NULL AND NOT was_lock AND NOT is_written_later ORDER BY key LIMIT 1"""
@@ -79,7 +79,7 @@ class UndoPlan:
 
     def __init__(self, database: Connection) -> None:
         self._execute = database.execute
-        self._expired_later: bytes | None = None  # A key without a record that has expired after the period.
+        self._expired_later: bytes | None = None  # A key that has expired, and that the undo leaves alone.
         # The transaction is never committed, so nothing is written to the file until the cache is full.
         for statement in (f"PRAGMA cache_size = -{CACHE_KB}", "PRAGMA journal_mode = OFF", "BEGIN", *_SCHEMA):
             self._execute(statement)
@@ -101,11 +101,12 @@ class UndoPlan:
         value_bytes = len(change.value or b"")
         latest = (version, hash(change.value), value_bytes, _replaces_lock(change), is_later_write)
         self._execute(_UPDATE_LATEST, (*latest, change.key))
-        if change.previous_ttl == PreviousTtl.DUE and not self.has_record(change.key):
+        if change.previous_ttl == PreviousTtl.DUE and not self.may_revert(change.key):
             self._expired_later = change.key
 
-    def has_record(self, key: bytes) -> bool:
-        return self._execute(_HAS_RECORD, (key,)).fetchone() is not None
+    def may_revert(self, key: bytes) -> bool:
+        """Whether the key was written in the period, and not since. Any other key keeps its present TTL."""
+        return self._execute(_MAY_REVERT, (key,)).fetchone() is not None
 
     def key_with_ttl(self) -> bytes | None:
         """A key that has a TTL in its earlier state, or has expired since the period, if there is one."""

@@ -46,6 +46,27 @@ async def test_a_mistaken_expire_causes_a_warning_whatever_has_happened_to_the_k
 
 
 @with_two_groups
+async def test_a_later_write_does_not_hide_a_mistaken_expire(world):
+    keys = ["alive", "expired", "restored"]
+    clerk, since = await before_the_mistake(world, *keys)
+    await clerk.expire("restored", 100)
+    for key in keys:
+        await clerk.append(key, "bad")
+    await clerk.expire("alive", 100)
+    await clerk.expire("expired", 9)
+    await asyncio.sleep(3)
+    until = await now(world)
+    await asyncio.sleep(3)
+    await clerk.append("alive", "later")
+    await clerk.append("expired", "later")
+    await clerk.undo("restored", since=since, until=until)  # For a repetition, this is a later write.
+    await asyncio.sleep(6)
+    for key in keys:
+        (warning,) = (await clerk.undo(key, since=since, until=until)).warnings
+        assert f"Keys such as '{key}' have a TTL" in warning
+
+
+@with_two_groups
 async def test_locks_and_ttls_that_the_undo_removes_cause_no_warning(world):
     clerk, since = await before_the_mistake(world, "1/rewritten", "1/expired")
     await clerk.put("outside", "", ttl=100)
