@@ -31,7 +31,8 @@ from shardkv.wire.kv.watches import WatchSegment, WatchUpdate
 LEADER_BARRIER_SECONDS = 4.0
 EARLY_END_FRACTION = 1 / 16  # An idle poll may end early by this share of its wait, to share a barrier.
 # A watcher that is not confirmed polls again without a wait. So a poll of frozen keys is held at least this
-# long, and longer if the waiting polls would otherwise exceed the rate.
+# long, and longer if such polls would otherwise exceed the rate. The hold also delays the confirmation of the
+# poll's other segments.
 FROZEN_HOLD_SECONDS = 0.1
 FROZEN_POLLS_PER_SECOND = 1000
 
@@ -69,11 +70,14 @@ class Confirmations:
             return False
         return True
 
-    def min_hold_seconds(self, segments: Sequence[WatchSegment], waiting_polls: int) -> float:
-        """How long a poll without changes must wait, even if its watcher has asked for less."""
+    def is_any_frozen(self, segments: Sequence[WatchSegment]) -> bool:
         self._update_ranges()
-        if self._frozen and any(map(self._has_frozen_keys, segments)):
-            return max(FROZEN_HOLD_SECONDS, waiting_polls / FROZEN_POLLS_PER_SECOND)
+        return bool(self._frozen) and any(map(self._has_frozen_keys, segments))
+
+    def min_hold_seconds(self, segments: Sequence[WatchSegment], frozen_polls: int) -> float:
+        """How long a poll without changes must wait, even if its watcher has asked for less."""
+        if self.is_any_frozen(segments):
+            return max(FROZEN_HOLD_SECONDS, frozen_polls / FROZEN_POLLS_PER_SECOND)
         return 0.0
 
     def checked(self, segment: WatchSegment, update: WatchUpdate, is_current: bool) -> WatchUpdate:

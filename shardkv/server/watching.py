@@ -115,6 +115,7 @@ class WatchService(Service):
         self._replies_bytes = 0  # The size of the cached replies and of their requests.
         self._next_at = 0.0  # The earliest time for the next batch, by the loop's clock.
         self._confirmations = Confirmations(replica, machine)
+        self._frozen_polls = 0  # The number of polls that had frozen keys when they began to wait.
         self._to_reject: set[bytes] = set()  # The watchers whose last reply has followed a failed read barrier.
         self.resets = 0  # A metric: the pages of current pairs that were sent to watchers.
 
@@ -150,7 +151,7 @@ class WatchService(Service):
         wait_seconds = min(wait_ms, MAX_WAIT_MS) / 1000
         deadline = clock() + wait_seconds
         if queued_ms is None:
-            min_seconds = self._confirmations.min_hold_seconds(segments, self.waiting)
+            min_seconds = self._confirmations.min_hold_seconds(segments, self._frozen_polls)
             deadline = aligned_deadline(clock(), max(wait_seconds, min_seconds))
         queued_at = None if queued_ms is None else clock() - queued_ms / 1000
         is_its_turn = queued_at is None  # An ordinary watcher never waits for a turn.
@@ -244,9 +245,12 @@ class WatchService(Service):
         if is_due:
             self._schedule_queue_check()
         timer = loop.call_later(seconds, waiting.wake, False)
+        is_frozen = self._confirmations.is_any_frozen(segments)
+        self._frozen_polls += is_frozen
         try:
             may_wait = await waiting.woken
         finally:
+            self._frozen_polls -= is_frozen
             timer.cancel()
             if self.polls.get(watcher) is waiting:
                 del self.polls[watcher]

@@ -11,7 +11,7 @@ import pytest
 from shardkv import Stale
 from shardkv.raft.errors import NotLeader
 from shardkv.raft.protocol.messages import Entry, EntryKind
-from shardkv.server import watching
+from shardkv.server import _confirmations, watching
 from shardkv.server._confirmations import Confirmations, aligned_deadline, is_plain
 from shardkv.state import commands
 from shardkv.state.ownership import State
@@ -176,10 +176,30 @@ def test_frozen_keys_get_their_changes_but_no_confirmation_until_they_are_served
         update = await poll(group, *update.segments)
         assert update.segments[0].cursor is not None and 0.09 < now() - began <= 0.1
         confirmations = Confirmations(group, group.machine)
-        assert confirmations.min_hold_seconds([segment], waiting_polls=2000) == 2.0
+        assert confirmations.min_hold_seconds([segment], frozen_polls=2000) == 2.0
         change_state(group, State.LENDING)
-        assert confirmations.min_hold_seconds([segment], waiting_polls=2000) == 0.0
+        assert confirmations.min_hold_seconds([segment], frozen_polls=2000) == 0.0
         assert is_plain(await poll(group, *update.segments))
+
+    loop.run(scenario())
+
+
+@pytest.mark.parametrize(("are_others_frozen", "hold_seconds"), [(False, 0.1), (True, 1.0)])
+@mock.patch.object(_confirmations, "FROZEN_POLLS_PER_SECOND", 10)
+def test_only_the_polls_of_frozen_keys_prolong_the_hold(are_others_frozen, hold_seconds):
+    async def scenario():
+        group = OneGroup()
+        segment = await listed_segment(group)
+        if are_others_frozen:
+            change_state(group, State.FROZEN)
+        others = asyncio.gather(*[poll(group, segment, 5000, watcher=1 + each) for each in range(10)])
+        await eventually(lambda: group.watches.waiting == 10)
+        change_state(group, State.FROZEN)
+        for expected_seconds in hold_seconds, 0.1:
+            began = now()
+            await poll(group, segment)
+            assert now() - began == pytest.approx(expected_seconds, rel=0.07)
+            await others
 
     loop.run(scenario())
 
