@@ -149,3 +149,33 @@ serve.main(["redis", "--controllers", "127.0.0.1:1"], standalone_mode=False)
 def test_a_warning_does_not_block_a_proxy():
     with unread_pipe("hangs") as pipe:
         assert subprocess.run([sys.executable, "-c", PROXY], stderr=pipe, timeout=60).returncode == 0
+
+
+@pytest.mark.processes
+def test_a_proxy_writes_its_last_warning_before_it_exits():
+    slow_disk = "import os, time; write = os.write; os.write = lambda *given: time.sleep(0.2) or write(*given)"
+    done = subprocess.run([sys.executable, "-c", slow_disk + PROXY], capture_output=True, timeout=60)
+    assert done.stderr == b"a warning\n"
+
+
+SERVER = """
+import logging, pathlib
+from shardkv.observe.exporting import log_output
+log_output.FLUSH_SECONDS = 0.1
+log_output.configure("text", "INFO", pathlib.Path("log"))
+logging.info("stopping")
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("reader", ["hangs", "exits"])
+def test_a_server_ends_although_its_log_is_not_read(reader):
+    with unread_pipe(reader) as pipe:
+        assert subprocess.run([sys.executable, "-c", SERVER], stderr=pipe, timeout=60).returncode == 0
+
+
+@pytest.mark.processes
+def test_a_server_logs_to_a_stream_that_a_program_has_redirected():
+    program = f"import io, sys; sys.stderr = io.StringIO(); sys.stderr.write = sys.stdout.write{SERVER}"
+    program = program.replace("log_output.FLUSH_SECONDS = 0.1", "")
+    assert subprocess.check_output([sys.executable, "-c", program], timeout=60).endswith(b"root stopping\n")

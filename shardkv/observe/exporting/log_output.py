@@ -39,7 +39,7 @@ LINES_PER_SECOND, BURST_LINES = 10, 100
 MAX_CALL_SITES = 10_000
 MAX_LOG_BYTES = 16 << 20  # A longer log is renamed to `log.1`, which replaces the previous one.
 ROTATION_SECONDS = 1.0  # The interval at which `rotate_in_background` checks the size.
-# When a command ends, it waits this long for its queued lines. It checks them at this interval.
+# When a process ends, it waits this long for its queued lines. It checks them at this interval.
 FLUSH_SECONDS, FLUSH_POLL_SECONDS = 2.0, 0.01
 TEXT_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
@@ -129,45 +129,50 @@ class _RateLimitedQueueHandler(QueueHandler):
             self.lost += 1
 
 
-class _ReopeningStderrHandler(logging.StreamHandler[TextIO]):
-    """Writes to stderr. If that is `file`, it rotates the file, and reopens it once it is moved or deleted."""
-
-    def __init__(self, file: Path) -> None:
-        super().__init__(sys.stderr)
-        self._file = file if _is_stderr(file) else None
-
-    def emit(self, record: logging.LogRecord) -> None:
-        if self._file is not None:
-            _rotate_stderr(self._file)
-        super().emit(record)
-
-
 class _StreamWriter(QueueListener):
-    """A writer thread for the descriptor of a standard stream. It drops the lines that cannot be written.
+    """A writer thread for a standard stream. It drops the lines that cannot be written.
 
-    It bypasses the stream and `logging.Handler`. The interpreter takes the locks of both when it exits, so a
-    thread that hangs in a write must not hold them.
+    It bypasses the stream's buffer and `logging.Handler`. The interpreter takes the locks of both when it
+    exits, so a thread that hangs in a write must not hold them.
     """
 
-    def __init__(self, stream: TextIO) -> None:
+    def __init__(
+        self, stream: TextIO, formatter: logging.Formatter | None = None, file: Path | None = None
+    ) -> None:
+        """If `file` is stderr, the thread rotates it, and reopens it once it is moved or deleted."""
         self.lines: queue.Queue[logging.LogRecord] = queue.Queue(MAX_QUEUED_LINES)
         super().__init__(self.lines)
-        self._descriptor, self._encoding = stream.fileno(), stream.encoding
+        self._stream, self._formatter = stream, formatter or logging.Formatter()
+        self._file = file if file is not None and _is_stderr(file) else None
         self.start()
 
     def handle(self, record: logging.LogRecord) -> None:
-        line = logging.Formatter().format(record) + "\n"
-        unwritten = line.encode(self._encoding, "backslashreplace")
-        with suppress(OSError):
+        with suppress(Exception):  # The thread must live on, and has no other place to report an error.
+            if self._file is not None:
+                _rotate_stderr(self._file)
+            self._write(self._formatter.format(record) + "\n")
+
+    def _write(self, line: str) -> None:
+        stream = self._stream
+        if stream is sys.__stdout__ or stream is sys.__stderr__:
+            unwritten = line.encode(stream.encoding, "backslashreplace")
             while unwritten:
-                unwritten = unwritten[os.write(self._descriptor, unwritten) :]
+                unwritten = unwritten[os.write(stream.fileno(), unwritten) :]
+        else:  # A program has redirected the stream, which may have no descriptor.
+            stream.write(line)
+            stream.flush()
+
+    def wait_for_lines(self, deadline: float) -> None:
+        """Wait until the queued lines are written, but only until that monotonic time."""
+        while self.lines.unfinished_tasks and time.monotonic() < deadline:
+            time.sleep(FLUSH_POLL_SECONDS)
 
 
 class _QueuedStream(io.TextIOBase):
     """Stands in for a standard stream, and queues each complete line. A full queue drops it."""
 
     def __init__(self, stream: TextIO) -> None:
-        self._lines = _StreamWriter(stream).lines
+        self._writer = _StreamWriter(stream)
         self._descriptor = stream.fileno()
         self._incomplete_line = ""
         self.flush_until = 0.0  # `flush` waits for the writer thread only until this monotonic time.
@@ -179,12 +184,11 @@ class _QueuedStream(io.TextIOBase):
         *lines, self._incomplete_line = (self._incomplete_line + text).split("\n")
         for line in lines:
             with suppress(queue.Full):  # A note about lost lines could break a reader of JSON.
-                self._lines.put_nowait(logging.makeLogRecord({"msg": line}))
+                self._writer.lines.put_nowait(logging.makeLogRecord({"msg": line}))
         return len(text)
 
     def flush(self) -> None:
-        while self._lines.unfinished_tasks and time.monotonic() < self.flush_until:
-            time.sleep(FLUSH_POLL_SECONDS)
+        self._writer.wait_for_lines(self.flush_until)
 
 
 @contextmanager
@@ -208,8 +212,14 @@ def printing_in_background() -> Iterator[None]:
 def queue_unhandled_warnings() -> None:
     """Queue what Python prints on stderr while logging is not configured. This is for a proxy."""
     if _is_original("stderr"):
-        logging.lastResort = _RateLimitedQueueHandler(_StreamWriter(sys.stderr).lines)
+        logging.lastResort = _handler_for(_StreamWriter(sys.stderr))
         logging.lastResort.setLevel(logging.WARNING)
+
+
+def _handler_for(writer: _StreamWriter) -> logging.Handler:
+    """A handler that queues its records for `writer`. The exit waits a limited time for the last ones."""
+    atexit.register(lambda: writer.wait_for_lines(time.monotonic() + FLUSH_SECONDS))
+    return _RateLimitedQueueHandler(writer.lines)
 
 
 def _is_original(stream_name: str) -> bool:
@@ -260,10 +270,6 @@ def configure(log_format: str, level: str, file: Path) -> None:
     `log_format` is "text" or "json", and `level` is a level name of `logging`. `file` is where `shardkv up`
     redirects stderr, if it started this process.
     """
-    handler = _ReopeningStderrHandler(file)
-    handler.setFormatter(JsonFormatter() if log_format == "json" else TextFormatter(TEXT_FORMAT))
-    lines: queue.Queue[logging.LogRecord] = queue.Queue(MAX_QUEUED_LINES)
-    listener = QueueListener(lines, handler)
-    logging.basicConfig(level=level, handlers=[_RateLimitedQueueHandler(lines)], force=True)
-    listener.start()
-    atexit.register(listener.stop)  # This flushes the queue.
+    formatter = JsonFormatter() if log_format == "json" else TextFormatter(TEXT_FORMAT)
+    writer = _StreamWriter(sys.stderr, formatter, file)
+    logging.basicConfig(level=level, handlers=[_handler_for(writer)], force=True)
