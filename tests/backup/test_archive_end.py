@@ -9,20 +9,24 @@ import asyncio
 import json
 import re
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.backup.archiving.watermarks import EMPTY
+from shardkv.backup.history.archive import Watermark, watermark_name
 from shardkv.backup.history.entry_times import TOLERANCE_MS
+from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring._cut_window import IncompleteCut
 from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import choose_restore_point
+from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state import commands, layout
 from shardkv.wire.kv.transactions import ResolveAction
 from shardkv.wire.util.text import format_time
-from tests.backup.archived_logs import ONE, TWO, Log, restored
+from tests.backup.archived_logs import CLUSTER, ONE, TWO, Log, restored
 from tests.backup.in_memory import InMemory
 from tests.backup.two_phase_logs import LATER, Groups
 from tests.doubles import inline
@@ -208,6 +212,43 @@ def test_an_install_without_effect_needs_no_freeze(groups, tmp_path):
     write_at(groups.logs[1], END - 20).install_all(1, 2, [("a", "1")])
     archive(groups)
     assert at(groups, tmp_path, LATER + END) == {}
+
+
+# ---- A move to or from a group whose log was not read
+
+
+def store_watermark(groups: Groups, log: Log, watermark: Watermark) -> None:
+    asyncio.run(groups.store.put(watermark_name(CLUSTER, log.name), watermark.encode(log.name)))
+
+
+def latest_ms(groups: Groups) -> int:
+    return asyncio.run(choose_restore_point(groups.store, "", LATEST)).time_ms
+
+
+def give_shard_1_to_an_unread_group(groups: Groups, is_released: bool, **absence: int) -> None:
+    source, three = groups.logs[0], Group(3, ("c:1",), 2)
+    source.put("a")
+    write_at(source, 100).learn(Change(2, moves=(Move(1, b"", b"m", ONE, three),), joined=(three,)))
+    write_at(source, END - 20).write(commands.freeze(1, 2))
+    if is_released:
+        write_at(source, END - 10).write(commands.release(1, 2))
+    archive(groups, end_ms=LATER + 2 * END)
+    store_watermark(groups, Log(3), replace(EMPTY, joined=2, **absence))
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_window_that_ends_at_a_new_group_excludes_the_freeze_for_it(groups, tmp_path, is_released):
+    give_shard_1_to_an_unread_group(groups, is_released, absent_until_ms=LATER + END)
+    assert earlier_time(groups, tmp_path, latest_ms(groups)) == LATER + END - 21
+    assert at(groups, tmp_path, LATER + END - 21) == {"a": "x"}
+    with pytest.raises(BackupError, match="of group 3"):
+        at(groups, tmp_path, LATER + END + 1)
+
+
+def test_the_start_of_a_gap_excludes_the_freeze_for_a_group_that_was_never_read(groups, tmp_path):
+    gap = {"unread_from_ms": LATER + END, "absent_from_ms": LATER + 2 * END}
+    give_shard_1_to_an_unread_group(groups, is_released=True, has_left=True, **gap)
+    assert earlier_time(groups, tmp_path) == LATER + END - 21
 
 
 # ---- The commands

@@ -18,7 +18,7 @@ from functools import partial
 from typing import NamedTuple
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, ArchivedGroup, ArchivedLog, Segment
+from shardkv.backup.history.archive import READ_AHEAD_OBJECTS, ArchivedGroup, ArchivedLog, Segment, Watermark
 from shardkv.backup.history.consistent_cut import EntryEvents, events_in
 from shardkv.backup.history.entry_times import TOLERANCE_MS, EntryTimes
 from shardkv.backup.history.log_samples import LogSamples, Sample, samples_in
@@ -117,6 +117,10 @@ class History:
             missing = _format_range(last + 1, log.watermark.last_index)
             self._add_gap(last + 1, f"{self._subject} lacks entries {missing}, its last ones")
         self.last = last  # The last entry that the backup or a segment has.
+
+    @property
+    def watermark(self) -> Watermark | None:
+        return self._watermark
 
     def _add_gap(self, first: Index, reason: str) -> None:
         if self.first_gap is None or first < self.first_gap.first:

@@ -9,6 +9,8 @@ that another group logged after its archive ends, and a lagging clock can date t
     commits a participant       another's vote      Its writes are unknown, so the restore goes back.
     installs a migrated shard   the freeze          The source's other shards may lack their parts of the
                                                     transactions in that shard, so the restore goes back.
+    freezes a shard for a       the target's log    The target may have served writes, so the restore goes back.
+    new group
 
 Such an entry was written after the end of an archive, so going back costs at most the error of its clock.
 This module does no I/O.

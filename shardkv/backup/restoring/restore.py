@@ -31,7 +31,7 @@ from pathlib import Path
 
 from shardkv.backup import release_0_1
 from shardkv.backup.history import archive
-from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog
+from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog, Watermark
 from shardkv.backup.history.consistent_cut import Handover, Phase, committed_transactions, consistent_cut
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.incidents import has_drained
@@ -87,6 +87,7 @@ class Restore:
         self._window = CutWindow()
         # The entries in that window that have installed a migrated shard, each with the migration's source.
         self._installs: dict[EntryId, tuple[Handover, Group]] = {}
+        self._freezes: dict[EntryId, Group] = {}  # Those that have frozen one, each with the target.
 
     @property
     def _store(self) -> Store:
@@ -110,7 +111,7 @@ class Restore:
         `failures_ms` then has the log that it had at its time there (`RestorePoint.failures_ms`).
         """
         self._lost_range = lost_range
-        self._window, self._installs = CutWindow(), {}
+        self._window, self._installs, self._freezes = CutWindow(), {}, {}
         failures_ms = failures_ms or {}
         if at_ms == manifest.time_ms:
             at_ms = None  # The backup itself shows that time, so no archive is needed.
@@ -140,6 +141,9 @@ class Restore:
             for source in list(self._groups.values()):
                 await self._rebuild_released_shards(source, manifest)
         until = self._target_ms = manifest.time_ms if at_ms is None else at_ms
+        if lost_range is None:
+            early_freezes = [entry for entry, target in self._freezes.items() if self._is_still_absent(target)]
+            self._reject_entries(early_freezes, manifest)
         ranges = self._held_ranges(f"at {format_time(until)}")
         self._resolve_transactions(ranges, committed, manifest)
         return ranges
@@ -244,24 +248,39 @@ class Restore:
         for name, last in cutoffs.items():
             group = self._groups[name]
             for entry in events.get(name, []):
-                if entry.index <= last and entry.handover and entry.handover.phase is Phase.INSTALL:
-                    await self._replay_install(group, histories[name], entry.index, entry.handover)
+                if entry.index <= last and entry.handover:
+                    await self._replay_handover(group, histories[name], entry.index, entry.handover)
             await self._replay(group, histories[name], last)
             later = [entry for entry in events.get(name, []) if entry.index > last]
             group.later_handovers = {entry.handover for entry in later if entry.handover}
         return committed_transactions(cutoffs, events, window.waiting)
 
-    async def _replay_install(
-        self, group: RebuiltGroup, history: History, index: Index, install: Handover
+    async def _replay_handover(
+        self, group: RebuiltGroup, history: History, index: Index, step: Handover
     ) -> None:
-        """Replay up to a migration's last chunk. Record its source, and the participants that it brings."""
+        """Replay up to a step of a handover. Record the other group, and the participants that arrive."""
         await self._replay(group, history, index - 1)  # The descriptor names the source only until the install.
-        descriptor = group.machine.ownership.descriptors.get(install.shard)
-        if descriptor and descriptor.state is State.PULLING and descriptor.epoch == install.epoch:
-            assert descriptor.peer is not None
-            self._installs[group.name, index] = install, descriptor.peer
+        if step.phase is Phase.INSTALL and (source := _peer_in(group, step, State.PULLING)):
+            self._installs[group.name, index] = step, source
+        if step.phase is Phase.FREEZE and (target := _peer_in(group, step, State.LENDING)):
+            self._freezes[group.name, index] = target
         await self._replay(group, history, index)
         self._window.note_participants(group)
+
+    def _watermark_if_unread(self, peer: Group) -> Watermark | None:
+        """The watermark of a migration's other group, if its log does not reach the target time."""
+        for group in self._groups.values():
+            watermark = group.history.watermark if group.history else None
+            if group.failure and watermark and (group.gid, watermark.joined) == (peer.gid, peer.joined):
+                return watermark
+        return None
+
+    def _is_still_absent(self, target: Group) -> bool:
+        """Whether a migration's target has no log up to the target time, but is known to have had no shard."""
+        watermark = self._watermark_if_unread(target)
+        if watermark is None:
+            return False
+        return watermark.time_ms < self._target_ms <= max(watermark.absent_until_ms, watermark.unread_from_ms)
 
     def _lacks_freeze(self, install: Handover, source: Group) -> bool:
         """Whether a migration's source has its log up to the target time, but has not frozen the shard."""
@@ -322,6 +341,10 @@ class Restore:
         lacking_votes = [each for each in committed if not are_complete(holders, [each])]
         unwanted = self._window.commits_of(lacking_votes)
         unwanted += [entry for entry, migration in self._installs.items() if self._lacks_freeze(*migration)]
+        self._reject_entries(unwanted, manifest)
+
+    def _reject_entries(self, unwanted: Collection[EntryId], manifest: Manifest) -> None:
+        """If there are any such entries, raise IncompleteCut with the last time before them."""
         if unwanted:
             at_ms = self._target_ms
             earliest_ms = max(manifest.time_ms, at_ms - TOLERANCE_MS)  # The backup's own cut is complete.
@@ -411,6 +434,14 @@ class Restore:
             database, self._database = self._database, None
         if database is not None:
             database.close()
+
+
+def _peer_in(group: RebuiltGroup, step: Handover, state: State) -> Group | None:
+    """The other group of this step's migration, if the shard is in that state."""
+    descriptor = group.machine.ownership.descriptors.get(step.shard)
+    return (
+        descriptor.peer if descriptor and (descriptor.state, descriptor.epoch) == (state, step.epoch) else None
+    )
 
 
 def _ends_before(log: ArchivedLog, manifest: Manifest) -> bool:
