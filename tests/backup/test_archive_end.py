@@ -251,6 +251,21 @@ def test_the_start_of_a_gap_excludes_the_freeze_for_a_group_that_was_never_read(
     assert earlier_time(groups, tmp_path) == LATER + END - 21
 
 
+def test_the_end_of_a_gap_includes_the_last_install_from_the_departed_group(groups, tmp_path):
+    """The target's clock is ahead, so it dates that install after the drain."""
+    source, target = groups.logs
+    write_at(target, 100).learn(Change(2, moves=(Move(1, b"", b"m", ONE, TWO),), left=(1,)))
+    write_at(target, END + 20).install_all(1, 2, [("a", "1")])
+    write_at(target, END + 21).put("z")
+    archive(groups, source, end_ms=LATER)
+    archive(groups, target, end_ms=LATER + END)
+    unread = Watermark(len(source.entries), 1, LATER, LATER, joined=1, unread_from_ms=LATER)
+    store_watermark(groups, source, replace(unread, has_left=True, absent_from_ms=LATER + END))
+    assert at(groups, tmp_path, latest_ms(groups)) == {"a": "1"}
+    with pytest.raises(BackupError, match=r"the archive of group 1 .* ends at"):
+        at(groups, tmp_path, LATER + END - 1)
+
+
 # ---- The commands
 
 

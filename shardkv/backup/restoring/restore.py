@@ -244,16 +244,41 @@ class Restore:
                 await self._replay(group, history, first)  # This rejects a newer level before it is parsed.
                 events[name] = await history.transaction_events(self._store, first, last)
                 window.note_participants(group)
-        cutoffs = consistent_cut(cutoffs, events)
+        cutoffs = await self._replay_cut(cutoffs)
+        while overdue := self._overdue_installs(cutoffs, at_ms):
+            cutoffs = await self._replay_cut(cutoffs | overdue)
+        return committed_transactions(cutoffs, events, window.waiting)
+
+    async def _replay_cut(self, at_least: Mapping[ArchivedGroup, Index]) -> dict[ArchivedGroup, Index]:
+        """Extend these cutoffs to a consistent cut, and replay the logs up to it. Returns that cut."""
+        histories, events = self._window.histories, self._window.events
+        cutoffs = consistent_cut(at_least, events)
         for name, last in cutoffs.items():
             group = self._groups[name]
             for entry in events.get(name, []):
-                if entry.index <= last and entry.handover:
+                if group.machine.applied.index < entry.index <= last and entry.handover:
                     await self._replay_handover(group, histories[name], entry.index, entry.handover)
             await self._replay(group, histories[name], last)
             later = [entry for entry in events.get(name, []) if entry.index > last]
             group.later_handovers = {entry.handover for entry in later if entry.handover}
-        return committed_transactions(cutoffs, events, window.waiting)
+        return cutoffs
+
+    def _overdue_installs(
+        self, cutoffs: Mapping[ArchivedGroup, Index], at_ms: int
+    ) -> dict[ArchivedGroup, Index]:
+        """Each group's last install after its cutoff whose source was drained by `at_ms`, but not read.
+
+        The drain depends on the install, like the release that the source's missing log would show.
+        """
+        overdue = {}
+        for name, entries in self._window.events.items():
+            for entry in entries:
+                if entry.index > cutoffs[name] and entry.handover and entry.handover.phase is Phase.INSTALL:
+                    source = _peer_in(self._groups[name], entry.handover, State.PULLING)
+                    watermark = self._watermark_if_unread(source) if source else None
+                    if watermark and watermark.has_left and 0 < watermark.absent_from_ms <= at_ms:
+                        overdue[name] = entry.index
+        return overdue
 
     async def _replay_handover(
         self, group: RebuiltGroup, history: History, index: Index, step: Handover
