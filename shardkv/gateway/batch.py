@@ -142,8 +142,10 @@ async def run_batch(
 ) -> pb.BatchReply:
     """Execute a batch. `is_repetition` means that gRPC has sent the call before. Raises CallFailed."""
     operations, stages = _plan(request)
-    if is_repetition and identity is not None:
-        _fail_reads_before_writes(stages)
+    if identity is not None:
+        call.blocked_keys = {}
+        if is_repetition:
+            _fail_reads_before_writes(stages)
     numbers = _identity_of_writes(identity) if identity is not None else None
     for stage in stages:
         parts = []

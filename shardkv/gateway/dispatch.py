@@ -82,6 +82,9 @@ class Call:
     # From this time on, a replica without a leader stops retrying, so that the caller has time for another one.
     leaderless_deadline: float
     read_bytes: int = 0  # The size of the values that it has read so far.
+    # Only a batch with an identity has this: the keys of its writes that have failed without a record, with
+    # their errors. A repetition may still apply such a write, so no later write to its key may be applied now.
+    blocked_keys: dict[bytes, CallFailed] | None = None
 
     @classmethod
     def begin(cls, principal: Principal, time_remaining: float | None) -> Call:
@@ -255,7 +258,7 @@ class _Execution:
         for operation in operations:
             if len(operation.key) + len(operation.value) > max_bytes:
                 operation.fail(CallFailed.from_status(Status.VALUE_SIZE))
-        pending = [operation for operation in operations if not operation.is_done]
+        pending = self._still_pending(operations)
         failures = 0  # This counts the consecutive rounds that have completed no operation.
         awaited: Obstacle | None = None  # Why it has slept before this round.
         while pending:
@@ -267,7 +270,7 @@ class _Execution:
             else:
                 await asyncio.gather(*sends)
             count_before = len(pending)
-            pending = [operation for operation in pending if not operation.is_done]
+            pending = self._still_pending(pending)
             failures = 0 if len(pending) < count_before else failures + 1
             if awaited is not None and not failures:
                 self._dispatcher.pacer.on_success(awaited)
@@ -280,6 +283,17 @@ class _Execution:
                 break
         for operation in pending:
             operation.fail(operation.error or CallFailed(ErrorCode.NOT_REACHABLE, "the deadline has passed"))
+
+    def _still_pending(self, operations: Sequence[KeyOperation]) -> list[KeyOperation]:
+        """The operations that need another round. A write to one of the call's `blocked_keys` fails instead."""
+        blocked_keys = self._call.blocked_keys
+        if blocked_keys is not None and self._method == WRITE:
+            for write in operations:
+                if not write.is_done and write.key in blocked_keys:
+                    write.fail(blocked_keys[write.key])
+                elif write.is_done and write.error is not None and write.error.scope is Scope.CALL:
+                    blocked_keys[write.key] = write.error
+        return [operation for operation in operations if not operation.is_done]
 
     async def _back_off(self, failures: int, awaited: Obstacle | None) -> bool:
         """Wait for the next round. Returns False at once if there is to be none."""

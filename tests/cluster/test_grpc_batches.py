@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from itertools import product
+from unittest import mock
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.batch import MAX_OPERATIONS, _identity_of_writes
 from shardkv.gateway.dispatch import WriteIdentity
+from shardkv.raft.protocol.space import Space
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
+from shardkv.server.writes import admission
 from shardkv.wire.kv.frames import Limits
 from tests.cluster.grpc_world import (
     HERE,
@@ -22,6 +25,7 @@ from tests.cluster.grpc_world import (
     identity,
     service_at,
 )
+from tests.helpers.waiting import eventually
 from tests.sim.world import World, in_world
 
 
@@ -132,6 +136,46 @@ async def test_a_read_that_grpc_repeats_does_not_see_a_later_write_of_its_batch(
     assert (await service.Batch(request, Context())).results[0].get.value == b"1"
     request.ClearField("identity")
     assert not (await service.Batch(request, Context(metadata=after_attempts(1)))).errors
+
+
+@in_world(replicas=1, controllers=1)
+async def test_a_write_that_found_no_space_is_not_repeated_after_a_later_write(world: World) -> None:
+    (process,), clerk, other = world.of(1), world.clerk(), HERE + b"2"
+    service = service_at(world, process.server)
+    operations = [{"put": {"key": HERE}}, {"delete": {"key": HERE}}, {"delete": {"key": other}}]
+
+    async def reasons(request: pb.BatchRequest) -> list[str]:
+        return [result.error.reason for result in (await service.Batch(request, Context())).results]
+
+    await clerk.put(HERE, "old")
+    world.set_space(process, Space.LOW)
+    await eventually(lambda: not process.raft.has_space)
+    assert await reasons(pb.BatchRequest(operations=operations)) == ["out-of-space", "", ""]
+    request = pb.BatchRequest(operations=operations, identity=identity(1))
+    first = await reasons(request)
+    world.set_space(process, Space.ENOUGH)
+    await eventually(lambda: process.raft.has_space)
+    assert await reasons(request) == ["", "", ""]
+    assert await clerk.get(HERE) is None
+    assert first == ["out-of-space", "out-of-space", ""]
+
+
+@in_world(replicas=1, controllers=1)
+async def test_space_that_returns_during_a_batch_does_not_reorder_its_writes(world: World) -> None:
+    service, statuses_of = service_at(world, world.of(1)[0].server), admission._admission_statuses
+    puts = [{"put": {"key": HERE, "value": value}} for value in (b"first", bytes(9 << 20), b"last")]
+    request, spaces = pb.BatchRequest(operations=puts, identity=identity(1)), iter([False])
+
+    def lack_space_once(section, kind, limits, has_space, *others):
+        return statuses_of(section, kind, limits, next(spaces, True), *others)
+
+    await world.clerk().put(HERE, "old")
+    world.set_space(world.of(1)[0], Space.LOW)
+    await eventually(lambda: not world.of(1)[0].raft.has_space)
+    with mock.patch.object(admission, "_admission_statuses", lack_space_once):
+        assert (await service.Batch(request, Context())).results[0].error.reason == "out-of-space"
+        assert (await service.Batch(request, Context())).errors == 1
+    assert await world.clerk().get(HERE) == b"last"
 
 
 def test_the_numbers_of_batches_never_collide_and_only_acknowledged_ones_are_forgotten() -> None:
