@@ -12,6 +12,7 @@ slices, and uses four parts:
 A slice never waits, so it reads the state at one instant between the request and its reply. Two slices may see
 different states, and the shard may even migrate away between them, so each slice checks the ownership again.
 But a reply to gets that is smaller than a full slice always shows one instant, and clerks rely on that.
+A stale read is an exception: it ignores locks, so a transaction that holds its keys may commit in a pause.
 
 Operations that do not fit into the reply get the status `NOT_ANSWERED`, and the clerk sends them again at once.
 
