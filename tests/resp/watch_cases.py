@@ -35,13 +35,14 @@ ABORTING = [
     "SET a 5; WATCH a; EXPIRE a 100; other PERSIST a",
     "SET a 5; WATCH a; other EXPIRE a 100; PERSIST a",
 ]
-# Only versions reveal these changes.
+# Only versions, and the stamps of deadlines, reveal these changes.
 ABORTING_WITH_VERSIONS = [
     "SET a 5; WATCH a; other INCR a; other DECR a",
     "SET a 5; WATCH a; other SET a 5",
     "SET a 5; WATCH a; SET a 5",
     "SET a 5; WATCH a; other SET a 5; WATCH a",
     "MSET a 5 z 5; WATCH a z; other SET z 5",
+    "SET a 5; WATCH a; other EXPIRE a 100",  # This keeps the version, so EXEC must expect the deadline too.
 ]
 COMMITTING = [
     f"WATCH a; {WITHOUT_EFFECT}",
