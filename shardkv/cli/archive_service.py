@@ -38,7 +38,7 @@ def install_archiver(
     service = systemd.Service("archive")
     url = normalize_url(url)
     directory = Path(url.removeprefix("file://")) if url.startswith("file:///") else None
-    systemd.check_machine(*([directory] if directory else []))
+    service.check(directory)
     if directory is not None:
         # The service's user becomes the owner of the directory, which must not affect other files.
         if (other := _find_other_file(directory)) is not None:

@@ -7,10 +7,21 @@ from __future__ import annotations
 
 import os
 import pwd
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 ACL_ATTRIBUTE = "system.posix_acl_access"
+# With one of these directives, the permissions of the unit's user no longer decide whether the service starts.
+ACCESS_DIRECTIVE = re.compile(
+    rb"(?m)^\s*(User|Group|SupplementaryGroups|AmbientCapabilities|BindPaths|BindReadOnlyPaths|ExecStart)\s*="
+)
+
+
+def has_access_drop_in(service: str, units: Path) -> bool:
+    """Whether a drop-in of the service, or of all `shardkv-` services, has such a directive."""
+    drop_ins = [*units.glob(f"{service}.service.d/*.conf"), *units.glob("shardkv-.service.d/*.conf")]
+    return any(ACCESS_DIRECTIVE.search(path.read_bytes()) for path in drop_ins if path.is_file())
 
 
 def find_denied_path(name: str, path: Path, mode: int) -> Path | None:

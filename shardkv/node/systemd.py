@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from string import Template
 
-from shardkv.node._service_user import find_denied_path
+from shardkv.node._service_user import find_denied_path, has_access_drop_in
 from shardkv.node.addresses import check_addresses
 from shardkv.node.checks import LoginRejected, check_directory, check_join, check_options, claim_ports
 from shardkv.node.options import SupervisorOptions
@@ -55,6 +55,15 @@ class Service:
         """Have `install` write a file that only the service's user can read. Returns its path."""
         self._files[self.credentials / name] = content
         return str(self.credentials / name)
+
+    def check(self, data: Path | None, *, is_renewal: bool = False) -> None:
+        """Raise CannotStart unless this machine can run the service after `install` with these arguments."""
+        directories = [data] if data else []
+        keeps_unit = is_renewal and self._has_unit_for(data or self.credentials)
+        if keeps_unit or has_access_drop_in(self.name, UNITS):
+            _check_systemd(*directories)  # The operator's directives may give the service any permissions.
+        else:
+            check_machine(*directories)
 
     def install(
         self,
@@ -206,13 +215,18 @@ def own_unit() -> str:
     return NODE.name if sys.argv[1:] == ["node", "--config", str(NODE.config)] else ""
 
 
-def check_machine(*directories: Path) -> None:
-    """Raise CannotStart unless this process can install a working unit that names these directories."""
+def _check_systemd(*directories: Path) -> None:
+    """Raise CannotStart unless this process can install a unit that names these directories."""
     for path in (*directories, *map(Path.resolve, directories), Path(sys.executable)):
         if not re.fullmatch(r"[\w/.+-]+", str(path)):
             raise CannotStart(f"a unit cannot name {path}: choose a path without spaces and symbols")
     if os.geteuid() or not shutil.which("systemctl"):
         raise CannotStart("--install needs systemd, and must run as root")
+
+
+def check_machine(*directories: Path) -> None:
+    """Raise CannotStart unless this process can install a unit for these directories that works unedited."""
+    _check_systemd(*directories)
     reinstall = "install shardkv with the system's Python and for all users, such as with PIPX_HOME=/opt/pipx"
     _check_access(Path(sys.executable), os.X_OK, reinstall)
     _check_access(Path(__file__), os.R_OK, reinstall)
@@ -224,17 +238,20 @@ def _check_access(path: Path, mode: int, advice: str) -> None:
     denied = find_denied_path(USER, path, mode)
     if denied is not None:
         verb = "enter" if denied.is_dir() else "use"
-        raise CannotStart(f"the service runs as the user {USER}, who may not {verb} {denied}: {advice}")
+        raise CannotStart(
+            f"the service would run as the user {USER}, who may not {verb} {denied}: {advice}. If you have "
+            "edited the unit, which this command replaces, set `User=` with `systemctl edit` instead"
+        )
 
 
-async def check_installation(options: SupervisorOptions) -> str:
+async def check_installation(options: SupervisorOptions, *, is_renewal: bool = False) -> str:
     """Raise what a start with these options would, or CannotStart if the service cannot be installed.
 
     Returns a warning for the operator, if any.
     """
     ips, _ = await check_addresses(options)
     check_options(options)
-    check_machine(options.data)
+    NODE.check(options.data, is_renewal=is_renewal)
     stored = check_directory(options, may_be_running=True)
     is_member = bool(stored and stored.founding.id)
     is_running = False

@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -13,7 +14,10 @@ import pytest
 from shardkv.node import _service_user, systemd
 from shardkv.process.directory.identity import CannotStart
 from shardkv.process.local_cluster import free_port_base
+from tests.cli.commands import forget
 from tests.node.command_line import elsewhere, run  # noqa: F401
+from tests.node.processes import PORTS
+from tests.wire.own_ca import new_ca, new_leaf, write_files
 
 STRANGER = 54321
 
@@ -33,6 +37,7 @@ def top(monkeypatch):
         monkeypatch.setattr(os, "geteuid", lambda: 0)
         monkeypatch.setattr(systemd.shutil, "which", lambda name: name)
         monkeypatch.setattr(pwd, "getpwall", list)
+        monkeypatch.setattr(systemd, "UNITS", top)
         monkeypatch.setattr(sys, "executable", str(top / "opt/python"))
         monkeypatch.setattr(systemd, "__file__", str(top / "opt/systemd.py"))
         yield top
@@ -125,3 +130,79 @@ def test_the_first_installation_creates_the_user(monkeypatch):
     monkeypatch.setattr(systemd, "_run", command := mock.Mock())
     assert systemd._ensure_user(Path("/data")) == "user"
     assert command.call_args.args[0] == "useradd"
+
+
+class Installation:
+    """A service whose Python has become private after its installation. `systemctl` is never run."""
+
+    def __init__(self, top, monkeypatch, role):
+        monkeypatch.setattr(systemd, "_ensure_user", lambda home: pwd.getpwuid(os.getuid()))
+        monkeypatch.setattr(systemd, "_run", mock.Mock())
+        monkeypatch.setattr(systemd, "check_join", mock.AsyncMock())
+        monkeypatch.setattr("shardkv.cli.commands.archive.with_session", lambda work: None)
+        monkeypatch.setattr(systemd, "ETC", top)
+        monkeypatch.setattr(systemd, "NODE", systemd.Service("node"))
+        monkeypatch.setattr(sys, "executable", str(top / "home/python"))
+        self.unit, self.config = top / f"shardkv-{role}.service", top / f"{role}.toml"
+        shutil.copy(Path(_service_user.__file__).with_name(self.unit.name), top / "opt")
+        ca, port = new_ca("root"), free_port_base(PORTS)
+        files = write_files(top / "issued", [new_leaf(ca)], [ca], None).files()
+        self.tls = " ".join(f"--tls-{name} {path}" for name, path in files.items())
+        self._command = "node" if role == "node" else "backup archive"
+        node = f"--address 127.0.0.1 --port {port} --join 127.0.0.1:{port} --slots 1 --data {top}/opt/new"
+        archiver = f"{top}/opt/new --controllers 127.0.0.1:{port}"
+        (top / "home").chmod(0o755)
+        first = self._install(f"{node if role == 'node' else archiver} {self.tls}")
+        assert first.exit_code == 0, first.output
+        (top / "home").chmod(0o700)
+
+    def _install(self, options):
+        result = run(f"{self._command} --install {options}")
+        forget()
+        return result
+
+    def upgrade(self):
+        return self._install(f"--config {self.config}")
+
+    def renew(self):
+        return self._install(f"--config {self.config} {self.tls}")
+
+    def add_drop_in(self, directory, line):
+        (self.unit.parent / directory).mkdir()
+        (self.unit.parent / directory / "override.conf").write_text(f"[Service]\n{line}\n")
+
+
+def test_a_renewal_keeps_an_edited_user_and_an_upgrade_says_how_to_keep_it(top, monkeypatch):
+    node = Installation(top, monkeypatch, "node")
+    edited = node.unit.read_text().replace("User=shardkv", "User=root")
+    node.unit.write_text(edited)
+    assert node.renew().exit_code == 0
+    upgrade = node.upgrade()  # It would write a unit that cannot start.
+    assert upgrade.exit_code == 1 and "set `User=` with `systemctl edit`" in upgrade.stderr
+    assert node.unit.read_text() == edited
+
+
+def test_a_renewal_that_would_write_the_unit_again_is_checked(top, monkeypatch):
+    node = Installation(top, monkeypatch, "node")
+    node.unit.unlink()
+    assert "may not enter" in node.renew().stderr and not node.unit.exists()
+
+
+@pytest.mark.parametrize("role", ["node", "archive"])
+@pytest.mark.parametrize(
+    ("directory", "line", "is_accepted"),
+    [
+        ("shardkv-{role}.service.d", "User=root", True),
+        ("shardkv-{role}.service.d", " SupplementaryGroups = operators", True),
+        ("shardkv-.service.d", "User=root", True),
+        ("shardkv-{role}.service.d", "LimitNOFILE=100000\n#User=root", False),
+        ("shardkv-http.service.d", "User=root", False),
+    ],
+)
+def test_only_a_drop_in_that_changes_access_ends_the_check(
+    top, monkeypatch, role, directory, line, is_accepted
+):
+    service = Installation(top, monkeypatch, role)
+    service.add_drop_in(directory.format(role=role), line)
+    result = service.upgrade()
+    assert result.exit_code == 0 if is_accepted else "may not enter" in result.stderr

@@ -196,11 +196,12 @@ def node(install: bool, output: str, **given: Any) -> None:
 
     try:
         if install:
-            warning = asyncio.run(systemd.check_installation(options))
+            is_renewal = _is_renewal(settings)
+            warning = asyncio.run(systemd.check_installation(options, is_renewal=is_renewal))
             if warning:
                 warn(f"shardkv: {warning}")
             tls_settings = {f"tls-{name}": path for name, path in files.items()}
-            systemd.NODE.install(options.data, settings | tls_settings, is_renewal=_is_renewal(settings))
+            systemd.NODE.install(options.data, settings | tls_settings, is_renewal=is_renewal)
             ports = ports_of(options.describe(None))
             line = f"the service {systemd.NODE.name} runs, and uses the ports {ports[0]} to {ports[-1]}"
             print_result(output, {"ok": True, "first_port": ports[0], "last_port": ports[-1]}, line)
