@@ -157,6 +157,7 @@ class ExitMonitor:
             if saved.cluster != cluster.cluster:
                 raise ClusterError(f"{cluster.directory} has another cluster now")
             cluster.processes, cluster.left, cluster.tls = saved.processes, saved.left, saved.tls
+            cluster.earlier_files = saved.earlier_files
         except ClusterError as error:
             # The directory may have been removed. The processes must still be stopped on Ctrl-C.
             self.is_running = any(process.running for process in cluster.processes)

@@ -10,6 +10,7 @@ from shardkv.admin.local_lifecycle import Lifecycle
 from shardkv.cli.main import main
 from shardkv.process.directory.identity import Identity
 from shardkv.process.local_cluster import Cluster, free_port_base
+from shardkv.process.supervision import ExitMonitor, delete_if_ephemeral
 from tests.cli.commands import forget
 
 NOTICE = "began with --ephemeral"
@@ -120,3 +121,15 @@ def test_only_a_plain_up_of_an_ephemeral_cluster_says_that_it_is_one(data):
     assert continued.exit_code == 0 and NOTICE in continued.stderr
     assert run("down").exit_code == 0
     assert NOTICE not in up().stderr + up().stderr
+
+
+def test_a_foreground_up_keeps_the_earlier_files_of_a_group_that_was_added_later(data):
+    start_ephemeral(data)
+    monitored = Cluster.load(data)
+    write(data, {"group-2-0/notes": "mine"})
+    assert up("--groups=2", f"--port={free_port_base(3)}").exit_code == 0
+    identity = (data / "group-1-0/identity.json").read_text()
+    write(data, {"group-2-0/identity.json": identity})
+    ExitMonitor(monitored).poll()
+    delete_if_ephemeral(monitored)
+    assert contents(data) == {"group-2-0": False, "group-2-0/notes": "mine"}
