@@ -57,6 +57,7 @@ from shardkv.client.requests import (
     check_key,
     check_keys,
     pack_increment,
+    quoted,
     scan_range,
     to_bytes,
     with_ttl,
@@ -435,7 +436,11 @@ class AsyncTransactions(AsyncSnapshots):
                     return [], key
             results: list[int] = []
             for kind, key, argument in body.writes:
-                _, _, result = tx._buffer.effect(kind, argument, await tx.get(key))
+                before = await tx.get(key)
+                try:
+                    _, _, result = tx._buffer.effect(kind, argument, before)
+                except _IMPOSSIBLE_WRITES as error:
+                    raise type(error)(f"key {quoted(key)}, in a transaction: {error}") from None
                 results.append(result)
                 add_write(tx, kind, argument, key)
             return results, None

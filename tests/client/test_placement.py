@@ -218,6 +218,17 @@ def test_a_failed_expectation_takes_precedence_over_an_impossible_write():
     assert same_results(scenario)[0] == (False, LOW.encode())
 
 
+def test_execute_names_the_key_of_an_impossible_write():
+    async def scenario(world):
+        clerk = world.clerk()
+        await clerk.put(HIGH, "text")
+        with pytest.raises(ShardKVError) as raised:
+            await clerk.atomic().add(LOW).add(HIGH).execute()
+        return [repr(raised.value)]
+
+    assert HIGH in same_results(scenario)[0]
+
+
 def test_a_conflict_takes_precedence_over_an_impossible_write():
     async def block(clerk, read, key, counter):
         async with clerk.transaction() as tx:
