@@ -1,6 +1,6 @@
 """The warning that an undo does not revert a mistaken `expire`. This module is pure.
 
-The change log lacks changes of only a TTL. So an undo cannot tell when a key got the TTL that it has now, or
+The change log has no record of an `expire`. So an undo cannot tell when a key got the TTL that it has now, or
 that it had before its first write in the period.
 """
 
@@ -17,6 +17,6 @@ def ttl_finding(key: bytes) -> str:
 def expire_warning(finding: str) -> str:
     """Build the warning from the result of the search for such keys."""
     return (
-        f"{finding}. An `expire` in the period is not undone, because the log lacks changes of only a TTL: "
+        f"{finding}. An `expire` in the period is not undone, because TTL changes are not logged: "
         "if the mistake may include one, check the TTLs yourself"
     )

@@ -56,5 +56,5 @@ def _remedy(survivor: str, corrupt: Mapping[str, ReplicaStatus], running: Mappin
             return f"copy the database of {survivor} to {address}, as in {MANUAL}. This loses nothing"
     return (
         f"run `shardkv recover DATA --writes-may-be-lost --force` with the directory of {survivor} as DATA, as "
-        f"in {MANUAL}. This loses the writes that it lacks"
+        f"in {MANUAL}. Unless a node runs that replica, stop it first. This loses the writes that it lacks"
     )
