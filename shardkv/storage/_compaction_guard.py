@@ -62,6 +62,11 @@ class CompactionGuard:
     def has_failed(self) -> bool:
         return bool(self._property("background-errors"))
 
+    @property
+    def is_level_0_crowded(self) -> bool:
+        """Whether RocksDB would stall writes if the pause ended now."""
+        return int(self._database.property_value("rocksdb.num-files-at-level0") or 0) >= STALL_TABLES
+
     def pause_if_failed(self) -> None:
         """Call this on the event loop, because the other threads may wait in a stall that only this ends."""
         if self.has_failed and not self.is_paused:
@@ -75,7 +80,7 @@ class CompactionGuard:
         is_due = self._property("compaction-pending")
         if is_due and not self._has_space():
             return
-        if int(self._database.property_value("rocksdb.num-files-at-level0") or 0) >= STALL_TABLES:
+        if self.is_level_0_crowded:
             merge_level_0(self._database)  # Otherwise writes would block the event loop until that is done.
         if not self.has_failed:
             self._database.set_options({"disable_auto_compactions": "false"})

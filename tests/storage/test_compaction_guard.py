@@ -170,6 +170,14 @@ def test_a_pause_stalls_and_throttles_nothing_and_ends_without_a_stall(disk):
     assert disk.level_0 == 0
 
 
+@pytest.mark.costly
+def test_a_database_opens_without_waiting_for_the_merge_that_ends_a_long_pause(disk):
+    disk.reopen_with(STALL_TABLES, PLENTY)
+    assert (disk.level_0, disk.is_paused) == (STALL_TABLES, True)
+    disk.poll()
+    assert (disk.level_0, disk.is_paused) == (0, False)
+
+
 def test_a_paused_database_starts_no_compaction_of_tombstones(disk):
     disk.reopen_with(DUE_TABLES, LITTLE)
     disk.engine._drop_tombstones(b"d00", b"d99")
