@@ -66,9 +66,11 @@ class Ingester:
         directory: Path,
         submit: Callable[[Callable[[], object]], None],
         open_files: int,
+        is_paused: Callable[[], bool] = lambda: False,
     ) -> None:
         """`submit` runs a compaction on the engine's background thread, unless the engine is closed first."""
         self._database, self._limit, self._directory, self._submit = limit.database, limit, directory, submit
+        self._is_paused = is_paused
         # A range is identified by its end, because its start advances.
         self._opening: set[bytes] = set()
         self._bytes_since_gap = 0
@@ -166,6 +168,8 @@ class Ingester:
         return int(self._database.property_value(f"rocksdb.num-files-at-level{level}") or 0)
 
     def _usable_bytes(self) -> int:
+        if self._is_paused():
+            return 0  # Even a small merge would include level 0, for which a paused database has no space.
         return shutil.disk_usage(self._directory).free // 2
 
     def _open_gap(self, start: bytes, end: bytes) -> None:

@@ -17,6 +17,7 @@ from shardkv.storage._compaction_guard import RESTART_DELAY_SECONDS, CompactionG
 from shardkv.storage.database import STALL_TABLES, RocksOptions
 from shardkv.storage.reclaim import MIN_DEAD_BYTES, largest_compaction_bytes
 from shardkv.storage.rocks import RocksEngine
+from shardkv.storage.tables import WITHOUT_WAL
 from tests.helpers.waiting import until
 from tests.storage.rocks_files import META, filled, stream_into
 from tests.storage.table_lists import TableList, table
@@ -182,6 +183,20 @@ def test_a_paused_database_starts_no_compaction_of_tombstones(disk):
     disk.reopen_with(DUE_TABLES, LITTLE)
     disk.engine._drop_tombstones(b"d00", b"d99")
     assert disk.level_0 == DUE_TABLES
+
+
+@pytest.mark.parametrize(("level_0", "last_level"), [(DUE_TABLES, 2), (0, 1)], ids=["paused", "running"])
+def test_a_paused_database_merges_no_small_tables(disk, monkeypatch, level_0, last_level):
+    """The tables are tiny, but their merge would include all of level 0."""
+    monkeypatch.setattr("shardkv.storage.small_tables.MAX_TABLES", 0)
+    for prefix in b"c0", b"c1":
+        disk.engine._db.put(prefix, b"", WITHOUT_WAL)
+        disk.engine._db.compact_range(prefix, prefix + b"\0")
+    disk.reopen_with(level_0, LITTLE)
+    disk.engine._ingester.finish()
+    disk.settle()
+    assert disk.engine._db.property_value("rocksdb.num-files-at-level6") == str(last_level)
+    assert disk.level_0 == level_0
 
 
 @pytest.mark.parametrize(("end", "tables"), [(b"d01", DUE_TABLES), (b"d99", 0)])
