@@ -216,7 +216,8 @@ class Damage(Document):
     state_lost: bool = False
     leader: int = 0
     alone: bool = False  # The replica is the only voter.
-    log_base: int = 0  # The replica's log can continue a state that has applied this entry. New in 0.16.
+    # The replica's log can continue a state that has applied this entry. Releases up to 0.15 send none.
+    log_base: int | None = None
     refused: str = ""  # Why the leader's snapshot cannot be installed.
     repairing_from: int = 0
     percent: int | None = None  # It is set while a snapshot arrives.

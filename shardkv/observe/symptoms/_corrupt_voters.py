@@ -50,11 +50,17 @@ def _remedy(survivor: str, corrupt: Mapping[str, ReplicaStatus], running: Mappin
     """Prefer a copy of the survivor's database, on which a corrupt replica can replay its newer log."""
     intact = running[survivor]
     has_database = intact.gid != 0  # A controller has only a state file.
-    for address, status in corrupt.items():
-        log_reaches_back = (status.damage or Damage()).log_base <= intact.applied_index
-        if has_database and log_reaches_back and _can_win(status, intact.members, running):
-            return f"copy the database of {survivor} to {address}, as in {MANUAL}. This loses nothing"
-    return (
+    recover = (
         f"run `shardkv recover DATA --writes-may-be-lost --force` with the directory of {survivor} as DATA, as "
         f"in {MANUAL}. This loses the writes that it lacks"
     )
+    for address, status in corrupt.items():
+        if not has_database or not _can_win(status, intact.members, running):
+            continue
+        copy = f"copy the database of {survivor} to {address}, as in {MANUAL}. This loses nothing"
+        log_base = (status.damage or Damage()).log_base
+        if log_base is None:
+            return f"{copy}, but the copy may be too old. If it helps no corrupt replica, {recover}"
+        if log_base <= intact.applied_index:
+            return copy
+    return recover
