@@ -440,7 +440,7 @@ async def one_disk_is_nearly_full(operator: Operator) -> None:
     operator.world.set_space(operator.of(1, 1), Space.ENOUGH)
     await operator.wait_until_solved(ProblemKind.SPACE)
     engine = operator.of(1, 1).raft.machine.engine
-    with mock.patch.object(engine, "needed_free_bytes", return_value=30_000_000):
+    with mock.patch.object(engine, "needed_free_bytes", return_value=29_000_001):
         problem = await operator.wait_for_problem(ProblemKind.SPACE)
     assert "has paused its compactions until its disk has 30 MB free. Free some space there" in problem
 

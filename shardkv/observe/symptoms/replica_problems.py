@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum, auto
+from math import ceil
 from statistics import median
 from typing import Self
 
@@ -132,7 +133,7 @@ def replica_problems(status: ReplicaStatus, replicas: Statuses, has_nodes: bool 
         space = _describe_space(status)
         found.append(Problem(ProblemKind.SPACE, f" {space}. {FREE_SPACE}", facts=[space]))
     if status.needed_free_bytes:
-        needed = format_size(status.needed_free_bytes, "MB", decimals=0)
+        needed = f"{ceil(status.needed_free_bytes / 1e6):,} MB"  # Rounded up, so that this much suffices.
         text = f" has paused its compactions until its disk has {needed} free. {FREE_SPACE}, or delete keys"
         found.append(Problem(ProblemKind.SPACE, text, facts=["compactions"]))
     if not status.knows_users:
