@@ -45,7 +45,7 @@ from typing import Any
 from weakref import ref
 
 from shardkv.client.coordination.leases import OPTIONS as LEASES
-from shardkv.client.errors import ShardKVError
+from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.queues.keys import claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, QueueOptions
 from shardkv.client.queues.store import Store
@@ -289,6 +289,17 @@ class ClaimKeepAlive:
     def release_in_background(self, claims: Sequence[JobClaim]) -> None:
         """Give these jobs back without counting their attempts."""
         self._end_in_background(claims, release_writes(self._store.clerk_core.rng))
+
+    async def wait_for_endings(self, timeout: float) -> None:
+        """Wait for the jobs that are being given back in the background. Raises DeadlineExceeded."""
+        if not self._endings:
+            return
+        _, unfinished = await asyncio.wait(self._endings, timeout=timeout)
+        if unfinished:
+            raise DeadlineExceeded(
+                f"queue {quoted(self._name)}: no job was taken, because the servers have not confirmed in time "
+                "that this worker has given back its earlier jobs"
+            )
 
     async def end_all(self, counts_attempts: bool, timeout: float) -> None:
         """Give all jobs back, and wait up to `timeout` seconds for the replies.

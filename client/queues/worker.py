@@ -13,7 +13,8 @@ values.
    in a transaction of its own with the same expectations.
 4. Read the stamps back, to learn their versions (`claims.py`).
 
-If the caller is cancelled or gets an error after step 3 was sent, the jobs are released in the background.
+If the caller is cancelled or gets an error after step 3 was sent, the jobs are released in the background. The
+next scan waits for that, which keeps the jobs in order.
 
 A job that kills its worker uses up an attempt of every job in that worker's batch. So a worker holds only one
 job that is on its last attempt, and *postpones* the others. That job is also the only one in its batch, so a
@@ -153,6 +154,8 @@ class Worker:
         deadline = self.loop.time() + timeout
         while True:
             self._check_open()
+            # Otherwise later jobs would overtake those that a failed call is still releasing.
+            await self._keep_alive.wait_for_endings(timeout)
             wanted = max(count, min(count * int(self._spread), MAX_TAKE))
             free = await self._search.find(wanted, self._is_skipped, timeout)
             if not free:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import pickle
-from contextlib import redirect_stderr
+from contextlib import redirect_stderr, suppress
 from datetime import timedelta
 from io import StringIO
 from unittest import mock
@@ -639,6 +639,51 @@ async def test_a_cancelled_take_releases_its_jobs_at_any_step(world: World) -> N
         await asyncio.sleep(0.5)
         assert await other.size() == len(jobs)
     assert cancelled >= 10 and {job.attempt for job in await other.take(MAX_TAKE)} == {1}
+
+
+@in_small_world
+async def test_a_cancelled_take_keeps_the_order(world: World) -> None:
+    queue = world.clerk().queue("q")
+    await queue.put("job")
+    took, jobs = await seconds_for(queue.take())
+    await queue.finish(*jobs)
+    for step in range(10):
+        await put_numbers(queue, 2)
+        jobs = []
+        with suppress(TimeoutError):
+            async with asyncio.timeout(took * step / 10):
+                jobs += await queue.take()
+        while len(jobs) < 2:
+            jobs += await queue.take()
+        assert payloads(jobs) == [b"0", b"1"]
+        await queue.finish(*jobs)
+
+
+@pytest.mark.parametrize("outage_seconds", [1.5, 5.0])
+def test_an_outage_between_a_claim_and_its_confirmation_keeps_the_order(outage_seconds: float) -> None:
+    @in_small_world
+    async def scenario(world: World) -> None:
+        clerk, confirm = world.clerk(timeout=1), worker.Worker._confirm
+        queue = clerk.queue("q")
+        await put_numbers(queue, 2)
+
+        async def confirm_during_outage(*arguments):
+            cut_off(world, clerk)
+            asyncio.get_running_loop().call_later(outage_seconds, world.network.heal)
+            await confirm(*arguments)
+
+        with (
+            mock.patch.object(worker.Worker, "_confirm", confirm_during_outage),
+            pytest.raises(DeadlineExceeded),
+        ):
+            await queue.take()
+        jobs = []
+        while len(jobs) < 2:
+            with suppress(DeadlineExceeded):
+                jobs += await queue.take()
+        assert [(job.payload, job.attempt) for job in jobs] == [(b"0", 1), (b"1", 1)]
+
+    scenario()
 
 
 @pytest.mark.parametrize("ending", ["clerk", "cancellation and clerk", "error"])
