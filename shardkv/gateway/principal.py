@@ -34,6 +34,7 @@ class Principal:
     recheck: Callable[[], None] = lambda: None
     # It is set if the caller has only a certificate, and this process may assert names.
     asserted: AssertedLogin | None = None
+    has_idempotency_key: bool = False  # The HTTP proxy has derived the call's identity, so no gRPC call has it.
 
     @property
     def can_forward(self) -> bool:

@@ -425,7 +425,10 @@ class Transaction:
         a replica of 0.5 may get a repetition of the same call.
         """
         principal = self.call.principal
-        if self.is_login_bound or not (principal.has_certificate and principal.can_forward):
+        # A proxy sees only tokens, but its user may send the same identity to a replica, with a certificate.
+        is_proxy_user = bool(principal.user) and not self.dispatcher.has_replica
+        may_change_login = principal.has_certificate or (is_proxy_user and not principal.has_idempotency_key)
+        if self.is_login_bound or not (may_change_login and principal.can_forward):
             return
         # In this register, the field `key_index` holds the kind of login: 1 without one, and otherwise 0.
         own = Verdict(Step.COMMIT, key_index=1 if principal.login is None else 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from hashlib import blake2b
 from typing import Any
 
@@ -17,6 +18,7 @@ from shardkv.client.errors import ShardKVError
 from shardkv.gateway.errors import CallFailed, ErrorCode, drop_tracebacks
 from shardkv.gateway.interceptor import failure_of
 from shardkv.gateway.parking import OpenCall
+from shardkv.gateway.principal import PRINCIPAL
 from shardkv.http.clerk import HttpClerk
 from shardkv.http.connection import (
     JSON,
@@ -220,6 +222,7 @@ class Exchange:
         digest.update(request.SerializeToString(deterministic=True))
         request.identity.session = digest.digest()
         request.identity.seq = 1
+        PRINCIPAL.set(replace(PRINCIPAL.get(), has_idempotency_key=True))
 
     def time_remaining(self) -> float:
         return max(self._deadline - asyncio.get_running_loop().time(), MIN_SECONDS)

@@ -16,6 +16,7 @@ from shardkv.gateway import clerks
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.gateway.service import KVService
+from shardkv.http.clerk import HttpClerk
 from shardkv.raft.errors import Busy
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.wire.calls import GRPC_PERMISSIONS, Code, Permission, ok_reply, reject
@@ -162,8 +163,9 @@ async def test_a_batch_that_has_written_never_fails_as_a_whole_without_an_effect
 @pytest.mark.costly
 @pytest.mark.parametrize("reads", [[], [HERE]], ids=["without reads", "with reads"])
 @pytest.mark.parametrize("has_token_first", [False, True])
+@pytest.mark.parametrize("is_token_for_proxy", [False, True], ids=["gRPC", "HTTP"])
 def test_a_transaction_is_not_applied_again_with_another_kind_of_login(
-    reads: list[bytes], has_token_first: bool
+    reads: list[bytes], has_token_first: bool, is_token_for_proxy: bool
 ) -> None:
     @in_world(replicas=1, controllers=1)
     async def scenario(world: World) -> None:
@@ -178,9 +180,14 @@ def test_a_transaction_is_not_applied_again_with_another_kind_of_login(
             return (UserDialer if login else SimDialer)(world.network, "gateway:1")
 
         service = KVService(leader(world, 1), clerks.Gateway(world.controllers, Limits(), dialer_of, Random(0)))
+        login = Login("ann", "token")
+        proxy = HttpClerk(world.controllers, 5.0, UserDialer(world.network, "http:1"), Random(1)).service
 
         def call(has_token: bool) -> Any:
-            PRINCIPAL.set(Principal("ann", Login("ann", "token") if has_token else None, False, True))
+            if has_token and is_token_for_proxy:
+                PRINCIPAL.set(Principal("ann", login))
+                return proxy.Txn(request(1, HERE, THERE, read=reads), Context())
+            PRINCIPAL.set(Principal("ann", login if has_token else None, False, True))
             return service.Txn(request(1, HERE, THERE, read=reads), Context())
 
         assert (await call(has_token_first)).done

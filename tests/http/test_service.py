@@ -1,16 +1,22 @@
 """The proxies' writes and reads in a simulated cluster, without HTTP parsing."""
 
 import asyncio
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.gateway.errors import CallFailed, ErrorCode
+from shardkv.gateway.principal import PRINCIPAL, Principal
+from shardkv.gateway.transactions import Transaction
+from shardkv.http.exchange import Exchange
 from shardkv.resp import read_budget
 from shardkv.wire.kv.ttl import MAX_TTL_MS
+from shardkv.wire.security.auth import Login
 from shardkv.wire.util.read_meter import READ_METER
 from tests.neighbours.ways import Grpc, Http, Redis, RedisFailure
-from tests.neighbours.world import make_world
+from tests.neighbours.world import FAR, make_world
 from tests.sim import loop
 
 KEY = b"0/0key"
@@ -107,6 +113,17 @@ async def test_a_write_has_the_same_error_with_and_without_batching(world, http,
                 await http.call(name, request)
             errors.add((failure.value.code, str(failure.value)))
         assert len(errors) == 1
+
+
+@simulated
+async def test_a_transaction_with_an_idempotency_key_needs_no_write_to_bind_its_login(world, http, clerk):
+    PRINCIPAL.set(Principal("ann", Login("ann", "token")))
+    request = pb.TxnRequest(write=[{"key": KEY, "add": 1}, {"key": FAR, "add": 1}])
+    Exchange._set_identity(SimpleNamespace(header={"Idempotency-Key": "first"}.get), "Txn", request)
+    with mock.patch.object(Transaction, "_agree") as agree:
+        for _ in range(2):
+            assert (await http.call("Txn", request)).done
+    assert not agree.called and await clerk.get(KEY) == b"1"
 
 
 @simulated
