@@ -84,8 +84,14 @@ class WaitingPoll:
     since: int
     woken: asyncio.Future[bool]
     queued_at: float | None  # When it joined its lock queue, or None for an ordinary watcher.
-    is_due: bool = False  # Whether there are updates for it.
+    is_due: bool = False  # Whether there may be updates for it.
     is_its_turn: bool = False  # Whether it was chosen as the head of its lock queue.
+
+    def mark_due(self, scanned_index: Index) -> None:
+        """Record that its ranges may have changed after this index. Later scans no longer advance it."""
+        if not self.is_due:
+            self.since = max(self.since, scanned_index)
+            self.is_due = True
 
     def wake(self, may_wait: bool) -> None:
         """Wake the poll. With `may_wait`, it may wait again if there turns out to be nothing new for it."""
@@ -159,9 +165,7 @@ class WatchService(Service):
         if self._replica.is_stalled or watcher in self._to_reject:
             self._to_reject.discard(watcher)
             return reject(Code.RETRY, "this replica cannot follow its leader: watch at another one")
-        earlier = self.polls.get(watcher)
-        if earlier is not None:
-            earlier.wake(False)  # The watcher has given up on that poll.
+        self._end_wait(watcher)  # The watcher has given up on its earlier poll.
         while True:
             reply = await self._reply(segments, wants_previous, len(payload))
             is_new = reply.has_changes if queued_at is None else reply.has_deletion
@@ -216,6 +220,13 @@ class WatchService(Service):
 
     # ---- Waiting
 
+    def _end_wait(self, watcher: bytes) -> None:
+        """Make the watcher's waiting poll reply, if it has one."""
+        waiting = self.polls.get(watcher)
+        if waiting is not None:
+            waiting.mark_due(self._scanned_index)  # No scan checks its ranges once another poll replaces it.
+            waiting.wake(False)
+
     async def _wait(
         self,
         watcher: bytes,
@@ -241,6 +252,8 @@ class WatchService(Service):
         if is_due:
             since = min([segment.cursor.entry for segment in segments if segment.cursor])
         waiting = WaitingPoll(ranges, since, loop.create_future(), queued_at, is_due)
+        # Another poll of the watcher may have begun to wait during this one's read barrier.
+        self._end_wait(watcher)
         self.polls[watcher] = waiting
         if is_due:
             self._schedule_queue_check()
@@ -297,9 +310,7 @@ class WatchService(Service):
                 touched = buffer.summary_after(self._scanned_index)
         for waiting in self.polls.values():
             if touched is None or touched.affects(waiting.ranges):
-                if not waiting.is_due:
-                    waiting.since = max(waiting.since, self._scanned_index)
-                    waiting.is_due = True
+                waiting.mark_due(self._scanned_index)
                 if touched is None or touched.events or waiting.queued_at is None:
                     self._due.append(waiting)
                 else:  # Only the keys of a lock queue have changed, so its head gets a turn at once.

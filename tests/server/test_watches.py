@@ -361,3 +361,52 @@ def test_only_the_last_call_of_a_watcher_waits() -> None:
         await second
 
     loop.run(scenario())
+
+
+def test_a_poll_that_an_older_one_replaces_after_its_barrier_skips_no_change() -> None:
+    async def scenario() -> None:
+        group = OneGroup()
+
+        async def poll(segment: WatchSegment) -> WatchUpdate:
+            reply = await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, [segment])))
+            return unpack_updates(parse_reply(reply)[1])[0]
+
+        (segment,) = (await poll(WatchSegment(((b"a", b"b"),)))).segments
+        ahead = replace(segment, cursor=segment.cursor._replace(entry=segment.cursor.entry + 1))
+        caught_up = asyncio.Event()
+        group.read_barrier = caught_up.wait
+        abandoned = asyncio.create_task(poll(ahead))
+        await asyncio.sleep(0.1)
+        group._log(write(1, PUT, b"z", b"", NOW_MS))  # The replica reaches the cursor.
+        current = asyncio.create_task(poll(ahead))
+        await asyncio.sleep(0.1)
+        caught_up.set()
+        await asyncio.sleep(0.1)
+        assert current.done()  # No change would wake it any more.
+        group._log(write(2, PUT, b"a/1", b"new", NOW_MS))
+        following = await poll(replace(segment, cursor=current.result().cursor))
+        assert [key for _, key, _ in following.changes] == [b"a/1"]
+        await abandoned
+
+    loop.run(scenario())
+
+
+def test_a_poll_skips_no_change_that_is_scanned_just_after_it_was_replaced() -> None:
+    async def scenario() -> None:
+        group = OneGroup()
+
+        async def poll(segment: WatchSegment) -> WatchUpdate:
+            reply = await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 10_000, [segment])))
+            return unpack_updates(parse_reply(reply)[1])[0]
+
+        (segment,) = (await poll(WatchSegment(((b"a", b"b"),)))).segments
+        current = asyncio.create_task(poll(segment))
+        await asyncio.sleep(0.1)
+        delayed = asyncio.create_task(poll(segment))
+        await asyncio.sleep(0)  # It replaces the other poll, whose task resumes only after the scan.
+        group._log(write(1, PUT, b"a/1", b"new", NOW_MS))
+        group.watches._scan()
+        assert [key for _, key, _ in (await current).changes] == [b"a/1"]
+        await delayed
+
+    loop.run(scenario())
