@@ -61,6 +61,7 @@ class UndoPager(HistoryPager):
             raise BadPeriod(f"the period ends at {end}, before it begins at {start}")
         # For each group, the wall time of its first page, and the monotonic time at which that arrived.
         self._clocks: dict[Gid, tuple[int, float]] = {}
+        self._groups_with_ttls: set[Gid] = set()  # The logs that have begun to record previous TTLs.
 
     def end_of_period(self) -> datetime:
         """Return `until`, but at most the start of the run. Call it after the first page. Raises BadPeriod.
@@ -98,9 +99,21 @@ class UndoPager(HistoryPager):
             value=plain.value,
             previous=plain.previous,
             is_previous_known=plain.is_previous_known,
-            previous_ttl=logged.previous_ttl,
+            previous_ttl=self._previous_ttl(gid, logged),
             deadline=deadline,
         )
+
+    def _previous_ttl(self, gid: Gid, logged: LoggedChange) -> int:
+        """The change's `PreviousTtl`. It stays `UNKNOWN` only below level 7, where the plan guesses locks.
+
+        A group's level never falls. So once its log has TTLs, a change without one replaces a value that its
+        own entry has written. Nobody has held that value as a lock, and an undo never restores it.
+        """
+        if logged.previous_ttl != PreviousTtl.UNKNOWN:
+            self._groups_with_ttls.add(gid)
+        elif gid in self._groups_with_ttls:
+            return PreviousTtl.NONE
+        return logged.previous_ttl
 
 
 def _in_future(verb: str, when: datetime, now: datetime) -> BadPeriod:

@@ -95,6 +95,17 @@ async def test_locks_semaphores_and_registrations_are_skipped(world):
         assert await stored(clerk) == before
 
 
+@one_group
+async def test_a_value_that_its_own_log_entry_replaces_is_not_taken_for_a_lock(world):
+    clerk = await retaining(world, a="good")
+    async with clerk.lock("lock"):  # From now on, versions exceed a Unix time in milliseconds.
+        pass
+    since = await now(world)
+    await asyncio.gather(*[clerk.put("a", f"170000000000{number} bad") for number in range(3)])
+    assert outcomes(await clerk.undo("", since=since)) == {"restored": "a"}
+    assert await stored(clerk) == {"a": "good"}
+
+
 @in_world(groups=(), controllers=1, replicas=1, shards=1)
 async def test_rows_of_level_6_need_an_option_even_after_a_move_to_level_7(world):
     with supporting(6):
