@@ -373,7 +373,10 @@ class LeaseKeepAlive:
                     # With WAITING, `slot` is a flag: other groups serve some slots, and one may be free.
                     if outcome is Outcome.WAITING and slot and not is_waiting and deadline < inf:
                         outcome, slot = await self._wait_while_a_slot_is_free(request, place)
-                    for key in await self._keys_to_try(request, outcome, slot, is_waiting):
+                    keys = await self._keys_to_try(request, outcome, slot, is_waiting)
+                    if place.is_denied and not keys:
+                        keys = [request.keys[0]]  # Only a write reports the denial to a user who may read.
+                    for key in keys:
                         lease = new_lease(key)
                         if await self._try_acquire(lease, ends_if_rejected=is_waiting):
                             if not place.has_queue:

@@ -107,6 +107,7 @@ class Place:
         self._pollers: Pollers | None = None
         self._is_poller = False
         self.has_queue = True  # False while the group's leader runs a version without queues.
+        self.is_denied = False  # Whether the queue has denied this waiter's last request.
         client.places[self] = None
 
     async def request(self, action: Action, timeout: float, wait: float = 0.0) -> QueueReply:
@@ -206,6 +207,7 @@ class Place:
             if denial:
                 raise PermissionDenied(f"{quoted(self._lock[0])}: {denial}")
             code = result.code
+            self.is_denied = code is Code.DENIED
             if code is Code.OK:
                 if address in addresses:
                     leader.on_reply(address)
