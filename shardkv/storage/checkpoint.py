@@ -296,6 +296,7 @@ class CheckpointSink:
         self._file: Any = None
         # Bytes of the open file that are still to come, and bytes not yet synced.
         self._remaining_bytes = self._unsynced_bytes = 0
+        self._unsynced_names: list[str] = []  # `finish` syncs these small files.
         self._hash = hashlib.blake2b(digest_size=HASH_BYTES)
         self._aborted = False
 
@@ -351,6 +352,8 @@ class CheckpointSink:
             self._file.close()
             (self.path / "link").rename(self.path / name)
             self._reused.append((name, known))
+            if known.size < SYNC_BYTES:  # An interrupted transfer may have left it unsynced.
+                self._unsynced_names.append(name)
             skipped += self._remaining_bytes
             self._file, self._remaining_bytes = None, 0
             self._next_file()
@@ -409,10 +412,16 @@ class CheckpointSink:
     def _close_file(self) -> None:
         if self._file is None:
             return
-        self._sync_file()
+        name, known = self._open_entry
+        if known.size < SYNC_BYTES:
+            # One chunk may contain many small files. On a slow disk, a sync for each would outlast the sender's
+            # retransmissions in every stream. The sender does wait for `finish`, however long that takes.
+            self._unsynced_names.append(name)
+            self._unsynced_bytes = 0
+        else:
+            self._sync_file()
         self._file.close()
         self._file = None
-        name, known = self._open_entry
         try:
             found = self._hash.hexdigest(), hash_tail(self.path / name)
         except CorruptState as error:  # The file was only just received, so the sender can send it again.
@@ -429,6 +438,7 @@ class CheckpointSink:
         if self._expected is None or self._next_file():
             raise ValueError("the stream ended before all files of its manifest")
         try:
+            self._sync_small_files()
             self._check_reused()
             applied = verify_blocks(self.path, self._options, self._check_aborted, is_urgent=True)
         except (CorruptState, NewerFormat) as error:
@@ -445,6 +455,13 @@ class CheckpointSink:
                 return
         received.discard()
         raise ValueError("the snapshot was aborted")
+
+    def _sync_small_files(self) -> None:
+        """Make the files durable that were not synced when they arrived. Raises OSError and Interrupted."""
+        for name in self._unsynced_names:
+            self._check_aborted(0)
+            with (self.path / name).open("rb") as file:
+                sync_file(file.fileno())
 
     def take(self) -> ReceivedDatabase:
         """Hand the finished database to the caller."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -12,6 +14,7 @@ from shardkv.raft.catch_up.snapshot import SnapshotReceiver, SnapshotSender, Str
 from shardkv.raft.protocol.messages import InstallSnapshot, SnapshotMeta
 from shardkv.raft.protocol.space import Space
 from shardkv.server.space import SpaceReclaimer
+from shardkv.storage import checkpoint
 from shardkv.storage.rocks import RocksEngine
 from tests.doubles import replica_double
 from tests.helpers.live_files import sizes
@@ -170,5 +173,33 @@ def test_the_tables_of_another_leader_are_deleted(tmp_path: Path) -> None:
         await pair.transfer(stop_after=1)
         assert not pair.arrived()
         await pair.transfer()
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_small_files_are_synced_before_the_install_but_not_before_the_reply_to_their_chunk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_resumed: bool
+) -> None:
+    """Otherwise a slow disk would reply to a chunk of many files only after the sender has given up."""
+    synced: list[int] = []  # The inodes, which a reused table keeps.
+    monkeypatch.setattr(checkpoint, "sync_file", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+
+    async def scenario(pair: Pair) -> None:
+        with closing(await pair.sender.open_snapshot()) as source:
+            sink = pair.receiver.open_sink(source.meta)
+            await sink.write(await source.read(0, source.size))
+            assert not synced
+            if is_resumed:
+                sink.abort()
+                sink = pair.receiver.open_sink(source.meta)
+                await sink.write(await source.read(0, 10_000))
+                offset = 10_000 + await sink.skip()
+                assert offset > 3 * TABLE_BYTES
+                await sink.write(await source.read(offset, source.size))
+            received = {file.stat().st_ino for file in sink.path.iterdir()}
+            await sink.finish()
+            assert len(received) > 3 and received <= set(synced)
+            pair.receiver.install(source.meta, sink)
 
     run(tmp_path, scenario)
