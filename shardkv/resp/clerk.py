@@ -321,10 +321,10 @@ class ProxyClerk(LoginClerk):
             if await self.validate_reads([(key, value and fingerprint(value)) for key, value in found.items()]):
                 break
         else:
-            # If the servers have no snapshots, return the last values read, which may be from different
-            # instants.
-            with suppress(SnapshotsUnsupported):
+            try:
                 found = await self._get_from_snapshot(keys, deadline)
+            except SnapshotsUnsupported:
+                return await self._get_in_transaction(gets)
         return [
             to_reply(Status.NOT_FOUND if found[key] is None else Status.OK, found[key] or b"")
             for _, key, _, _, to_reply in gets
@@ -343,6 +343,13 @@ class ProxyClerk(LoginClerk):
                     budget.add(sum(len(found[key] or b"") for key in window))
                     budget.check()
         return found
+
+    async def _get_in_transaction(self, gets: Sequence[Step]) -> list[Reply]:
+        """Read without a snapshot. If the keys keep changing, a commit that writes nothing validates them."""
+        try:
+            return await self.run_optimistically(gets, ()) or []
+        except OutcomeUnknown as error:
+            raise DeadlineExceeded("the keys were not read at one moment before the timeout") from error
 
     async def _read_each(self, steps: Sequence[Step]) -> tuple[list[Reply], bool]:
         """Do the reads, each linearizable on its own. Also returns whether they all saw the same instant."""

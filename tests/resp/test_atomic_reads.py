@@ -7,14 +7,18 @@ from unittest import mock
 
 import pytest
 
+from shardkv.client.errors import OutcomeUnknown
+from shardkv.client.snapshots.calls import SnapshotsUnsupported
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import ReadBudget
 from shardkv.server.reads.budget import Budget
 from shardkv.server.reads.reader import Reader
+from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
 from tests.helpers.cases import cases
 from tests.resp.concurrency import alongside, spread
 from tests.resp.simulated import SimulatedProxy
+from tests.sim.nodes.machine import older_release
 from tests.sim.world import in_world
 
 
@@ -135,3 +139,37 @@ async def test_exists_works_on_values_that_are_too_large_to_validate(world):
     ):
         assert await client("EXISTS", "a", "z", "absent") == 2
     verify.assert_not_called()
+
+
+@pytest.mark.costly
+@older_release(Feature.BARRIERS.level - 1)
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_reads_never_see_half_of_a_write_in_groups_without_snapshots(world):
+    await spread(world)
+    writer, reader = (SimulatedProxy(world).connect() for _ in range(2))
+    numbers = count()
+
+    async def write():
+        number = next(numbers)
+        await writer("MSET", "a", number, "z", number)
+
+    async def read():
+        for _ in range(20):
+            first, second = await reader("MGET", "a", "z")
+            assert first == second
+
+    await alongside([write], read())
+
+
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_a_read_whose_validation_gets_no_reply_is_not_an_unknown_write(world):
+    await spread(world)
+    client = SimulatedProxy(world).connect()
+    with (
+        mock.patch.object(ProxyClerk, "validate_reads", return_value=False),
+        mock.patch.object(ProxyClerk, "_get_from_snapshot", side_effect=SnapshotsUnsupported("too old")),
+        mock.patch.object(ProxyClerk, "_transact", side_effect=OutcomeUnknown("no reply")),
+    ):
+        failed, written = await client.pipeline([["MGET", "a", "z"], ["SET", "b", 1]])
+    assert str(failed).startswith("-UNAVAILABLE")
+    assert written == "+OK"
