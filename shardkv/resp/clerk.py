@@ -31,7 +31,7 @@ from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.proxy.clerk import LoginClerk
 from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.dispatch import Work
-from shardkv.resp.read_budget import Read, ReadBatch, ReadBudget, saw_one_instant
+from shardkv.resp.read_budget import Read, ReadBatch, ReadBudget, ReadTooLarge, saw_one_instant
 from shardkv.resp.replies import CommandError, Reply
 from shardkv.resp.transaction import BufferedExecutor, Expected, ProxyTransaction, plan_reads
 from shardkv.resp.work import (
@@ -301,11 +301,11 @@ class ProxyClerk(LoginClerk):
     async def _probe_atomically(self, probes: Sequence[Step]) -> list[Reply]:
         """Find out which keys existed at one instant.
 
-        Validation needs the values. If those exceed the `ReadBudget`, each reply is from its own instant.
+        Validation needs the values. If those are too large for a command, each reply is from its own instant.
         """
         replies, is_one_instant = await self._read_each(probes)
         if not is_one_instant:
-            with suppress(CommandError):
+            with suppress(ReadTooLarge):
                 found = await self._get_atomically([get(step[1], was_done) for step in probes])
                 return list(map(_reply_for_existence, probes, found))
         return replies

@@ -22,6 +22,10 @@ SMALL_BYTES = 256 << 10  # A command may hold this much whatever the others do.
 Result = tuple[int, bytes] | Exception
 
 
+class ReadTooLarge(CommandError):
+    """A command has exceeded its own limit, whatever other commands hold."""
+
+
 class ReadBudget:
     """Counts the bytes that the reads in a `with` block return, until the block ends."""
 
@@ -52,7 +56,7 @@ class ReadBudget:
     def check(self) -> None:
         """Raises CommandError if the budget is exceeded."""
         if self._size > self._max_bytes:
-            raise CommandError(REPLY_TOO_LARGE)
+            raise ReadTooLarge(REPLY_TOO_LARGE)
         if self.is_exceeded:
             raise CommandError(
                 "UNAVAILABLE nothing was done: too many large reads are in progress at this proxy"

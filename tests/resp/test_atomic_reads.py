@@ -10,7 +10,7 @@ import pytest
 from shardkv.client.errors import OutcomeUnknown
 from shardkv.client.snapshots.calls import SnapshotsUnsupported
 from shardkv.resp.clerk import ProxyClerk
-from shardkv.resp.read_budget import ReadBudget
+from shardkv.resp.read_budget import SMALL_BYTES, ReadBudget
 from shardkv.server.reads.budget import Budget
 from shardkv.server.reads.reader import Reader
 from shardkv.wire.kv.features import Feature
@@ -173,3 +173,15 @@ async def test_a_read_whose_validation_gets_no_reply_is_not_an_unknown_write(wor
         failed, written = await client.pipeline([["MGET", "a", "z"], ["SET", "b", 1]])
     assert str(failed).startswith("-UNAVAILABLE")
     assert written == "+OK"
+
+
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_exists_fails_if_the_reads_of_others_leave_no_memory_to_validate_it(world):
+    await spread(world)
+    client = SimulatedProxy(world).connect()
+    await client("MSET", "a", bytes(SMALL_BYTES + 1), "b", 1, "z", 1)
+    with mock.patch("shardkv.resp.read_budget.MAX_TOTAL_BYTES", 0):
+        assert str(await client("EXISTS", "a", "z")).startswith("-UNAVAILABLE")
+        assert await client("EXISTS", "b", "z") == 2
+        assert await client("EXISTS", "a", "b") == 2  # One frame needs no validation.
+    assert await client("EXISTS", "a", "z") == 2
