@@ -55,3 +55,20 @@ async def test_a_delete_of_several_keys_works_at_a_group_that_cannot_return_resu
     await client.pipeline([["SET", "a", 1], ["SET", "b", 2]])
     with frames_of_level_0():
         assert await client("DEL", "a", "b", "c") == 2
+
+
+@pytest.mark.costly
+@in_world(replicas=1, controllers=1, shards=1)
+async def test_a_flushdb_that_fails_says_whether_it_has_deleted_keys(world: World) -> None:
+    await world.split(1, b"0/a")
+    await world.move(2, 2)
+    await world.settle()
+    client = SimulatedProxy(world).connect()
+    client.proxy.clerk.timeout = 4.0
+    low_key = bytes(4)  # It sorts before the proxy's own keys, which FLUSHDB skips.
+    await client.pipeline([["SET", low_key, 1], ["SET", "z", 1]])
+    world.kill(world.of(2)[0], power=False)
+    await asyncio.sleep(5)  # The proxy notices that its connection is closed.
+    assert (await client("FLUSHDB")).startswith("-UNKNOWN")
+    assert await client("GET", low_key) is None
+    assert (await client("FLUSHDB")).startswith("-UNAVAILABLE")

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.errors import PermissionDenied
+from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
 from shardkv.resp.commands.numbers import is_below, parse_integer
 from shardkv.resp.read_budget import ReadBudget
 from shardkv.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply
@@ -93,8 +93,14 @@ def flushdb(arguments: list[bytes], prefix: bytes) -> RangeWork:
         raise CommandError(SYNTAX_ERROR)
 
     async def run(clerk: AsyncShardClerk) -> Reply:
+        deleted = 0
         for start, end in _ranges(prefix):
-            await clerk.delete_range(start, end)
+            try:
+                deleted += await clerk.delete_range(start, end)
+            except ShardKVError as error:
+                if deleted:
+                    raise OutcomeUnknown(f"some keys were deleted: {error}") from error
+                raise
         return OK
 
     return RangeWork(run)
