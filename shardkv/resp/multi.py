@@ -101,7 +101,7 @@ class MultiQueue:
         if self._has_failed:
             raise CommandError("EXECABORT Transaction discarded because of previous errors.")
         if watched is None:
-            return NULL_ARRAYS[version]
+            return await self._reply_after_change(clerk, version)
         try:
             # The works are built only now, because they convert timestamps such as PXAT to TTLs.
             works = [self._work_of(*queued) for queued in self._commands]
@@ -112,8 +112,13 @@ class MultiQueue:
             reason = error.reply if isinstance(error, CommandError) else error_reply(error, True)
             raise CommandError(f"EXECABORT nothing was done: {reason.text.removeprefix('ERR ')}") from None
         if replies is None:
-            return NULL_ARRAYS[version]
+            return await self._reply_after_change(clerk, version)
         return replies[0] if self._idempotency_key else replies
+
+    async def _reply_after_change(self, clerk: ProxyClerk, version: int) -> Reply:
+        """The reply if a watched key has changed. An earlier attempt of this transaction may have done that."""
+        stored = await clerk.get(self._idempotency_key) if self._idempotency_key else None
+        return NULL_ARRAYS[version] if stored is None else _stored_replies(stored, version)
 
     def _deduplicated(self, works: list[TransactionalWork], version: int) -> ReadModifyWrite:
         """Wrap the works so that they run only if the idempotency key has no stored replies."""
@@ -122,17 +127,20 @@ class MultiQueue:
         async def run(tx: TransactionContext) -> Reply:
             stored = await tx.get(idempotency_key)
             if stored is not None:
-                if stored[0] != version:
-                    raise CommandError(
-                        f"ERR this was done, and its reply is in version {stored[0]} of the protocol"
-                    )
-                return Encoded(stored[1:])
+                return _stored_replies(stored, version)
             replies: list[Reply] = [await tx.do_work(work) for work in works]
             await tx.do(put(idempotency_key, bytes([version]) + encode(replies, version), IDEMPOTENCY_TTL_MS))
             return replies
 
         reads = plan_reads(works)
         return ReadModifyWrite([idempotency_key, *reads], run, reads_ttls=any(reads.values()))
+
+
+def _stored_replies(stored: bytes, version: int) -> Encoded:
+    """The replies in the value of an idempotency key. Raises CommandError."""
+    if stored[0] != version:
+        raise CommandError(f"ERR this was done, and its reply is in version {stored[0]} of the protocol")
+    return Encoded(stored[1:])
 
 
 def _constant_reply(reply: Reply) -> MultiKeyWork:

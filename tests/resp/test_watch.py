@@ -134,6 +134,23 @@ async def test_gets_of_watched_keys_count_as_hits_and_misses(world):
     assert (client.proxy.statistics.hits, client.proxy.statistics.misses) == (2, 1)
 
 
+@pytest.mark.parametrize("reads_again", [False, True])
+def test_a_repetition_returns_its_replies_although_the_original_has_changed_a_watched_key(reads_again):
+    @in_world(**SMALL)
+    async def scenario(world):
+        original, repetition, different = (SimulatedProxy(world).connect() for _ in range(3))
+        for client in (original, repetition, different):
+            await client("WATCH", "a")
+        assert await execute(original, "ECHO once:1", "INCR a") == [b"once:1", 1]
+        if reads_again:
+            await repetition("GET", "a")
+        assert await execute(repetition, "ECHO once:1", "INCR a") == [b"once:1", 1]
+        assert await execute(different, "ECHO once:2", "INCR a") == ABORTED
+        assert await original("GET", "a") == b"1"
+
+    scenario()
+
+
 # ---- A WATCH that fails
 
 GUARDED = [["GET", "a"], ["MULTI"], ["SET", "a", "lost"], ["EXEC"]]
