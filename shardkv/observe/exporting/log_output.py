@@ -147,7 +147,7 @@ class _StreamWriter(QueueListener):
         self.start()
 
     def handle(self, record: logging.LogRecord) -> None:
-        with suppress(Exception):  # The thread must live on, and has no other place to report an error.
+        with suppress(OSError, ValueError):  # A broken or closed stream leaves no place to report that.
             if self._file is not None:
                 _rotate_stderr(self._file)
             self._write(self._formatter.format(record) + "\n")
