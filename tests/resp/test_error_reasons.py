@@ -8,6 +8,8 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import DeadlineExceeded, PermissionDenied, reason_of
+from shardkv.raft.protocol.space import Space
+from shardkv.resp.commands import keyspace
 from shardkv.server.writes.path import FRAME_VERSIONS
 from shardkv.wire.calls import WRONG_LOGIN, Code, Reason, reject
 from tests.resp.simulated import SimulatedProxy
@@ -72,3 +74,15 @@ async def test_a_flushdb_that_fails_says_whether_it_has_deleted_keys(world: Worl
     assert (await client("FLUSHDB")).startswith("-UNKNOWN")
     assert await client("GET", low_key) is None
     assert (await client("FLUSHDB")).startswith("-UNAVAILABLE")
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_scan_continues_on_a_low_disk(world: World) -> None:
+    client = SimulatedProxy(world).connect()
+    await client("MSET", "a", 1, "b", 2, "c", 3)
+    world.set_space(world.of(1)[0], Space.LOW)
+    await asyncio.sleep(5)  # The replica measures its disk.
+    assert (await client("SET", "d", 4)).startswith("-OOM")
+    with mock.patch.object(keyspace, "SCAN_PAGE_KEYS", 2):
+        cursor, first_page = await client("SCAN", 0)
+        assert (first_page, await client("SCAN", cursor)) == ([b"a", b"b"], [b"0", [b"c"]])

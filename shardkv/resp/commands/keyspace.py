@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
+from shardkv.client.errors import OutcomeUnknown, OutOfSpace, PermissionDenied, ShardKVError
 from shardkv.resp.commands.numbers import is_below, parse_integer
 from shardkv.resp.read_budget import ReadBudget
 from shardkv.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply
@@ -36,7 +36,7 @@ CURSOR_OVERHEAD_BYTES = 150  # The approximate memory that a cursor takes beside
 
 
 class LocalCursors:
-    """The SCAN positions of users who may not write, by cursor. The oldest are evicted when memory is short."""
+    """The SCAN positions that could not be written, by cursor. The oldest are evicted when memory is short."""
 
     def __init__(self) -> None:
         self._names: dict[int, bytes] = {}
@@ -171,7 +171,7 @@ def scan(arguments: list[bytes], prefix: bytes) -> RangeWork:
             next_cursor = random.SystemRandom().randrange(1, 1 << CURSOR_BITS)
             try:
                 await clerk.put(_cursor_key(prefix, next_cursor), names[-1], ttl=CURSOR_SECONDS)
-            except PermissionDenied:
+            except (PermissionDenied, OutOfSpace):  # On a LOW disk, a scan finds the keys to delete.
                 _local_cursors.put(next_cursor, names[-1])
         return [b"%d" % next_cursor, [name for name in names if matches(name)]]
 
