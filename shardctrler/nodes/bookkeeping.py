@@ -117,6 +117,7 @@ def recover_nodes(
     """The change that rebuilds the assignments from the nodes and pauses the planner, and its description."""
     edits = Edits(NodeTable(version=table.version, settings=table.settings, nodes=table.nodes))
     register(edits, heartbeats, known_groups)
+    _keep_retired(edits, table, heartbeats, known_groups)
     settings = edits.settings
     settings.first_gid = settings.next_gid = settings.next_gid + SKIPPED_NUMBERS
     settings.next_replica += SKIPPED_NUMBERS
@@ -132,6 +133,22 @@ def recover_nodes(
     change = edits.as_change()
     assert change is not None
     return change, [*lines, "the planner stays paused until `shardkv admin node resume`"]
+
+
+def _keep_retired(
+    edits: Edits, before: NodeTable, reachable: Collection[int], known_groups: Collection[Gid]
+) -> None:
+    """Carry over the replicas of retired groups on unreachable nodes, which may have missed the order to stop.
+
+    If forgotten, such a replica would run again when its node returns, and wait for ever for its group's
+    leader. It is not deleted, because the order may never have been committed. If its group still runs after
+    all, `reconcile` makes it a MEMBER again.
+    """
+    running = {each.gid for each in before.replicas.values() if each.state in RUNNING}
+    for _, replica in sorted(before.replicas.items()):
+        is_retired = replica.gid in known_groups and replica.gid not in running
+        if is_retired and replica.node not in reachable:
+            edits.update(replica, state=State.KEPT, is_probe=False, reason="the controllers were recovered")
 
 
 def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:

@@ -532,6 +532,36 @@ def test_after_recover_only_an_operator_deletes(gid):
     scenario()
 
 
+@pytest.mark.parametrize("is_forced", cases([False, True], fast=1))
+def test_a_group_stays_retired_on_a_node_that_has_missed_its_end_and_a_recovery(is_forced):
+    @with_nodes(slots=(2, 2, 2))
+    async def scenario(world):
+        first, second, away = world.nodes
+        controllers = {world.node_of(each): each for each in world.running(CONTROLLER)}
+        (leftover,) = (each for each in world.running(2) if world.node_of(each) is away)
+        world.crash_node(away)
+        await world.leave(2, force=is_forced)
+        await world.until(lambda: not world.running(2))
+        await asyncio.sleep(2)
+
+        world.crash_node(first, power=False)
+        world.lose_directory(second, controllers[second].replica)
+        await world.force_single_voter(controllers[first])
+        world.start_node(first)
+        await world.until(lambda: world.table.is_recovering)
+        await asyncio.sleep(3)
+        await world.rebuild_map()
+        await world.resume()
+
+        world.start_node(away)
+        await world.rest()
+        assert world.table.replicas[leftover.replica].state == State.KEPT
+        assert leftover.replica in away.directories and leftover.address not in world.processes
+        assert await world.can_stop(away.address)
+
+    scenario()
+
+
 # ---- Planted violations
 
 
