@@ -199,11 +199,10 @@ class ForeignGroups:
             return as_json(lines, refused=str(rejected), kind=rejected.kind, is_settling=is_settling)
         lines = describe_rebuild(message, reports, missing) + reassignment.lines
         users, text = self._newest_users(reports)
-        lines.append(text)
+        lines += [text, RECOVERY_WARNING]
         message.accounts = users
         message.nodes, node_lines = self.recovered_nodes()
         lines += node_lines
-        lines.append(RECOVERY_WARNING)
         creations = change_from_pb(message.changes[-1]).moves  # These moves create the empty shards.
         lost = [*creations, *reassignment.lost]
         digest = plan_digest(message, reassignment)
