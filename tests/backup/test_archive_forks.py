@@ -10,6 +10,8 @@ import pytest
 
 from shardkv.backup.history.archive import watermark_name
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv.raft.membership.recover import SKIPPED_TERMS
 from shardkv.wire.util.text import format_time
 from tests.backup.archived_logs import (
     CLUSTER,
@@ -22,6 +24,7 @@ from tests.backup.archived_logs import (
     single_group_log,
 )
 from tests.backup.in_memory import InMemory
+from tests.backup.scheduled_cluster import World
 
 
 @pytest.mark.costly
@@ -64,6 +67,59 @@ def test_a_backup_with_lost_writes_is_not_continued_by_the_new_log(tmp_path: Pat
         await cluster.archive(store)
         with pytest.raises(BackupError, match="since `shardkv recover`: choose an older backup"):
             await restored(store, tmp_path / "now", now)
+
+    asyncio.run(scenario())
+
+
+async def recover_after_a_backup(lost: int, later: int) -> tuple[World, int]:
+    """The archive is behind the survivor, which lacks the last entries of backup b2. Also returns the end."""
+    world = World()
+    await world.run()
+    puts(world.log, "a", 9)
+    await world.create()
+    world.recover(len(world.log.entries) - lost)
+    now = puts(world.log, "c", later, term=SKIPPED_TERMS + 1)
+    await world.archive(world.store)
+    return world, now
+
+
+@pytest.mark.parametrize("later", [1, 2, 3])
+def test_a_backup_with_lost_writes_is_not_continued_by_an_archive_without_a_fork(tmp_path, later) -> None:
+    async def scenario() -> None:
+        world, now = await recover_after_a_backup(lost=2, later=later)
+        with pytest.raises(BackupError, match="since `shardkv recover`: choose an older backup"):
+            await restored(world.store, tmp_path, now)
+        latest = await choose_restore_point(world.store, "", LATEST)
+        assert (latest.manifest.id, latest.time_ms) == ("b1", now)
+        assert await world.run() == await world.run() == ["b1", "b2", "b3"]
+
+    asyncio.run(scenario())
+
+
+def test_a_return_to_the_old_machines_makes_only_one_backup_due() -> None:
+    """The archive then has a later recovery than any new backup."""
+
+    async def scenario() -> None:
+        world = World()
+        await world.run()
+        old = world.recover(3)
+        puts(world.log, "c", 2, term=SKIPPED_TERMS + 1)
+        schedule = await world.start()
+        old.now_ms, world.log = world.log.now_ms, old
+        for _ in range(3):
+            await schedule.run_once()
+        assert await world.backups() == ["b1", "b2"]
+
+    asyncio.run(scenario())
+
+
+def test_a_recovery_that_keeps_all_of_a_backup_continues_it(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        world, now = await recover_after_a_backup(lost=0, later=1)
+        assert {"b2", "c0"} <= (await restored(world.store, tmp_path, now)).keys()
+        latest = await choose_restore_point(world.store, "", LATEST)
+        assert (latest.manifest.id, latest.time_ms) == ("b2", now)
+        assert await world.run() == ["b1", "b2"]
 
     asyncio.run(scenario())
 

@@ -36,14 +36,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from statistics import median_high
 
 from shardkv.backup.archiving.archiver import QUERY_TIMEOUT_SECONDS, Archiver
 from shardkv.backup.creation.create import Backup
+from shardkv.backup.history.archive import ArchivedGroup, segments_of
 from shardkv.backup.history.entry_times import TOLERANCE_MS
-from shardkv.backup.history.incidents import count_recoveries, find_incidents
+from shardkv.backup.history.incidents import count_recoveries, find_incidents, has_replaced_entries
 from shardkv.backup.manifest import BackupError, Damaged, Manifest, manifest_name
 from shardkv.backup.retention import catalog
 from shardkv.backup.retention.corrupt_backups import CorruptBackups
@@ -54,6 +56,7 @@ from shardkv.backup.stores.clusters import GroupIdentity, groups_of
 from shardkv.backup.stores.store import Store, StoreFull, chunk_name
 from shardkv.client import AsyncShardClerk
 from shardkv.observe.collecting.backup_times import report_backup
+from shardkv.raft.protocol.messages import Term
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.calls import Dialer
 from shardkv.wire.util.text import format_time
@@ -83,6 +86,9 @@ class Schedule:
         self._has_foreign = False  # Whether the store also has backups of other clusters.
         self._current: Manifest | None = None
         self._current_at = 0.0  # The time of the current backup, by the event loop's clock.
+        self._has_lost_writes = False  # Whether the current backup has entries that a recovery has replaced.
+        # The archived terms when this process began its last backup. Their recoveries call for no further one.
+        self._earlier_terms: dict[ArchivedGroup, Term] = {}
         self._verified = ""  # The last backup that was verified. It is read again only before a deletion.
         self._corrupt = CorruptBackups(self.store)
         # The current backup was corrupt, so the next one must write its chunks again instead of reusing them.
@@ -167,7 +173,7 @@ class Schedule:
 
     def _is_due(self) -> bool:
         # A corrupt backup is replaced at once, because the archive may not continue the one before it.
-        if self._current is None or self._must_rewrite:
+        if self._current is None or self._must_rewrite or self._has_lost_writes:
             return True
         age = asyncio.get_running_loop().time() - self._current_at
         return age >= self.every or not self.archiver.continues(self._current)
@@ -190,6 +196,21 @@ class Schedule:
                 age_seconds = (now_ms - manifest.time_ms) / 1000
                 self._current = manifest
                 self._current_at = asyncio.get_running_loop().time() - age_seconds
+        self._has_lost_writes = self._current is not None and await self._is_ahead_of_survivor(self._current)
+
+    async def _is_ahead_of_survivor(self, backup: Manifest) -> bool:
+        """Whether a recovery has replaced entries of this backup. The archiver sees only those that it has."""
+        for series, term in self.archiver.last_terms.items():
+            part = backup.find_group(series.gid, series.incarnation)
+            if part is None:
+                continue
+            known_term = max(part.term, self._earlier_terms.get(series, 0))
+            if count_recoveries(term) > count_recoveries(known_term):
+                log = await segments_of(self.store, backup.cluster, series)
+                with suppress(Damaged):  # A corrupt segment must not stop the schedule.
+                    if await has_replaced_entries(self.store, log, part):
+                        return True
+        return False
 
     async def _cluster_time_ms(self) -> int:
         """The median of the replicas' wall clocks. Raises BackupError."""
@@ -209,11 +230,13 @@ class Schedule:
             )
         began_at = asyncio.get_running_loop().time()
         earlier_breaks = dict(self.archiver.breaks)
+        earlier_terms = self.archiver.last_terms
         work = self.new_backup()
         self._current = await work.create(self._must_rewrite)
         self._own.append(self._current)
         self._current_at = began_at
-        self._must_rewrite = False
+        self._must_rewrite = self._has_lost_writes = False
+        self._earlier_terms = earlier_terms
         # Forget the breaks that were known before this backup began, and keep those found since. Normally the
         # backup lies beyond the old ones anyway. But if a recovery has shortened a log to before its gap, no
         # backup does, and that break would make one backup after another due.

@@ -21,8 +21,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from shardkv.backup.history.archive import ArchivedGroup, read_watermark
-from shardkv.backup.manifest import Manifest
+from shardkv.backup.history.archive import ArchivedGroup, Segment, read_watermark
+from shardkv.backup.manifest import GroupBackup, Manifest
 from shardkv.backup.stores.store import Store
 from shardkv.raft.membership.recover import SKIPPED_TERMS
 from shardkv.raft.protocol.messages import Term
@@ -43,6 +43,20 @@ class Incident:
 
 def count_recoveries(term: Term) -> int:
     return term // SKIPPED_TERMS
+
+
+async def has_replaced_entries(store: Store, log: Sequence[Segment], part: GroupBackup) -> bool:
+    """Whether this log shows that a recovery has replaced entries of a group's backup. Raises BackupError.
+
+    The archive need not have forked, because it may have been behind both the backup and the survivor.
+    """
+    within_backup = [segment for segment in log if segment.first <= part.last]
+    if not within_backup:
+        return False
+    segment = max(within_backup, key=lambda each: each.last)
+    entries = await segment.entries(store)
+    last_entry = entries[min(part.last, segment.last) - segment.first]
+    return count_recoveries(last_entry.term) > count_recoveries(part.term)
 
 
 def has_drained(ownership: Ownership) -> bool:

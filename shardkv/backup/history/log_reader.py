@@ -77,6 +77,9 @@ async def _check_same_log(store: Store, group: ArchivedGroup, log: ArchivedLog, 
         is_same_log = entries[applied.index - segment.first].term == applied.term
     elif log.fork_corruption is not None and applied.index < log.segments[0].first:
         raise log.fork_corruption
+    elif log.watermark is not None and log.watermark.last_index < applied.index:
+        # Terms ascend along a log, so an earlier entry with a later term belongs to another one.
+        is_same_log = log.watermark.term <= applied.term and not log.has_forked
     else:
         # No entry can be compared. After a fork, the backup may be of the replaced log.
         is_same_log = applied.index == 0 or not log.has_forked

@@ -28,6 +28,7 @@ from shardkv.backup.history.archive import (
     read_all_ends,
     wall_ms_of,
 )
+from shardkv.backup.history.incidents import count_recoveries, has_replaced_entries
 from shardkv.backup.history.log_reader import History
 from shardkv.backup.manifest import Damaged, GroupBackup, Manifest
 from shardkv.backup.stores.clusters import read_config
@@ -300,6 +301,9 @@ class RecoveryWindows:
             is_after_fork = group.series > 0
             if is_after_fork and group_backup is not None and not await self._continues(log, group_backup):
                 continue
+            if group_backup and count_recoveries(watermark.term) > count_recoveries(group_backup.term):
+                if await has_replaced_entries(self._store, log, group_backup):
+                    continue
             history = History(group, after, ArchivedLog(log, watermark))
             if history.first_gap is None:
                 return watermark.time_ms
