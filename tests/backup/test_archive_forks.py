@@ -8,15 +8,19 @@ from random import Random
 
 import pytest
 
-from shardkv.backup.history.archive import watermark_name
+from shardkv.backup.history.archive import Watermark, watermark_name
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
 from shardkv.raft.membership.recover import SKIPPED_TERMS
+from shardkv.shardctrler.shard_map import Change, Move
 from shardkv.wire.util.text import format_time
 from tests.backup.archived_logs import (
     CLUSTER,
     HOUR,
+    ONE,
+    TWO,
     Cluster,
+    Log,
     list_segments,
     made,
     puts,
@@ -214,5 +218,28 @@ def test_each_of_two_recoveries_has_its_own_rejected_interval(tmp_path: Path) ->
             assert f"{name}5" in await restored(store, tmp_path / name, end)
             with pytest.raises(BackupError, match=f"ends at {format_time(end)}"):
                 await restored(store, tmp_path / f"after-{name}", end + 5000)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("joined", [1, 2])
+def test_an_archive_with_only_other_groups_is_used_if_they_have_joined_after_the_backup(tmp_path, joined):
+    """Otherwise it is the archive of another cluster with the same name."""
+
+    async def scenario() -> None:
+        store, backed_up, archived = InMemory(), Log(2, learns=False), Log(1, learns=False)
+        backed_up.learn(Change(1, joined=(TWO,), moves=(Move(1, b"", b"", None, TWO),)))
+        await made(store, backed_up)
+        archived.learn(Change(1, joined=(ONE,)))
+        archived.learn(Change(2, moves=(Move(1, b"", b"", None, ONE),)))
+        now = archived.put("a")
+        await archived.archive(store)
+        watermark = Watermark(len(archived.entries), 1, now, now, joined=joined)
+        await store.put(watermark_name(CLUSTER, archived.name), watermark.encode(archived.name))
+        if joined == 1:
+            with pytest.raises(BackupError, match="another cluster that is also named 'c'"):
+                await restored(store, tmp_path, now)
+        else:
+            assert await restored(store, tmp_path, now) == {"a": "x"}
 
     asyncio.run(scenario())

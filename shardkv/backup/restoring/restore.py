@@ -37,7 +37,7 @@ from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.incidents import has_drained
 from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ranges
 from shardkv.backup.history.log_reader import History, read_history
-from shardkv.backup.manifest import Damaged, GroupBackup, Manifest
+from shardkv.backup.manifest import BackupError, Damaged, GroupBackup, Manifest
 from shardkv.backup.restoring._cut_window import CutWindow, EntryId, IncompleteCut
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
@@ -120,6 +120,8 @@ class Restore:
             ArchivedGroup(gid, group_backup.incarnation): group_backup
             for gid, group_backup in manifest.all_groups()
         }
+        if archived.keys().isdisjoint(group_backups):
+            await self._check_own_archive(manifest, archived)
         for name in sorted({*group_backups, *archived}):
             group_backup = group_backups.get(name)
             log_ms = failures_ms.get(name, at_ms)
@@ -147,6 +149,22 @@ class Restore:
         ranges = self._held_ranges(f"at {format_time(until)}")
         self._resolve_transactions(ranges, committed, manifest)
         return ranges
+
+    async def _check_own_archive(
+        self, manifest: Manifest, archived: Mapping[ArchivedGroup, Sequence[ArchivedGroup]]
+    ) -> None:
+        """Raise BackupError if these groups, of which the backup has none, are those of a namesake.
+
+        They may instead have replaced all of the backup's groups, but then they have joined after it.
+        """
+        for all_series in archived.values():
+            ends = await archive.read_ends(self._store, manifest.cluster, all_series)
+            watermark = ends[-1].watermark if ends else None
+            if watermark and not watermark.has_left and 0 < watermark.joined <= manifest.config_num:
+                raise BackupError(
+                    f"the archive does not continue backup {manifest.id}, and may belong to another cluster "
+                    f"that is also named {manifest.cluster!r}: choose the time of a backup"
+                )
 
     def is_drained(self, name: ArchivedGroup) -> bool:
         """Whether the rebuild shows that this group had left the map, and given away all of its shards."""
