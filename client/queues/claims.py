@@ -45,6 +45,7 @@ from typing import Any
 from weakref import ref
 
 from shardkv.client.coordination.leases import OPTIONS as LEASES
+from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.errors import DeadlineExceeded, ShardKVError
 from shardkv.client.queues.keys import claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, QueueOptions
@@ -248,6 +249,7 @@ class ClaimKeepAlive:
         self._claims: dict[bytes, JobClaim] = {}  # The newest claim on each job, confirmed or not.
         self._renewals: set[asyncio.Task[None]] = set()
         self._endings: set[asyncio.Task[None]] = set()
+        self._is_closed = False
 
     @property
     def is_inherited(self) -> bool:
@@ -306,6 +308,7 @@ class ClaimKeepAlive:
 
         With `counts_attempts`, the jobs that the program has received are abandoned. All others are released.
         """
+        self._is_closed = True
         held = [claim for claim in self._claims.values() if not claim.has_ended]
         # A job that `take` has not returned yet cannot have failed.
         failed = [claim for claim in held if counts_attempts and claim.job_object is not None]
@@ -401,9 +404,23 @@ class ClaimKeepAlive:
 
     async def _try_to_end(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
         try:
-            await write_if_held(self._store, claims, writes, LEASES.outcome_timeout_seconds)
+            await self._write_despite_outage(claims, writes)
         except ShardKVError as error:
             log.info("queue %s: cannot give jobs back, so their claims expire: %s", quoted(self._name), error)
+
+    async def _write_despite_outage(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
+        """Repeat the commit while the worker is open, because an expired claim counts as a failed attempt.
+
+        That is safe, because each commit expects the stamps. The worker takes no further jobs meanwhile.
+        """
+        while True:
+            try:
+                await write_if_held(self._store, claims, writes, LEASES.outcome_timeout_seconds)
+                return
+            except TRANSIENT_ERRORS:
+                if self._is_closed:
+                    raise
+            await asyncio.sleep(LEASES.retry_seconds(self._options.ttl))
 
     def _start(self, work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> None:
         """Run `work` as a task that belongs to `tasks` until it ends."""

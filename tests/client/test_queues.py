@@ -686,6 +686,40 @@ def test_an_outage_between_a_claim_and_its_confirmation_keeps_the_order(outage_s
     scenario()
 
 
+async def fail_a_take_before_its_confirmation(queue, begin_outage):
+    confirm = worker.Worker._confirm
+
+    async def confirm_during_outage(*arguments):
+        begin_outage()
+        await confirm(*arguments)
+
+    with mock.patch.object(worker.Worker, "_confirm", confirm_during_outage), pytest.raises(DeadlineExceeded):
+        await queue.take()
+
+
+@in_small_world
+async def test_a_failed_take_releases_its_job_after_a_long_outage(world: World) -> None:
+    """With one attempt, the job would be buried although it has never run."""
+    queue, (replica,) = world.clerk(timeout=1).queue("q", max_attempts=1), world.of(1)
+    await put_numbers(queue, 2)
+    await fail_a_take_before_its_confirmation(queue, lambda: world.kill(replica))
+    await asyncio.sleep(2.5 * claims.LEASES.outcome_timeout_seconds)
+    await world.start(replica)
+    assert payloads(await queue.take(2, timeout=10)) == [b"0", b"1"]
+
+
+@in_small_world
+async def test_a_closed_queue_stops_repeating_a_release(world: World) -> None:
+    clerk = world.clerk(timeout=1)
+    queue = clerk.queue("q")
+    await queue.put("job")
+    await fail_a_take_before_its_confirmation(queue, lambda: cut_off(world, clerk))
+    await queue.close()
+    with mock.patch.object(claims, "write_if_held", side_effect=claims.write_if_held) as write:
+        await asyncio.sleep(1.5 * claims.LEASES.outcome_timeout_seconds)
+    assert not write.called
+
+
 @pytest.mark.parametrize("ending", ["clerk", "cancellation and clerk", "error"])
 def test_closing_does_not_count_the_attempt_of_a_job_that_take_has_not_returned(ending: str) -> None:
     """With one attempt, the job would be buried although it has never run."""
