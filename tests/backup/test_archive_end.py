@@ -266,6 +266,37 @@ def test_the_end_of_a_gap_includes_the_last_install_from_the_departed_group(grou
         at(groups, tmp_path, LATER + END - 1)
 
 
+@pytest.mark.parametrize("installed_at", [END - 200, END + 20])
+@pytest.mark.parametrize(
+    ("voted_at", "is_forgotten"), [(END + 200, False), (END + 200, True), (END - TOLERANCE_MS - 1, True)]
+)
+def test_the_end_of_a_gap_divides_no_transaction_of_the_departed_group(
+    groups, tmp_path, installed_at, voted_at, is_forgotten
+):
+    """Group 2's clock is ahead, so it dates its steps after the drain of group 1, whose log is unread."""
+    source, other = groups.logs
+    target = Log(3)
+    archive(groups, source, end_ms=LATER)
+    unread = Watermark(len(source.entries), 1, LATER, LATER, joined=1, unread_from_ms=LATER)
+    store_watermark(groups, source, replace(unread, has_left=True, absent_from_ms=LATER + END))
+    groups.prepare(0, 100, 1)
+    groups.prepare(1, voted_at, 1)
+    groups.resolve(0, END - 300, 1, ResolveAction.COMMIT)
+    groups.resolve(1, END + 210, 1, ResolveAction.COMMIT)
+    if is_forgotten:
+        groups.prepare(0, END - 250, 3, acked=3)
+    write_at(other, END + 220).put("z")
+    install = pb.Install(shard=1, epoch=2, final=True, clock_ms=LATER + installed_at)
+    for bounds in (layout.data_range(b"", b"m"), layout.participant_range(1), layout.session_range(1)):
+        for key, value in source.machine.engine.scan(*bounds):
+            install.items.add(key=key, value=value)
+    write_at(target, 100).learn(Change(2, moves=(Move(1, b"", b"m", ONE, Group(3, ("c:1",), 1)),), left=(1,)))
+    write_at(target, installed_at).write(commands.install(install))
+    archive(groups, target)
+    archive(groups, other, end_ms=LATER + END + 500)
+    assert at(groups, tmp_path, latest_ms(groups)) == BOTH
+
+
 # ---- The commands
 
 

@@ -28,7 +28,8 @@ from shardkv.backup.history.log_reader import History
 from shardkv.backup.manifest import BackupError
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.raft.protocol.messages import Index
-from shardkv.wire.kv.transactions import ParticipantList
+from shardkv.shardctrler.shard_map import overlap
+from shardkv.wire.kv.transactions import ParticipantList, ParticipantStatus
 from shardkv.wire.util.text import format_time
 
 EntryId = tuple[ArchivedGroup, Index]
@@ -61,6 +62,31 @@ class CutWindow:
         """Record the participants that a group has now, because later entries may make it forget them."""
         self.waiting |= group.participants()
         self.committed_earlier |= group.committed_transactions()
+
+    def add_inherited_events(
+        self, install: EntryEvents, target: RebuiltGroup, key_range: tuple[bytes, bytes]
+    ) -> None:
+        """Add the commits and acknowledgements that a shard has just brought along to its install's events.
+
+        They stand in for the source's unread log, so that the cut includes the steps on which they depend.
+        """
+        # The install may have set off a split or a merge, so the shard is found by its keys.
+        descriptors = target.machine.ownership.descriptors.values()
+        holders = [each for each in descriptors if each.serves and overlap(each.start, each.end, *key_range)]
+        votes = [vote for entries in self.events.values() for entry in entries for vote in entry.voted]
+        recent = {(session, listed) for (session, _), listed in votes}
+        earlier = {(session, listed) for (session, _), listed in self.waiting.items()}
+        for session, listed in recent | earlier:
+            for number in listed.numbers:
+                first_key, _ = listed.span(number)
+                descriptor = next((each for each in holders if each.contains(first_key)), None)
+                if descriptor is None:
+                    continue
+                status = target.machine.participants.status(descriptor, session, number)
+                if status is ParticipantStatus.COMMITTED and (session, listed) in recent:
+                    install.committed.append((session, number))
+                elif status is ParticipantStatus.OVER:
+                    install.acked_below.append((session, max(listed.numbers) + 1))
 
     def commits_of(self, transactions: Collection[Transaction]) -> list[EntryId]:
         """The entries that commit any participant of these transactions."""

@@ -32,7 +32,13 @@ from pathlib import Path
 from shardkv.backup import release_0_1
 from shardkv.backup.history import archive
 from shardkv.backup.history.archive import ArchivedGroup, ArchivedLog, Watermark
-from shardkv.backup.history.consistent_cut import Handover, Phase, committed_transactions, consistent_cut
+from shardkv.backup.history.consistent_cut import (
+    EntryEvents,
+    Handover,
+    Phase,
+    committed_transactions,
+    consistent_cut,
+)
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.history.incidents import has_drained
 from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ranges
@@ -263,9 +269,11 @@ class Restore:
                 events[name] = await history.transaction_events(self._store, first, last)
                 window.note_participants(group)
         cutoffs = await self._replay_cut(cutoffs)
-        while overdue := self._overdue_installs(cutoffs, at_ms):
-            cutoffs = await self._replay_cut(cutoffs | overdue)
-        return committed_transactions(cutoffs, events, window.waiting)
+        while True:  # Replaying an install from an unread source can reveal further dependencies.
+            needed = consistent_cut(cutoffs | self._overdue_installs(cutoffs, at_ms), events)
+            if needed == cutoffs:
+                return committed_transactions(cutoffs, events, window.waiting)
+            cutoffs = await self._replay_cut(needed)
 
     async def _replay_cut(self, at_least: Mapping[ArchivedGroup, Index]) -> dict[ArchivedGroup, Index]:
         """Extend these cutoffs to a consistent cut, and replay the logs up to it. Returns that cut."""
@@ -275,7 +283,7 @@ class Restore:
             group = self._groups[name]
             for entry in events.get(name, []):
                 if group.machine.applied.index < entry.index <= last and entry.handover:
-                    await self._replay_handover(group, histories[name], entry.index, entry.handover)
+                    await self._replay_handover(group, histories[name], entry, entry.handover)
             await self._replay(group, histories[name], last)
             later = [entry for entry in events.get(name, []) if entry.index > last]
             group.later_handovers = {entry.handover for entry in later if entry.handover}
@@ -299,16 +307,24 @@ class Restore:
         return overdue
 
     async def _replay_handover(
-        self, group: RebuiltGroup, history: History, index: Index, step: Handover
+        self, group: RebuiltGroup, history: History, entry: EntryEvents, step: Handover
     ) -> None:
         """Replay up to a step of a handover. Record the other group, and the participants that arrive."""
+        index = entry.index
         await self._replay(group, history, index - 1)  # The descriptor names the source only until the install.
-        if step.phase is Phase.INSTALL and (source := _peer_in(group, step, State.PULLING)):
+        source = _peer_in(group, step, State.PULLING) if step.phase is Phase.INSTALL else None
+        inherited_range = None
+        if source:
             self._installs[group.name, index] = step, source
+            if self._watermark_if_unread(source):
+                pulled = group.machine.ownership.descriptors[step.shard]
+                inherited_range = pulled.start, pulled.end
         if step.phase is Phase.FREEZE and (target := _peer_in(group, step, State.LENDING)):
             self._freezes[group.name, index] = target
         await self._replay(group, history, index)
         self._window.note_participants(group)
+        if inherited_range:
+            self._window.add_inherited_events(entry, group, inherited_range)
 
     def _watermark_if_unread(self, peer: Group) -> Watermark | None:
         """The watermark of a migration's other group, if its log does not reach the target time."""
