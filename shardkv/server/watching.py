@@ -417,6 +417,7 @@ class WatchService(Service):
         if position.incarnation != self._machine.incarnation and not position.epoch:
             raise ChangesGone
         after, delivered = position.entry, position.delivered_changes
+        held_at = after  # The group had all keys of the segment at this entry.
         if position.epoch:
             try:
                 arrival = buffer.arrival_index(position.shard, position.epoch)
@@ -424,6 +425,7 @@ class WatchService(Service):
                 arrival = log.reader.arrival_index(position.shard, position.epoch)
             # That entry may have changes too: a merge that has waited for the shard can commit transactions.
             after, delivered = arrival - 1, 0
+            held_at = arrival
         # If the watcher has only some changes of the entry `after`, that entry must be read again.
         last_complete = after - 1 if delivered else after
         is_stored = 0 <= last_complete < buffer.base  # Then only the change log can have the changes.
@@ -433,6 +435,10 @@ class WatchService(Service):
         if not position.epoch:
             buffer.check(after, position.term)
         found = buffer.changes_after(segment.ranges, after, delivered, max_bytes, with_previous)
+        last_arrival = log.reader.last_arrival(segment.ranges, found.upto) if is_stored else found.last_arrival
+        if last_arrival > held_at:
+            # The keys have returned, so a reassignment had dropped them, which leaves no event.
+            raise ChangesGone
         upto = WatchCursor(self._machine.incarnation, found.upto, buffer.term_of(found.upto))
         update = WatchUpdate(found.changes, upto, versions=found.versions, previous=found.previous)
         # A page that may not be the last comes as a new segment. A plain update would confirm the watch as

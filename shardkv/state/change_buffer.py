@@ -18,7 +18,7 @@ from operator import itemgetter
 from typing import Any
 
 from shardkv.raft.protocol.messages import Entry, Index, SnapshotMeta, Term
-from shardkv.shardctrler.shard_map import Group, KeyRange, ShardId, inside
+from shardkv.shardctrler.shard_map import Group, KeyRange, ShardId, inside, overlap
 from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, Change, Span
 
 # The memory limit of one replica's buffer.
@@ -86,6 +86,7 @@ class ChangePage:
     ended: list[tuple[Span, ShardLeft | RangeRestored]]
     versions: list[int] = field(default_factory=list)  # The version of each change, or 0 if it has none.
     previous: list[bytes] = field(default_factory=list)  # The packed previous value of each one, if requested.
+    last_arrival: Index = 0  # The last entry in which some of the watched keys migrated to the group, or 0.
 
 
 class ChangeBuffer:
@@ -221,7 +222,10 @@ class ChangeBuffer:
             if isinstance(first_field, bytes):
                 skipped = delivered if index == after + 1 else 0
                 size += _add_changes(found, item, skipped, with_previous)
-            elif not isinstance(first_field, ShardArrived):
+            elif isinstance(first_field, ShardArrived):
+                if any(overlap(first_field.start, first_field.end, *span) for span in found.ranges):
+                    found.last_arrival = index
+            else:
                 found.ranges, removed = partition_ranges(found.ranges, first_field)
                 found.ended += [(span, first_field) for span in removed]
                 # Stop here: the resume tokens of later changes would claim that the group still has these

@@ -11,7 +11,7 @@ from itertools import pairwise
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.protocol.messages import Index
-from shardkv.shardctrler.shard_map import ShardId
+from shardkv.shardctrler.shard_map import ShardId, overlap
 from shardkv.state import layout
 from shardkv.state.change_buffer import ChangeBuffer, ChangesGone
 from shardkv.state.change_rows import event_of, values_of
@@ -76,6 +76,14 @@ class ChangeLogReader:
             if (arrival.shard, arrival.epoch) == (shard, epoch):
                 return arrival.index
         raise ChangesGone
+
+    def last_arrival(self, ranges: Sequence[Span], through: Index) -> Index:
+        """The last entry, up to `through`, in which some of these keys migrated to this group, or 0."""
+        for arrival in reversed(self._state.arrivals):
+            is_migration = arrival.source and arrival.index <= through
+            if is_migration and any(overlap(arrival.start, arrival.end, *span) for span in ranges):
+                return arrival.index
+        return 0
 
     # ---- By time
 
