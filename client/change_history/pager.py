@@ -229,7 +229,7 @@ class HistoryPager:
         log.has_begun = True
         self._on_page(log.gid, page)
         log.changes.extend(page.changes)
-        is_last = page.upto >= page.through
+        is_last = page.upto >= page.through or _is_cut_short(request, page)
         log.request = None if is_last else request._replace(after=page.upto, through=page.through)
 
 
@@ -280,6 +280,11 @@ async def _reachable_groups(
     return reachable
 
 
+def _is_cut_short(request: HistoryRequest, page: HistoryPage) -> bool:
+    """Whether the log ends before the listing's last entry, which the group has lost since the planning."""
+    return page.upto <= request.after and page.upto < request.through
+
+
 def _check_page(log: _GroupLog, request: HistoryRequest, page: HistoryPage) -> None:
     """Raise ChangesLost if changes are missing before this page."""
     begins_late = page.covered_from_ms > request.since_ms
@@ -287,6 +292,10 @@ def _check_page(log: _GroupLog, request: HistoryRequest, page: HistoryPage) -> N
     if page.is_trimmed and (log.has_begun or begins_late):
         raise ChangesLost(
             f"the history is incomplete: group {log.gid} has trimmed its change log during the listing"
+        )
+    if _is_cut_short(request, page):
+        raise ChangesLost(
+            f"the history is incomplete: group {log.gid} has lost changes during the listing, as in a recovery"
         )
     # The plan normally knows the gaps from each group's summary (`wire/kv/log_summary.py`). Without one, as
     # with servers of 0.8, the first request has no `through`, and only the reply to that one can report a gap.

@@ -14,8 +14,9 @@ from shardkv.client.change_history import survey as history_survey
 from shardkv.client.errors import OutOfSpace
 from shardkv.state import commands
 from shardkv.wire.kv.log_summary import LogSummary
-from tests.server.retained_changes import listed, passed_time
+from tests.server.retained_changes import listed, passed_time, retain
 from tests.server.retained_transactions import begin, commit_and_abandon, move, three_groups
+from tests.sim.world import in_world
 
 
 async def trim(world, gid):
@@ -245,3 +246,26 @@ async def test_all_groups_are_read_if_the_servers_send_no_summaries(world):
     await clerk.put("a", "2")
     with mock.patch.object(LogSummary, "pack", return_value=b""):
         assert await values(clerk, "a", since) == b"12"
+
+
+# ---- A recovery during a listing
+
+
+@pytest.mark.costly
+@in_world(groups=(1,), controllers=1, replicas=3, shards=1)
+async def test_a_listing_ends_if_a_recovery_loses_its_last_entries(world):
+    await retain(world, b"")
+    clerk, since = world.clerk(), await passed_time(world)
+    survivor = next(each for each in world.of(1) if not each.server.replica.is_leader)
+    world.kill(survivor, power=False)
+    for _ in range(30):
+        await clerk.put("a", bytes(20_000))
+    strict, lenient = (clerk.history("a", since=since, allow_gaps=each) for each in (False, True))
+    await anext(strict)
+    await anext(lenient)
+    await world.recover(survivor)
+    await clerk.get("a")
+    async with asyncio.timeout(5):
+        assert len([change async for change in lenient]) < 29
+        with pytest.raises(ChangesLost, match="lost changes during the listing"):
+            _ = [change async for change in strict]
