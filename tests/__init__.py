@@ -12,6 +12,7 @@ Most folders test the package of the same name:
     backup/, observe/           backups and monitoring
     resp/, http/, celery/       the Redis proxy, the HTTP proxy, and Celery's broker and result backend
     proxy/                      what the two proxies share
+    otel/                       the tracing of the clerk's calls
 
 The others span several packages:
 

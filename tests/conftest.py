@@ -18,7 +18,7 @@ from bench.isolation import ignore_callers_variables
 from shardkv.wire.util.platform import PR_SET_CHILD_SUBREAPER
 from tests.harness import nursery, ordering
 
-pytest_plugins = ["tests.harness.cpu_timeouts", "tests.harness.tiers"]
+pytest_plugins = ["tests.harness.cpu_timeouts", "tests.harness.tiers", "tests.harness.tracing"]
 
 # pytest shows the values in a failed assertion only for test modules, and for the helpers in these folders.
 FOLDERS_WITH_HELPERS = ("cli", "cluster", "node", "raft", "server", "state", "wire")

@@ -161,7 +161,7 @@ def find_kinds() -> Iterator[tuple[str, int, str]]:
             yield type(error).__name__, explained[1], ""
     top = Path(shardkv.__file__).parent
     for found in pkgutil.walk_packages([str(top)], "shardkv."):
-        if found.name.startswith("shardkv.celery"):  # No command uses this package.
+        if found.name.startswith(("shardkv.celery", "shardkv.otel")):  # No command uses these packages.
             continue
         module = importlib.import_module(found.name)
         for each in vars(module).values():

@@ -34,6 +34,7 @@ LAYERS: dict[str, set[str]] = {
     "resp": {"proxy"},
     "http": {"access", "gateway", "proxy"},
     "celery": set(),
+    "otel": set(),
     "load": set(),
     "interchange": set(),
     "backup": {"storage", "state", "observe"},
@@ -90,6 +91,7 @@ CLIENTS = (
     "shardkv/backup/",
     "shardkv/gateway/",
     "shardkv/http/",
+    "shardkv/otel/",
     "shardkv/proxy/",
     "shardkv/resp/",
     *sorted(OUTSIDE_LAYERS),
@@ -235,6 +237,7 @@ ALLOWED_IMPORTERS = {
     "matplotlib": ("shardkv/load/plot.py",),
     "isal": ("shardkv/backup/stores/store.py",),
     "obstore": ("shardkv/backup/",),
+    "opentelemetry": ("shardkv/otel/", "bench/tracing.py"),
     "prometheus_client": (
         "shardkv/http/metrics.py",
         "shardkv/observe/",
@@ -273,6 +276,7 @@ MAY_NAME_CLASSES = (
     *("client/namespace/codecs.py", "client/namespace/translation.py", "client/namespace/typed_json.py"),
     *("client/clerk.py", "client/_sync/clerk.py", "client/endpoint.py"),
     *("client/errors.py", "client/requests.py"),
+    "shardkv/otel/",  # A span names the class of its error.
     *("shardkv/admin/", "shardkv/backup/", "shardkv/load/", "shardkv/cli/", "shardkv/process/", "bench/"),
 )
 MAY_SLEEP = (
@@ -566,6 +570,8 @@ def _assigned(nodes: Iterable[ast.AST]) -> Iterator[str]:
 
 def private_names_stay_in_their_file(source: Source) -> Iterator[str]:
     if source.name == "client/internal.py":  # It declares which private names of a clerk others may use.
+        return
+    if source.name == "shardkv/otel/_calls.py":  # It traces private methods, and the clerk must not know of it.
         return
     own = {node.id for node in source.nodes if isinstance(node, ast.Name)}
     own |= {

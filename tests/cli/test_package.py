@@ -227,6 +227,10 @@ FOR = {
             shardkv backup verify file://$PWD/backups
         shardkv restore --help
     """,
+    "otel": """
+        python -c "import shardkv.otel, sys; shardkv.otel.ShardKVInstrumentor().instrument()
+shardkv.ShardClerk(sys.argv[1:]).put('a', 'b')" $HERE
+    """,
     "pydantic": """
         python -c "import shardkv; assert shardkv.TypedJson(list[int]).encode([7]) == b'[7]'"
     """,

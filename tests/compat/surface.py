@@ -44,6 +44,7 @@ MODULES = (
     "shardkv",
     "client",
     "shardkv.frames",
+    "shardkv.otel",
     "shardkv.testing",
 )
 # Only a slow `bench` has a timeline, and a leader shows a link only once it has measured its RTT. A replica

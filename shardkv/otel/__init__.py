@@ -1,0 +1,57 @@
+"""OpenTelemetry tracing of the clerk's calls. It needs the extra `otel`.
+
+    ShardKVInstrumentor().instrument()
+
+The clerk knows nothing of this package, which replaces methods of the client's classes by wrappers:
+
+    _methods.py     says how each public method is traced, or why it is not
+    _wrappers.py    has the wrappers, which decide whether a call gets a span
+    _calls.py       fills in that span, and runs the hooks
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from opentelemetry.instrumentation.instrumentor import BaseInstrumentor
+from opentelemetry.trace import get_tracer
+
+import shardkv
+from shardkv.otel._calls import Tracing
+from shardkv.otel._methods import make_patches
+
+__all__ = ["ShardKVInstrumentor"]
+
+# The first version of the semantic conventions in which those for database clients are stable.
+_SCHEMA_URL = "https://opentelemetry.io/schemas/1.33.0"
+
+
+class ShardKVInstrumentor(BaseInstrumentor):
+    """Gives each call of any clerk a client span, from `instrument()` until `uninstrument()`.
+
+    `instrument` takes these options:
+
+    - `tracer_provider`: the provider to use instead of the global one.
+    - `request_hook(span, instance, args, kwargs)`: runs before a call whose span is recorded.
+    - `response_hook(span, instance, result)`: runs after such a call, unless it has raised an exception.
+
+    There is one instrumentor in a process. While it is on, a further `instrument()` only logs a warning.
+    """
+
+    def instrumentation_dependencies(self) -> Collection[str]:
+        return ()  # The instrumented library is this very package.
+
+    def _instrument(self, **options: Any) -> None:
+        tracer = get_tracer(__name__, shardkv.__version__, options.get("tracer_provider"), _SCHEMA_URL)
+        self._tracing = Tracing(tracer, options.get("request_hook"), options.get("response_hook"))
+        self._patches = list(make_patches(self._tracing))
+        for patch in self._patches:
+            setattr(patch.owner, patch.name, patch.wrapper)
+
+    def _uninstrument(self, **options: Any) -> None:
+        # A wrapper outlives this call in a bound method, or below another library's wrapper, which must stay.
+        self._tracing.is_on = False
+        for patch in self._patches:
+            if getattr(patch.owner, patch.name) is patch.wrapper:
+                setattr(patch.owner, patch.name, patch.original)

@@ -1,0 +1,21 @@
+"""Under `pytest --traced`, Python runs this file at the start of each program that a test starts."""
+
+
+def trace_clerks(_client=None):
+    """Record a span for each call, with both hooks, and export none."""
+    from opentelemetry.sdk.trace import TracerProvider
+
+    from shardkv.otel import ShardKVInstrumentor
+
+    ShardKVInstrumentor().instrument(
+        tracer_provider=TracerProvider(shutdown_on_exit=False),
+        request_hook=lambda *_: None,
+        response_hook=lambda *_: None,
+    )
+
+
+if __name__ == "sitecustomize":
+    import wrapt
+
+    # The program still decides when the client is imported, for example after gevent's patches.
+    wrapt.register_post_import_hook(trace_clerks, "shardkv.client")

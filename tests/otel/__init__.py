@@ -1,0 +1,1 @@
+"""Tests of the OpenTelemetry tracing in `shardkv/otel/`."""

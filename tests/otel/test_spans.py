@@ -1,0 +1,385 @@
+"""What a span records, what its parent is, and which code sees it as the current span."""
+
+import asyncio
+import gc
+import re
+import signal
+import threading
+import weakref
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from opentelemetry import trace
+from opentelemetry.trace import INVALID_SPAN, SpanKind, StatusCode, get_current_span
+
+from shardkv import JSON, AsyncShardClerk, DecodeError, LockLost, LockTimeout, NotANumber, ShardClerk
+from shardkv.client._sync import driver
+from shardkv.otel import ShardKVInstrumentor
+from tests.client.both_clerks import both_clerks, done, run_with_async_clerk
+from tests.client.one_group import DONE, OneGroup
+from tests.helpers.clerk_methods import result_of
+from tests.helpers.waiting import until
+
+pytestmark = pytest.mark.versions
+
+ATTEMPTS = "shardkv.transaction.attempts"
+
+
+@pytest.fixture
+def group():
+    return OneGroup()
+
+
+@pytest.fixture
+def clerk(group, traces):
+    with patch.object(driver, "TcpDialer", lambda **_: group), ShardClerk(["c:1"]) as clerk:
+        yield clerk
+
+
+def errors_of(spans):
+    assert all(
+        (span.status.status_code is StatusCode.ERROR) == ("error.type" in span.attributes) for span in spans
+    )
+    return [span.attributes.get("error.type") for span in spans]
+
+
+@both_clerks
+def test_a_call_has_one_client_span_under_the_current_one(run_scenario, traces):
+    async def scenario(group, clerk):
+        with traces.request() as request:
+            assert await done(clerk.namespace("secret/").put_if_absent("secret", b"secret"))
+            assert get_current_span() is request
+        span, _ = traces.take()
+        assert (span.name, span.kind, span.parent) == ("put_if_absent", SpanKind.CLIENT, request.context)
+        assert span.attributes == {"db.system.name": "shardkv", "db.operation.name": "put_if_absent"}
+
+    run_scenario(scenario)
+
+
+@both_clerks
+def test_an_error_is_recorded_without_its_message(run_scenario, traces):
+    async def scenario(group, clerk):
+        assert await done(clerk.get("secret")) is None
+        assert not await done(clerk.cas("secret", "a", "b"))
+        await done(clerk.put("secret", "secret"))
+        with pytest.raises(NotANumber, match="secret"):
+            await done(clerk.incr("secret"))
+        with pytest.raises(DecodeError, match="secret"):
+            await result_of(clerk.namespace("s", codec=JSON).scan())
+        with pytest.raises(ValueError, match="limit"):
+            clerk.scan(limit=-1)
+        spans = traces.take()
+        assert errors_of(spans) == [None, None, None, "NotANumber", "DecodeError", "ValueError"]
+        assert not [span for span in spans if "secret" in span.to_json() or span.events]
+
+    run_scenario(scenario)
+
+
+def test_a_batch_has_its_size_from_two_writes_on(clerk, traces):
+    for size in (1, 2):
+        with clerk.namespace("n/").batch() as batch:
+            for number in range(size):
+                batch.put(str(number), b"")
+    sizes = [(span.name, span.attributes.get("db.operation.batch.size")) for span in traces.take()]
+    assert sizes == [("batch", None), ("batch", 2)]
+
+
+@pytest.mark.parametrize("module", ["shardkv.celery.channel", "shardkv_application"])
+def test_the_calls_of_other_parts_of_shardkv_have_no_span(module, clerk, traces):
+    exec("clerk.get('k')", {"__name__": module, "clerk": clerk})
+    assert traces.take_names() == (["get"] if module == "shardkv_application" else [])
+
+
+# ---- Transactions and callbacks
+
+
+def test_a_transaction_counts_its_attempts_and_is_the_parent_of_its_functions_calls(clerk, traces):
+    def increment(tx):
+        if "k" not in tx:
+            clerk.put("n/k", "1")  # The first attempt conflicts with this write.
+        tx["k"] = b"2"
+
+    clerk.namespace("n/").transact(increment)
+    *inner, transaction = traces.take()
+    assert (transaction.name, transaction.attributes[ATTEMPTS]) == ("transaction", 2)
+    assert [span.name for span in inner] == ["transaction.get", "put", "transaction.get"]
+    assert all(span.parent == transaction.context for span in inner)
+    assert errors_of([transaction]) == [None]
+
+
+def test_the_block_of_a_transaction_has_a_span_for_its_commit(clerk, traces):
+    with traces.request() as request, clerk.transaction() as tx:
+        tx["k"] = tx.get("k", b"1")
+        assert get_current_span() is request
+    _, commit, _ = spans = traces.take()
+    assert [span.name for span in spans] == ["transaction.get", "transaction.commit", "request"]
+    assert (commit.parent, commit.attributes[ATTEMPTS]) == (request.context, 1)
+
+
+def test_a_task_that_a_function_starts_stays_in_the_trace_after_the_call(traces):
+    async def scenario(group, clerk):
+        call_has_ended, tasks = asyncio.Event(), []
+
+        async def get_later():
+            await call_has_ended.wait()
+            await clerk.get("k")
+
+        def start_task(*_):
+            tasks.append(asyncio.create_task(get_later()))
+
+        async def function(tx):
+            start_task()
+            tx.put("k", "1")
+
+        await clerk.transact(function)
+        await clerk.delete_prefix("k", on_progress=start_task)
+        call_has_ended.set()
+        await asyncio.gather(*tasks)
+        expected = ["delete_prefix", "delete_prefix > get", "transaction", "transaction > get"]
+        assert sorted(traces.take_tree()) == expected
+
+    run_with_async_clerk(scenario)
+
+
+def test_a_call_in_an_argument_or_on_another_thread_has_its_own_span(clerk, traces):
+    def keys():
+        thread = threading.Thread(target=clerk.ttl, args=["k"])
+        thread.start()
+        thread.join()
+        yield clerk.get("k", b"other")
+
+    clerk.multi_get(keys())
+    assert traces.take_tree() == ["ttl", "multi_get > get", "multi_get"]
+
+
+def test_a_call_keeps_no_argument_alive(clerk, traces):
+    def function(*_): ...
+
+    reference = weakref.ref(function)
+    gc.disable()
+    try:
+        clerk.transact(function)
+        clerk.count(on_progress=function)
+        del function
+        assert reference() is None
+    finally:
+        gc.enable()
+
+
+# ---- Locks
+
+
+def test_a_lock_has_spans_for_the_wait_and_the_release(clerk, traces):
+    with traces.request() as request, clerk.lock("l"):
+        assert traces.take_names() == ["lock.acquire"]
+        assert get_current_span() is request
+    assert traces.take_tree() == ["request > lock.release", "request"]
+
+
+@both_clerks
+def test_a_lock_that_is_taken_is_an_error_only_if_acquire_raises(run_scenario, traces):
+    async def scenario(group, clerk):
+        async def acquire(**options):  # A second `acquire` in the holder's own function would be a deadlock.
+            return await done(clerk.lock("l", wait=0).acquire(**options))
+
+        lock = clerk.lock("l")
+        await done(lock.acquire())
+        assert not await acquire(blocking=False)
+        with pytest.raises(LockTimeout):
+            await acquire()
+        await done(clerk.delete("l"))
+        with pytest.raises(LockLost):
+            await done(lock.release())
+        assert errors_of(traces.take()) == [None, None, "LockTimeout", None, "LockLost"]
+
+    run_scenario(scenario)
+
+
+def test_a_lock_still_recognizes_its_holder(clerk, traces):
+    with clerk.lock("l"), pytest.raises(LockTimeout, match="already holds"):
+        clerk.lock("l", wait=0).acquire()
+    with ExitStack() as stack:
+        stack.enter_context(clerk.lock("l"))
+        with pytest.raises(LockTimeout, match="already holds"):
+            stack.enter_context(clerk.lock("l", wait=0))
+
+
+# ---- Scans and background work
+
+
+@both_clerks
+@pytest.mark.parametrize("is_closed_early", [False, True])
+def test_a_scan_has_one_span_that_is_never_current_for_its_caller(run_scenario, is_closed_early, traces):
+    async def scenario(group, clerk):
+        is_async = isinstance(clerk, AsyncShardClerk)
+        await done(clerk.atomic().put("a", "1").put("b", "2").commit())
+        traces.take()
+        with traces.request():
+            pairs = clerk.scan()
+        assert await done(anext(pairs) if is_async else next(pairs)) == (b"a", b"1")
+        assert get_current_span() is INVALID_SPAN
+        if is_closed_early:
+            await done(pairs.aclose() if is_async else pairs.close())
+        assert await result_of(pairs) == ([] if is_closed_early else [(b"b", b"2")])
+        request, scan = spans = traces.take()
+        assert (scan.name, scan.parent, errors_of(spans)) == ("scan", request.context, [None, None])
+
+    run_scenario(scenario)
+
+
+def test_background_work_has_no_span_and_keeps_none(traces):
+    async def scenario(group, clerk):
+        async def call(address, method, *arguments):
+            seen.append((method, get_current_span()))
+            return await OneGroup.call(group, address, method, *arguments)
+
+        seen, group.call = [], call
+        lock = clerk.lock("l", ttl=3)
+        with traces.request():
+            await lock.acquire()
+            watch = clerk.watch("w")
+            await watch.next()
+        traces.take()
+        seen.clear()
+        await asyncio.sleep(100)
+        assert {method for method, _ in seen} >= {"kv.write", "kv.watch", "ctl.changes"}
+        assert {span for _, span in seen} == {INVALID_SPAN}
+        assert traces.take_names() == []
+        watch.close()
+        await lock.release()
+
+    run_with_async_clerk(scenario)
+
+
+@pytest.mark.costly
+def test_the_background_thread_keeps_no_span(clerk, group, traces):
+    def fate(frame):
+        seen.append(get_current_span())
+        return DONE
+
+    seen = []
+    with traces.request(), clerk.lock("l", ttl=2):
+        group.fate = fate
+        until(lambda: seen)  # The clerk renews the lease.
+        assert seen[0] is INVALID_SPAN
+    assert traces.take_names() == ["lock.acquire", "lock.release", "request"]
+
+
+# ---- Interruptions
+
+
+def test_a_cancelled_call_ends_its_span(traces):
+    async def scenario(group, clerk):
+        group.gate.clear()
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(1):
+                await clerk.get("k")
+        assert get_current_span() is INVALID_SPAN
+        assert errors_of(traces.take()) == ["CancelledError"]
+
+    run_with_async_clerk(scenario)
+
+
+def test_an_abandoned_coroutine_does_not_disturb_the_task_that_closes_it(traces, caplog):
+    async def scenario(group, clerk):
+        async def begin():
+            call.send(None)
+
+        call = clerk.get("k")
+        await asyncio.create_task(begin())
+        with traces.request() as request:
+            call.close()
+            assert get_current_span() is request
+        assert (traces.take_names(), caplog.records) == (["get", "request"], [])
+
+    run_with_async_clerk(scenario)
+
+
+def test_an_interrupted_call_ends_its_span_and_the_handlers_call_has_its_own(clerk, group, traces):
+    def on_signal(*_):
+        clerk._loop.call_soon_threadsafe(group.gate.set)
+        clerk.exists("k")
+        raise KeyboardInterrupt
+
+    def interrupt(frame):
+        group.fate = lambda frame: DONE
+        group.gate.clear()
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+        return DONE
+
+    signal.signal(signal.SIGTERM, on_signal)
+    group.fate = interrupt
+    with pytest.raises(KeyboardInterrupt):
+        clerk.get("k")
+    assert get_current_span() is INVALID_SPAN
+    assert errors_of(traces.take()) == [None, "KeyboardInterrupt"]
+
+
+# ---- Hooks
+
+
+def test_hooks_see_the_call_and_its_result(clerk, traces):
+    seen = []
+    traces.start(
+        request_hook=lambda span, *details: seen.append(details),
+        response_hook=lambda span, *details: seen.append(details),
+    )
+    clerk.incr("k", by=2)
+    with clerk.lock("l") as lock:
+        clerk.transact(lambda tx: 7)
+    assert seen == [
+        *[(clerk, ("k",), {"by": 2}), (clerk, 2)],
+        *[(lock, (b"l",), {}), (lock, True)],
+        *[(clerk, (), {}), (clerk, 7)],
+        *[(lock, (b"l",), {}), (lock, None)],
+    ]
+
+
+@both_clerks
+def test_a_hook_that_raises_is_logged_and_does_not_fail_the_call(run_scenario, traces, caplog):
+    async def scenario(group, clerk):
+        assert await done(clerk.incr("k", by=2)) == 2
+
+    def clear_and_raise(span, instance, args, kwargs):
+        kwargs.clear()
+        raise ValueError
+
+    traces.start(request_hook=clear_and_raise, response_hook=lambda *_: 1 / 0)
+    run_scenario(scenario)
+    assert errors_of(traces.take()) == [None]
+    assert [record.exc_info[0] for record in caplog.records] == [ValueError, ZeroDivisionError]
+
+
+def test_an_interruption_of_a_hook_reaches_the_caller(clerk, traces):
+    traces.start(request_hook=lambda *_: signal.default_int_handler(signal.SIGINT, None))
+    with pytest.raises(KeyboardInterrupt):
+        clerk.get("k")
+    assert errors_of(traces.take()) == ["KeyboardInterrupt"]
+
+
+def test_the_call_of_a_hook_has_a_span_but_no_hooks(clerk, traces):
+    traces.start(request_hook=lambda *_: clerk.ttl("k"))
+    clerk.get("k")
+    clerk.get("k")
+    assert traces.take_tree() == ["get > ttl", "get"] * 2
+
+
+def test_no_hook_runs_without_an_sdk(clerk, traces):
+    seen = []
+    traces.stop()
+    ShardKVInstrumentor().instrument(
+        tracer_provider=trace.NoOpTracerProvider(), request_hook=lambda *_: seen.append(1)
+    )
+    assert (clerk.incr("k"), seen) == (1, [])
+
+
+def test_the_example_of_the_manual_records_the_key(clerk, traces, monkeypatch):
+    page = (Path(__file__).parents[2] / "docs/monitoring.md").read_text()
+    example = re.search(r"## Traces.*?```python\n(.*?)```", page, re.DOTALL)[1]
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: traces.provider)
+    traces.stop()
+    exec(example, {})
+    (span,) = traces.take()
+    assert (span.name, span.attributes["app.key"]) == ("get", "greeting")
