@@ -43,18 +43,22 @@ class Tracing:
 
 
 class Attached:
-    """Makes a context the current one during a `with` block."""
+    """Makes a context the current one during a `with` block.
+
+    It ends by attaching the previous one, because `context.detach` would swallow a signal handler's exception.
+    """
 
     def __init__(self, attached: Context) -> None:
         self._attached = attached
 
     def __enter__(self) -> None:
-        self._token = context.attach(self._attached)
+        self._previous = context.get_current()
+        context.attach(self._attached)
 
     def __exit__(self, kind: type[BaseException] | None, *rest: object) -> None:
         # The garbage collector closes an abandoned coroutine in the context of whatever code is running.
         if kind is not GeneratorExit or context.get_current() is self._attached:
-            context.detach(self._token)
+            context.attach(self._previous)
 
 
 class Call:
@@ -84,6 +88,8 @@ class Call:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if context.get_current() is self.clerk_context:  # A signal has interrupted `Attached`.
+            context.attach(self._parent)
         if error is not None and not isinstance(error, GeneratorExit):  # A caller may leave a scan early.
             self._on_error(error)
         self._span.end()
@@ -120,8 +126,9 @@ class Call:
             return
         hook_context = copy_context()
         hook_context.run(_is_in_hook.set, True)
+        hook_context.run(context.attach, set_span_in_context(self._span, self._parent))
         try:
-            hook_context.run(self._in_application_context(hook), self._span, self._instance, *details)
+            hook_context.run(hook, self._span, self._instance, *details)
         except Exception:
             log.exception("a tracing hook has failed, which does not affect the call %s", self._operation)
 

@@ -12,10 +12,18 @@ from functools import partial
 from typing import NamedTuple
 
 from shardkv import client
-from shardkv.client._async.bindings import Bindings
 from shardkv.client.watches.feeds import Feed
-from shardkv.otel import _calls as calls
-from shardkv.otel._calls import Call, Function, Tracing
+from shardkv.otel._calls import (
+    AcquireCall,
+    BatchCall,
+    Call,
+    CommitCall,
+    Function,
+    PrivateCall,
+    ReleaseCall,
+    Tracing,
+    TransactionCall,
+)
 from shardkv.otel._wrappers import wrap_background, wrap_call, wrap_lazy
 
 
@@ -55,7 +63,7 @@ METHODS: dict[tuple[type, ...], dict[str, Traced | str]] = {
     (client.AsyncShardClerk, client.AsyncNamespace): {"snapshot": Traced(wrap=wrap_lazy)},
     CLERKS: {
         "holder limits settle": Traced(),
-        "transactional": Traced("transaction", call=calls.TransactionCall, at="_retry"),
+        "transactional": Traced("transaction", call=TransactionCall, at="_retry"),
         "answered_by_group lock register semaphore transaction": LOCAL,
         "close from_env from_url": LIFECYCLE,
     },
@@ -65,7 +73,7 @@ METHODS: dict[tuple[type, ...], dict[str, Traced | str]] = {
         "put append delete add expire": BUFFERED,
     },
     TRANSACTIONS: {
-        "commit": Traced("transaction.{}", call=calls.CommitCall, at="_commit"),  # This is the block's end.
+        "commit": Traced("transaction.{}", call=CommitCall, at="_commit"),  # This is the block's end.
         "settle saw_one_moment": Traced("transaction.{}"),
         "require": BUFFERED,
     },
@@ -75,20 +83,20 @@ METHODS: dict[tuple[type, ...], dict[str, Traced | str]] = {
         "close": LOCAL,
     },
     (*BATCHES, client.NamespaceBatch): {"put append delete cas put_if_absent put_if incr expire": BUFFERED},
-    BATCHES: {"execute": Traced("batch", call=calls.BatchCall)},
+    BATCHES: {"execute": Traced("batch", call=BatchCall)},
     SNAPSHOTS: {
         "get get_entry multi_get count close": Traced("snapshot.{}"),
         "scan list_keys": Traced("snapshot.{}", wrap_lazy),
     },
     (client.Lock, client.AsyncLock): {
-        "acquire": Traced("lock.{}", call=calls.AcquireCall, at="_acquire"),
-        "release": Traced("lock.{}", call=calls.ReleaseCall, at="_release"),
+        "acquire": Traced("lock.{}", call=AcquireCall, at="_acquire"),
+        "release": Traced("lock.{}", call=ReleaseCall, at="_release"),
         "update": Traced("lock.{}"),
     },
     (client.Queue, client.AsyncQueue): {
         "put take wait finish retry release reinstate size stats purge put_back discard": Traced("queue.{}"),
         "buried": Traced("queue.{}", wrap_lazy),
-        "close": Traced("queue.{}", call=calls.PrivateCall, at="_close"),
+        "close": Traced("queue.{}", call=PrivateCall, at="_close"),
     },
     (client.Mirror, client.AsyncMirror): {
         "put_if delete_if": Traced("mirror.{}"),
@@ -99,9 +107,6 @@ METHODS: dict[tuple[type, ...], dict[str, Traced | str]] = {
     (client.AsyncWatch,): {"next asend": STREAMED, "close aclose athrow": LIFECYCLE},
 }
 
-# Methods without a span start background work through these: they create a core, or start or resume a stream.
-BACKGROUND = ((client.ShardClerk, "_connect"), (Bindings, "_bind"), (Feed, "_call_on_loop"))
-
 
 class Patch(NamedTuple):
     owner: type
@@ -111,13 +116,13 @@ class Patch(NamedTuple):
 
 
 def make_patches(tracing: Tracing) -> Iterator[Patch]:
-    """Yield a wrapper for each method that the tables name. This changes no class."""
+    """Yield a wrapper for each method that is traced. This changes no class."""
     for cls, name, how in rows():
         if isinstance(how, Traced):
             make_call = partial(how.call, tracing, how.operation.format(name))
             yield _patch(cls, how.at or name, partial(how.wrap, tracing=tracing, make_call=make_call))
-    for cls, name in BACKGROUND:
-        yield _patch(cls, name, wrap_background)
+    # Reading a watch or a mirror has no span, but may start its stream again, or resume it.
+    yield _patch(Feed, "_call_on_loop", wrap_background)
 
 
 def rows() -> Iterator[tuple[type, str, Traced | str]]:

@@ -9,6 +9,10 @@ from pathlib import Path
 
 import pytest
 
+# This test expects a read to call fewer than 100 functions, and an exception in any of them to reach the
+# caller, which one in a hook must not. tests/otel/test_spans.py has its counterpart.
+COUNTS_FUNCTIONS = "test_an_interrupted_read_leaves_the_transaction_usable"
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--traced", action="store_true", help="trace the calls of all clerks with OpenTelemetry")
@@ -21,3 +25,8 @@ def pytest_configure(config: pytest.Config) -> None:
         trace_clerks()
         folders = [str(Path(__file__).with_name("traced_programs")), os.environ.get("PYTHONPATH")]
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.name == COUNTS_FUNCTIONS and item.config.getoption("traced"):
+        pytest.skip("not applicable: tracing adds functions to a call")

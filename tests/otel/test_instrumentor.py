@@ -10,8 +10,9 @@ from opentelemetry.instrumentation.utils import suppress_instrumentation
 
 import shardkv
 from shardkv import AsyncShardClerk, ShardClerk
+from shardkv.client.watches.feeds import Feed
 from shardkv.otel import ShardKVInstrumentor
-from shardkv.otel._methods import BACKGROUND, rows
+from shardkv.otel._methods import rows
 from tests.client.both_clerks import both_clerks, done
 
 pytestmark = pytest.mark.versions
@@ -25,7 +26,7 @@ def public_methods(cls):
 
 
 def functions():
-    classes = [*PUBLIC_CLASSES, *(cls for cls, _ in BACKGROUND)]
+    classes = [*PUBLIC_CLASSES, Feed]
     return {(cls, name): each for cls in classes for name, each in inspect.getmembers(cls, inspect.isfunction)}
 
 

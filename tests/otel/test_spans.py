@@ -4,21 +4,33 @@ import asyncio
 import gc
 import re
 import signal
+import sys
 import threading
 import weakref
 from contextlib import ExitStack
+from itertools import count
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.trace import INVALID_SPAN, SpanKind, StatusCode, get_current_span
 
-from shardkv import JSON, AsyncShardClerk, DecodeError, LockLost, LockTimeout, NotANumber, ShardClerk
+from shardkv import (
+    JSON,
+    AsyncShardClerk,
+    DecodeError,
+    LockLost,
+    LockTimeout,
+    NotANumber,
+    ShardClerk,
+    ShardKVError,
+)
 from shardkv.client._sync import driver
 from shardkv.otel import ShardKVInstrumentor
 from tests.client.both_clerks import both_clerks, done, run_with_async_clerk
-from tests.client.one_group import DONE, OneGroup
+from tests.client.one_group import DONE, LOST, OneGroup
 from tests.helpers.clerk_methods import result_of
 from tests.helpers.waiting import until
 
@@ -253,6 +265,26 @@ def test_background_work_has_no_span_and_keeps_none(traces):
     run_with_async_clerk(scenario)
 
 
+def test_a_watch_that_starts_again_in_next_inherits_no_span(traces):
+    async def scenario(group, clerk):
+        async def poll(payload):
+            seen.append(get_current_span())
+            return await serve(payload)
+
+        seen, serve = [], group.watches.poll
+        group.watches.poll = poll
+        group.fate = lambda frame: LOST
+        with clerk.watch("w") as watch:
+            with pytest.raises(ShardKVError):
+                await watch.next()
+            group.fate = lambda frame: DONE
+            with traces.request():
+                await watch.next()
+        assert set(seen) == {INVALID_SPAN}
+
+    run_with_async_clerk(scenario)
+
+
 @pytest.mark.costly
 def test_the_background_thread_keeps_no_span(clerk, group, traces):
     def fate(frame):
@@ -315,6 +347,32 @@ def test_an_interrupted_call_ends_its_span_and_the_handlers_call_has_its_own(cle
         clerk.get("k")
     assert get_current_span() is INVALID_SPAN
     assert errors_of(traces.take()) == [None, "KeyboardInterrupt"]
+
+
+def test_an_interruption_of_any_function_reaches_the_caller_and_keeps_its_context(clerk, traces):
+    """Python runs signal handlers when a function begins."""
+
+    def interrupt(frame, event, argument):
+        # Python ignores an exception in a generator that it closes.
+        if event == "call" and frame.f_code.co_name != "<genexpr>" and next(calls) == attempt:
+            raise TimeoutError
+
+    traces.provider = TracerProvider(shutdown_on_exit=False)  # A span processor would swallow the exception.
+    traces.start()
+    with traces.request() as request, clerk.transaction() as tx:
+        tx["a"] = "1"
+        for attempt in count():
+            calls = count()
+            sys.setprofile(interrupt)
+            try:
+                tx.get("a")
+                break
+            except TimeoutError:
+                pass
+            finally:
+                sys.setprofile(None)
+            assert (tx.get("a"), get_current_span()) == (b"1", request), attempt
+    assert 5 < attempt == next(calls)
 
 
 # ---- Hooks
