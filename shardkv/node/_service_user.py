@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import pwd
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 ACL_ATTRIBUTE = "system.posix_acl_access"
@@ -16,12 +16,29 @@ ACL_ATTRIBUTE = "system.posix_acl_access"
 ACCESS_DIRECTIVE = re.compile(
     rb"(?m)^\s*(User|Group|SupplementaryGroups|AmbientCapabilities|BindPaths|BindReadOnlyPaths|ExecStart)\s*="
 )
+USER_DIRECTIVE = re.compile(rb"(?m)^[ \t]*User[ \t]*=(.*)")
+
+
+def find_drop_ins(service: str, units: Path) -> list[Path]:
+    """The drop-ins of the service and of all `shardkv-` services, in the order that systemd applies them."""
+    found = [*units.glob("shardkv-.service.d/*.conf"), *units.glob(f"{service}.service.d/*.conf")]
+    by_name = {path.name: path for path in found}  # The service's own file hides a shared one of its name.
+    return [path for _, path in sorted(by_name.items()) if path.is_file()]
 
 
 def has_access_drop_in(service: str, units: Path) -> bool:
-    """Whether a drop-in of the service, or of all `shardkv-` services, has such a directive."""
-    drop_ins = [*units.glob(f"{service}.service.d/*.conf"), *units.glob("shardkv-.service.d/*.conf")]
-    return any(ACCESS_DIRECTIVE.search(path.read_bytes()) for path in drop_ins if path.is_file())
+    """Whether a drop-in of the service has such a directive."""
+    return any(ACCESS_DIRECTIVE.search(path.read_bytes()) for path in find_drop_ins(service, units))
+
+
+def find_configured_user(files: Iterable[Path]) -> pwd.struct_passwd | None:
+    """The user in the last `User=` of these unit files, or None if they name no existing user."""
+    names = [name for path in files for name in USER_DIRECTIVE.findall(path.read_bytes())]
+    name = os.fsdecode(names[-1]).strip() if names else ""
+    try:
+        return pwd.getpwuid(int(name)) if name.isdecimal() else pwd.getpwnam(name)
+    except KeyError:
+        return None
 
 
 def find_denied_path(name: str, path: Path, mode: int) -> Path | None:

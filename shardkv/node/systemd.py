@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from string import Template
 
-from shardkv.node._service_user import find_denied_path, has_access_drop_in
+from shardkv.node._service_user import find_configured_user, find_denied_path, find_drop_ins, has_access_drop_in
 from shardkv.node.addresses import check_addresses
 from shardkv.node.checks import LoginRejected, check_directory, check_join, check_options, claim_ports
 from shardkv.node.options import SupervisorOptions
@@ -81,15 +81,23 @@ class Service:
         """
         data = data or self.credentials
         settings = self._with_copied_credentials(settings)
-        user = _ensure_user(home=data)
+        keeps_unit = is_renewal and self._has_unit_for(data)
+        user = self._owner_of_files(data, keeps_unit)
         self._create_directories(data, user)
         has_new_credentials = self._write_credentials(user)
         has_new_configuration = False
-        if not is_renewal or not self._has_unit_for(data):
+        if not keeps_unit:
             has_new_configuration = self._write_configuration(data, settings, environment)
         _run("systemctl", "daemon-reload")
         _run("systemctl", "enable", self.name)
         _run("systemctl", "restart" if has_new_credentials or has_new_configuration else "start", self.name)
+
+    def _owner_of_files(self, data: Path, keeps_unit: bool) -> pwd.struct_passwd:
+        """The user as whom the service will run. Root can use anyone's files, so it does not take them over."""
+        usual = _ensure_user(home=data)
+        unit = [self._unit_file()] if keeps_unit else []
+        configured = find_configured_user([*unit, *find_drop_ins(self.name, UNITS)])
+        return usual if configured is None or configured.pw_uid == 0 else configured
 
     def _unit_file(self) -> Path:
         return UNITS / f"{self.name}.service"

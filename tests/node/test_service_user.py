@@ -206,3 +206,34 @@ def test_only_a_drop_in_that_changes_access_ends_the_check(
     service.add_drop_in(directory.format(role=role), line)
     result = service.upgrade()
     assert result.exit_code == 0 if is_accepted else "may not enter" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("edited", "drop_in", "command", "is_own_user"),
+    [
+        ("shardkv", "User=kv", "upgrade", True),
+        ("shardkv", f"User=root\n User = {STRANGER}", "renew", True),
+        ("kv", "", "renew", True),
+        ("kv", "", "upgrade", False),  # This replaces the edited unit.
+        ("kv", "User=root", "renew", False),
+        ("shardkv", "User=unknown", "upgrade", False),
+    ],
+)
+def test_the_files_go_to_the_user_as_whom_the_service_runs(
+    top, monkeypatch, edited, drop_in, command, is_own_user
+):
+    node = Installation(top, monkeypatch, "node")
+    (top / "home").chmod(0o755)
+    node.unit.write_text(node.unit.read_text().replace("User=shardkv", f"User={edited}"))
+    node.add_drop_in("shardkv-node.service.d", drop_in)
+    kv = pwd.struct_passwd(("kv", "", STRANGER, STRANGER, "", "/", ""))
+    root, usual = pwd.getpwuid(0), pwd.getpwuid(os.getuid())
+    monkeypatch.setattr(pwd, "getpwnam", {"kv": kv, "root": root}.__getitem__)
+    monkeypatch.setattr(pwd, "getpwuid", {STRANGER: kv, usual.pw_uid: usual}.__getitem__)
+    monkeypatch.setattr(os, "chown", chown := mock.Mock())
+    monkeypatch.setattr(systemd, "_run", commands := mock.Mock())
+
+    assert getattr(node, command)().exit_code == 0
+    assert {call.args[1] for call in chown.call_args_list} == {STRANGER if is_own_user else usual.pw_uid}
+    owners = {call.args[3] for call in commands.call_args_list if call.args[0] == "chown"}
+    assert owners == ({f"{STRANGER}:{STRANGER}"} if is_own_user else set())
