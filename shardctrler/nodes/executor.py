@@ -119,6 +119,7 @@ class Executor:
         if self.monitor is not monitor:
             return  # A new term has begun meanwhile.
         table, now = machine.nodes, self._clock()
+        self._excuse_forgotten_groups(polled)
         monitor.record_reports(polled, table, machine.config, machine.known_groups, now, self.archiver_record())
         if not monitor.is_complete(table, now):
             return
@@ -141,6 +142,18 @@ class Executor:
                 if isinstance(request, Transfer):
                     monitor.transferred_at[gid] = now
                 self._requests[gid] = asyncio.get_running_loop().create_task(self._send(request))
+
+    def _excuse_forgotten_groups(self, polled: Mapping[Gid, pb.GroupReport | None]) -> None:
+        """Count a departed group as up to date if `rebuild-map` has dropped its joins, as `status` does.
+
+        The controllers reject such a group, so it never learns another map, and nobody may wait for that.
+        """
+        machine = self._machine
+        departed = machine.known_groups.keys() - machine.config.groups.keys()
+        forgotten = departed - {claim.gid for claim in machine.claims()}
+        for gid, report in polled.items():
+            if gid in forgotten and report is not None:
+                report.config_num = machine.config.num
 
     async def _call_back(self, monitor: Monitor) -> None:
         """Wait only for the first call to each process, so that dropped packets delay a single round."""

@@ -562,6 +562,33 @@ def test_a_group_stays_retired_on_a_node_that_has_missed_its_end_and_a_recovery(
     scenario()
 
 
+@with_nodes(slots=(2, 2, 2))
+async def test_a_departed_group_that_has_missed_the_rebuild_of_the_map_is_retired(world):
+    first, second, away = world.nodes
+    controllers = {world.node_of(each): each for each in world.running(CONTROLLER)}
+    departed = {world.node_of(each): each.replica for each in world.running(2)}
+    await world.admin(pause=True)  # The group keeps running, as it would for an archiver.
+    await world.leave(2)
+    await asyncio.sleep(6)
+
+    for node in world.nodes:
+        world.crash_node(node, power=False)
+    world.lose_directory(second, controllers[second].replica)
+    await world.force_single_voter(controllers[first])
+    second.broken.add(departed[second])  # So group 1 has a majority during the rebuild, but group 2 has none.
+    world.start_node(first)
+    world.start_node(second)
+    await world.until(lambda: world.table.is_recovering)
+    await asyncio.sleep(3)
+    await world.rebuild_map()
+
+    second.broken.clear()
+    world.start_node(away)
+    await world.resume()
+    await world.rest()
+    assert {world.table.replicas[number].state for number in departed.values()} == {State.KEPT}
+
+
 # ---- Planted violations
 
 
