@@ -19,6 +19,7 @@ from shardkv.shardctrler.server import BENCHMARK_ENDED
 from shardkv.shardctrler.shard_map import Config
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import State
+from tests.sim.checks.hand_overs import HandOvers
 from tests.sim.checks.twins import Twins
 
 Gid = int
@@ -35,6 +36,8 @@ class Invariants:
 
     def __init__(self, twins: Twins | None = None) -> None:
         self._twins = twins
+        # The worlds of soaks have twins, and this check. Others may set it before their replicas start.
+        self.hand_overs = HandOvers() if twins is not None else None
         self.elections = 0
         self.moves = 0  # This counts how often a group began to serve a shard.
         self._leaders: dict[tuple[Gid, Term], NodeId] = {}
@@ -73,6 +76,8 @@ class Invariants:
         self.have_joined.discard(gid)
         if self._twins is not None:
             self._twins.forget(gid)
+        if self.hand_overs is not None:
+            self.hand_overs.forget(gid)
         if gid == 0:  # The controllers are forgotten, so the map starts afresh.
             self._configs.clear()
         self._leaders = {(of, term): node for (of, term), node in self._leaders.items() if of != gid}
@@ -92,6 +97,8 @@ class Invariants:
 
         if self._twins is not None:
             apply = self._twins.comparing(gid, machine, is_current)
+        if self.hand_overs is not None and isinstance(machine, ShardMachine):
+            self.hand_overs.watch(machine, is_current)
 
         def watched(entries: Sequence[Entry]) -> list[bytes]:
             for entry in entries:
@@ -106,6 +113,8 @@ class Invariants:
             if isinstance(machine, ShardMachine):
                 machine.ownership.check()
                 self._check_shards(gid, machine)
+                if self.hand_overs is not None:
+                    self.hand_overs.on_applied(machine)
             else:
                 self._check_map(machine)
             return replies
@@ -184,6 +193,8 @@ class Invariants:
         for num in range(max(self._configs, default=-1) + 1, machine.config.num + 1):
             *_, config = [machine.config] if num == machine.config.num else [Config(), *machine.replay(num)]
             config.check()
+            if self.hand_overs is not None:
+                self.hand_overs.on_config(num)
             self.have_joined |= config.groups.keys()
             self._configs[num] = config_to_pb(config).SerializeToString(deterministic=True)
             for change in machine.changes_since(num - 1, 1) if num else ():
