@@ -7,6 +7,7 @@ import pytest
 from shardkv.client.transport.replica_selector import ExcludedReplicas
 from shardkv.process.serving import user_sources
 from shardkv.raft.monitoring.stall import StallDetector
+from shardkv.raft.protocol.membership import MembershipHistory
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.long_polls import LongPolls
 from shardkv.shardctrler.server import ControllerServer
@@ -29,3 +30,7 @@ def heartbeats_count_as_progress(patch: pytest.MonkeyPatch) -> None:
 
 def stale_reads_keep_going_to_an_unreachable_replica(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ExcludedReplicas, "best", lambda self, preferred, addresses: preferred)
+
+
+def a_truncated_membership_stays_in_effect(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(MembershipHistory, "truncate", lambda self, index: False)

@@ -116,6 +116,41 @@ def the_last_chunk_does_not_wait_for_the_freeze(patch: pytest.MonkeyPatch) -> No
     patch.setattr(source, "pull", pull)
 
 
+def a_move_ends_before_its_journal_does(patch: pytest.MonkeyPatch) -> None:
+    """The first chunk of a frozen shard's journal counts as the last."""
+    original = source._reply
+
+    def reply(
+        machine: ShardMachine, row: ShardDescriptor, request: pb.PullRequest, end: Cursor
+    ) -> pb.PullReply:
+        built = original(machine, row, request, end)
+        built.final = built.frozen and end.phase == JOURNAL
+        return built
+
+    patch.setattr(source, "_reply", reply)
+
+
+def a_frozen_source_takes_its_shard_back_unconfirmed(patch: pytest.MonkeyPatch) -> None:
+    """The leader has decided on that step before the freeze was applied, and the target may have installed."""
+    original = Ownership.take_back
+
+    def take_back(self: Ownership, shard: int, epoch: int, target_confirmed: bool):  # type: ignore[no-untyped-def]
+        return original(self, shard, epoch, target_confirmed=True)
+
+    patch.setattr(Ownership, "take_back", take_back)
+
+
+def a_source_takes_back_a_shard_that_was_split(patch: pytest.MonkeyPatch) -> None:
+    """Only its lower half has returned."""
+    original = ShardDescriptor.is_returning.fget
+
+    def is_returning(self: ShardDescriptor) -> bool:
+        unchanged = [replace(each, end=self.end, foreign_change=0) for each in self.queue[:1]]
+        return original(replace(self, queue=unchanged))
+
+    patch.setattr(ShardDescriptor, "is_returning", property(is_returning))
+
+
 def the_source_deletes_before_the_target_has_the_shard(patch: pytest.MonkeyPatch) -> None:
     async def release(self: LeaderTasks, shard: int, epoch: int) -> None:
         while (row := self._releasable(shard, epoch)) is not None:

@@ -306,6 +306,9 @@ MUTANTS: dict[Patch, Finder] = {
     shards.sessions_are_not_in_the_snapshot: walk(cluster_scenario, 60),
     shards.the_journal_is_not_replayed: walk(cluster_scenario, 60),
     shards.the_last_chunk_does_not_wait_for_the_freeze: walk(cluster_scenario, 60),
+    shards.a_move_ends_before_its_journal_does: walk(strikes_scenario, 30),
+    shards.a_frozen_source_takes_its_shard_back_unconfirmed: walk(strikes_scenario, 30),
+    shards.a_source_takes_back_a_shard_that_was_split: walk(strikes_scenario, 30, first_seed=1),
     shards.the_source_deletes_before_the_target_has_the_shard: invariant(
         test_migration.test_a_closed_shard_takes_no_write_and_keeps_its_data_until_the_target_serves
     ),
@@ -462,8 +465,11 @@ MUTANTS: dict[Patch, Finder] = {
     transactions.prefixes_restrict_only_the_primary_key: invariant(
         steps.test_a_transaction_cannot_reach_outside_the_prefixes_of_its_user
     ),
-    transactions.a_merge_commits_in_the_order_of_memory: walk(strikes_scenario, 30, first_seed=21),
-    transactions.a_split_loses_half_of_a_range_lock: walk(strikes_scenario, 30, first_seed=21),
+    transactions.a_merge_commits_in_the_order_of_memory: walk(strikes_scenario, 30, first_seed=11),
+    transactions.a_split_loses_half_of_a_range_lock: walk(strikes_scenario, 30, first_seed=4),
+    transactions.an_unreachable_participant_has_voted_yes: walk(strikes_scenario, 30, first_seed=1),
+    transactions.an_unreachable_participant_has_aborted: walk(strikes_scenario, 30, first_seed=1),
+    transactions.a_failed_recovery_is_not_repeated: walk(strikes_scenario, 30, first_seed=1),
     # ---- Read snapshots
     snapshots.a_barrier_is_released_early: walk(snapshots_scenario, 60, first_seed=2),
     snapshots.an_expired_barrier_counts: walk(snapshots_scenario, 60, first_seed=8),
@@ -517,6 +523,7 @@ MUTANTS: dict[Patch, Finder] = {
     members.a_removed_controller_reports_no_change: invariant(
         replaced.test_a_removed_controller_that_still_runs_redirects_its_callers
     ),
+    members.a_truncated_membership_stays_in_effect: walk(strikes_scenario, 30, first_seed=5),
     members.heartbeats_count_as_progress: invariant(
         replaced.test_clients_leave_a_stalled_follower, "disk full"
     ),

@@ -13,6 +13,8 @@ from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import TransactionOperation
 from shardkv.client.txn.buffer import TransactionBuffer
 from shardkv.raft.sessions import SessionEntry
+from shardkv.server import transaction_recovery
+from shardkv.server.participant_client import ParticipantClient, Request
 from shardkv.shardctrler.access.accounts import User
 from shardkv.shardctrler.shard_map import inside
 from shardkv.state import machine
@@ -24,7 +26,7 @@ from shardkv.state.txn.participant import Participant, ShardParticipants
 from shardkv.state.txn.single_group import SingleGroupTransactions
 from shardkv.state.writes import FrameWriter
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.transactions import Body
+from shardkv.wire.kv.transactions import Body, ParticipantStatus
 
 
 def a_retried_transaction_is_done_anew(patch: pytest.MonkeyPatch) -> None:
@@ -132,3 +134,26 @@ def a_split_loses_half_of_a_range_lock(patch: pytest.MonkeyPatch) -> None:
         return original(replace(self, ranges=ranges), start, end)
 
     patch.setattr(Participant, "within", within)
+
+
+def _assume_for_unreachable_participants(patch: pytest.MonkeyPatch, status: ParticipantStatus) -> None:
+    original = ParticipantClient.query_source
+
+    async def query_source(self: ParticipantClient, request: Request) -> ParticipantStatus:
+        found = await original(self, request)
+        return status if found is None else found
+
+    patch.setattr(ParticipantClient, "query_source", query_source)
+
+
+def an_unreachable_participant_has_voted_yes(patch: pytest.MonkeyPatch) -> None:
+    _assume_for_unreachable_participants(patch, ParticipantStatus.YES)
+
+
+def an_unreachable_participant_has_aborted(patch: pytest.MonkeyPatch) -> None:
+    _assume_for_unreachable_participants(patch, ParticipantStatus.ABORTED)
+
+
+def a_failed_recovery_is_not_repeated(patch: pytest.MonkeyPatch) -> None:
+    """The keys stay locked if the clerk has died."""
+    patch.setitem(vars(transaction_recovery.OPTIONS), "retry_seconds", 1e6)

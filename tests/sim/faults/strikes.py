@@ -68,6 +68,8 @@ def short_session_pages(seed: int) -> Iterator[None]:
 
 
 class StrikingFaults(Faults):
+    holds, strikes = HOLDS, STRIKES
+
     def __init__(
         self,
         world: World,
@@ -108,8 +110,7 @@ class StrikingFaults(Faults):
     async def _run_episode(self) -> None:
         world, rng = self.world, self.rng
         place = Place(world, rng.choice(self._keys))
-        kinds = rng.choices(list(HOLDS), list(HOLDS.values()), k=rng.choice([1, 2]))
-        holds = [kind(place, rng) for kind in dict.fromkeys(kinds)]
+        holds = [kind(place, rng) for kind in self._draw_holds()]
         self._boundary = b""
         world.note(f"held open at {place.key!r}: {[hold.name for hold in holds]}")
         world.network.hold_back = lambda message: any(hold.take(message) for hold in holds)
@@ -122,6 +123,10 @@ class StrikingFaults(Faults):
                 hold.end()
         if rng.random() < REUNITE_RATE:
             await asyncio.wait([self._begin(self._reunite(place.key))], timeout=WAIT_SECONDS)
+
+    def _draw_holds(self) -> list[type[Hold]]:
+        kinds = self.rng.choices(list(self.holds), list(self.holds.values()), k=self.rng.choice([1, 2]))
+        return list(dict.fromkeys(kinds))
 
     async def _reunite(self, key: bytes) -> None:
         """Merge the shards of the targets with this key's first letter, so that splits can divide them."""
@@ -168,7 +173,7 @@ class StrikingFaults(Faults):
         is_frozen = any(descriptor.state is State.FROZEN for _, descriptor in place.copies())
         if is_frozen and rng.random() < STALL_RATE:
             return "long wait" if previous == "little space" else "little space"
-        return rng.choices(list(STRIKES), list(STRIKES.values()))[0]
+        return rng.choices(list(self.strikes), list(self.strikes.values()))[0]
 
     async def _opens(self, hold: Hold) -> bool:
         """Wait for the hold's state, and return whether it exists."""
