@@ -5,6 +5,7 @@ Most call one service directly, or run in a simulated cluster (`tests/sim/world.
 
     one_replica.py          provides a replica without Raft or a network
     sample_frames.py        builds frames of operations
+    random_frames.py        builds random frames on both sides of the limits of batching
     four_shards.py          runs a scenario against one scripted group with four shards
     scripted_migration.py   runs a migration's real target against a scripted source
     migrations.py           holds a simulated migration at a given step

@@ -1,1 +1,10 @@
-"""What goes wrong in a simulated cluster, and what its admins do. Begin with `schedule.py`."""
+"""What goes wrong in a simulated cluster, and what its admins do.
+
+Begin with `schedule.py`. The main files are:
+
+    schedule.py   draws the faults and the changes of the map, step by step
+    holds.py      keeps short-lived states open
+    strikes.py    aims faults at such a state
+    races.py      adds holds and strikes in which steps race, fail or are undone
+    limits.py     shrinks limits, so that little data crosses them
+"""
