@@ -8,6 +8,7 @@ contain keys. Prefixes and the names of queues and locks are keys too, so `db.na
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from inspect import iscoroutinefunction
@@ -18,7 +19,8 @@ from opentelemetry import context
 from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, StatusCode, Tracer, set_span_in_context
 
-from shardkv.client import LockLost, LockTimeout
+from shardkv.client import Lock, LockLost, LockTimeout, ShardKVError
+from shardkv.client.coordination.locks import Acquisition
 from shardkv.wire.util.loggers import logger_of
 
 log = logger_of(__name__)
@@ -186,8 +188,38 @@ class LockCall(Call):
 
 
 class AcquireCall(LockCall):
+    """The wait for a lock. The response hook and the span's end run with the lock held, and may be slow.
+
+    If a signal or gevent interrupts them, the caller never learns that it has the lock, so this releases it.
+    They contain no `await`, so the cancellation of a task cannot arrive there.
+    """
+
+    _holder: Acquisition | None = None  # What this call has acquired, if the lock is a blocking one.
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        try:
+            super().__exit__(kind, error, trace)
+        except BaseException:
+            self._undo()
+            raise
+        if error is not None:
+            self._undo()
+
     def on_result(self, result: object) -> None:
+        lock = self._instance
+        if isinstance(lock, Lock):
+            own = [holder for holder in lock._holders[:] if holder.caller.runner is lock._runner()]
+            self._holder = own[-1] if own else None
         super().on_result(True)
+
+    def _undo(self) -> None:
+        lock, holder = self._instance, self._holder
+        if holder is None or (lease := holder.lease) is None:
+            return
+        if holder in lock._blocks:
+            lock._blocks.remove(holder)
+        with suppress(ShardKVError):  # The caller must get the interruption.
+            lock._release(holder, lease)  # `release` might choose another slot of a semaphore.
 
     def _on_error(self, error: BaseException) -> None:
         _request, public_frame = self.args

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.trace import INVALID_SPAN, SpanKind, StatusCode, get_current_span
 
 from shardkv import (
@@ -373,6 +373,38 @@ def test_an_interruption_of_any_function_reaches_the_caller_and_keeps_its_contex
                 sys.setprofile(None)
             assert (tx.get("a"), get_current_span()) == (b"1", request), attempt
     assert 5 < attempt == next(calls)
+
+
+@pytest.mark.parametrize("is_in_hook", [False, True])
+@pytest.mark.parametrize("form", ["with", "acquire", "ExitStack"])
+def test_an_interruption_just_after_the_wait_releases_only_the_new_slot(form, is_in_hook, clerk, traces):
+    def interrupt(span, *_):
+        if span.name == "lock.acquire":
+            raise KeyboardInterrupt
+
+    def acquire():
+        if form == "with":
+            with semaphore:
+                pytest.fail("the block has run")
+        elif form == "acquire":
+            semaphore.acquire()
+        else:
+            ExitStack().enter_context(semaphore)
+
+    semaphore = clerk.semaphore("s", 2, wait=0)
+    with semaphore as first:
+        if is_in_hook:
+            traces.start(response_hook=interrupt)
+        else:
+            processor = SpanProcessor()
+            processor.on_end = interrupt
+            traces.provider.add_span_processor(processor)
+        with pytest.raises(KeyboardInterrupt):
+            acquire()
+        traces.stop()
+        with clerk.semaphore("s", 2, wait=0):
+            assert first.held
+    assert not semaphore.held
 
 
 # ---- Hooks
