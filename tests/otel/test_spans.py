@@ -20,6 +20,7 @@ from opentelemetry.trace import INVALID_SPAN, SpanKind, StatusCode, get_current_
 from shardkv import (
     JSON,
     AsyncShardClerk,
+    BatchError,
     DecodeError,
     LockLost,
     LockTimeout,
@@ -96,6 +97,23 @@ def test_a_batch_has_its_size_from_two_writes_on(clerk, traces):
                 batch.put(str(number), b"")
     sizes = [(span.name, span.attributes.get("db.operation.batch.size")) for span in traces.take()]
     assert sizes == [("batch", None), ("batch", 2)]
+
+
+def test_a_failed_write_makes_its_batch_an_error(clerk, traces):
+    with pytest.raises(BatchError), clerk.batch() as batch:
+        batch.put("k", "text")
+        batch.incr("k")
+    assert errors_of(traces.take()) == ["BatchError"]
+
+
+def test_the_message_of_an_error_reaches_only_a_span_of_the_application_that_it_leaves(clerk, traces):
+    clerk.put("secret", "text")
+    with traces.request(), pytest.raises(NotANumber):
+        clerk.incr("secret")
+    assert not [span for span in traces.take() if "secret" in span.to_json()]
+    with pytest.raises(NotANumber), traces.request():
+        clerk.incr("secret")
+    assert [span.name for span in traces.take() if "secret" in span.to_json()] == ["request"]
 
 
 @pytest.mark.parametrize("module", ["shardkv.celery.channel", "shardkv_application"])
