@@ -14,12 +14,13 @@ from unittest.mock import patch
 
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.trace import INVALID_SPAN, SpanKind, StatusCode, get_current_span
 
 from shardkv import (
     JSON,
     AsyncShardClerk,
+    BatchError,
     DecodeError,
     LockLost,
     LockTimeout,
@@ -96,6 +97,23 @@ def test_a_batch_has_its_size_from_two_writes_on(clerk, traces):
                 batch.put(str(number), b"")
     sizes = [(span.name, span.attributes.get("db.operation.batch.size")) for span in traces.take()]
     assert sizes == [("batch", None), ("batch", 2)]
+
+
+def test_a_failed_write_makes_its_batch_an_error(clerk, traces):
+    with pytest.raises(BatchError), clerk.batch() as batch:
+        batch.put("k", "text")
+        batch.incr("k")
+    assert errors_of(traces.take()) == ["BatchError"]
+
+
+def test_the_message_of_an_error_reaches_only_a_span_of_the_application_that_it_leaves(clerk, traces):
+    clerk.put("secret", "text")
+    with traces.request(), pytest.raises(NotANumber):
+        clerk.incr("secret")
+    assert not [span for span in traces.take() if "secret" in span.to_json()]
+    with pytest.raises(NotANumber), traces.request():
+        clerk.incr("secret")
+    assert [span.name for span in traces.take() if "secret" in span.to_json()] == ["request"]
 
 
 @pytest.mark.parametrize("module", ["shardkv.celery.channel", "shardkv_application"])
@@ -373,6 +391,38 @@ def test_an_interruption_of_any_function_reaches_the_caller_and_keeps_its_contex
                 sys.setprofile(None)
             assert (tx.get("a"), get_current_span()) == (b"1", request), attempt
     assert 5 < attempt == next(calls)
+
+
+@pytest.mark.parametrize("is_in_hook", [False, True])
+@pytest.mark.parametrize("form", ["with", "acquire", "ExitStack"])
+def test_an_interruption_just_after_the_wait_releases_only_the_new_slot(form, is_in_hook, clerk, traces):
+    def interrupt(span, *_):
+        if span.name == "lock.acquire":
+            raise KeyboardInterrupt
+
+    def acquire():
+        if form == "with":
+            with semaphore:
+                pytest.fail("the block has run")
+        elif form == "acquire":
+            semaphore.acquire()
+        else:
+            ExitStack().enter_context(semaphore)
+
+    semaphore = clerk.semaphore("s", 2, wait=0)
+    with semaphore as first:
+        if is_in_hook:
+            traces.start(response_hook=interrupt)
+        else:
+            processor = SpanProcessor()
+            processor.on_end = interrupt
+            traces.provider.add_span_processor(processor)
+        with pytest.raises(KeyboardInterrupt):
+            acquire()
+        traces.stop()
+        with clerk.semaphore("s", 2, wait=0):
+            assert first.held
+    assert not semaphore.held
 
 
 # ---- Hooks
