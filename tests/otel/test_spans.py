@@ -490,4 +490,4 @@ def test_the_example_of_the_manual_records_the_key(clerk, traces, monkeypatch):
     traces.stop()
     exec(example, {})
     (span,) = traces.take()
-    assert (span.name, span.attributes["app.key"]) == ("get", "greeting")
+    assert (span.name, span.attributes["app.key"]) == ("get", "'greeting'")
