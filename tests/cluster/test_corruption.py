@@ -13,6 +13,7 @@ import pytest
 from bench.live import Appenders, LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.process.local_cluster import Process
+from shardkv.wire.status import ReplicaStatus
 from tests.check.procedures import Procedure
 from tests.cluster.corrupted_replicas import (
     corrupt_table,
@@ -108,8 +109,12 @@ def test_a_copy_of_one_database_repairs_a_group_whose_databases_are_all_corrupt(
             until_compacted(replica)
         stop(live, *replicas)
         take_copy, put_back = steps("Corrupt files")
-        variables = f"dir={replicas[0].data} copy={tmp_path / 'copy'}"
-        subprocess.run(["bash", "-ec", f"{variables}\n{take_copy}"], check=True, timeout=60)
+
+        def run_on(replica: Process, step: str) -> None:
+            variables = f"dir={replica.data} copy={tmp_path / 'copy'}"
+            subprocess.run(["bash", "-ec", f"{variables}\n{step}"], check=True, timeout=60)
+
+        run_on(replicas[0], take_copy)
         live.up()
         clerk.put("later", "than the copy")
         stop(live, *replicas)
@@ -119,8 +124,11 @@ def test_a_copy_of_one_database_repairs_a_group_whose_databases_are_all_corrupt(
             cluster.start(next(each for each in cluster.processes if each.address == replica.address))
         until_found(live, *replicas)
 
-        stop(live, replicas[0])  # A node does this when it sees the lock (tests/node/test_recover.py).
-        subprocess.run(["bash", "-ec", f"{variables}\n{put_back}"], check=True, timeout=60)
+        # The last leader may have an entry that the other lacks, and then votes only for itself.
+        statuses = live.json("admin", "status")["groups"]["1"]
+        newest = max(replicas, key=lambda each: ReplicaStatus.parse(statuses[each.address]).log_position)
+        stop(live, newest)  # A node does this when it sees the lock (tests/node/test_recover.py).
+        run_on(newest, put_back)
         live.up()
         until_repaired(live, *replicas)
         verify(clerk)
