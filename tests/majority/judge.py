@@ -86,7 +86,7 @@ class Judge:
         """Run each command that the error names. `status` has a row of its own, and `up` is the repair."""
         cluster = self._cluster
         advice = message.rpartition("shardkv: ")[2]
-        named = set(NAMED.findall(advice))
+        named = {"up" if line == "up --detach" else line for line in NAMED.findall(advice)}
         assert "up" not in named or cluster.kind is Kind.LOCAL, f"`up` would start another cluster: {message}"
         named -= {"status", "up"}
         if refusal.is_partial:
