@@ -59,6 +59,7 @@ from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.checks.invariants import Invariants
 from tests.sim.checks.twins import Twins
 from tests.sim.cluster.engine import SimEngine, TwinEngine, recover_image
+from tests.sim.cluster.entrance import Entrance
 from tests.sim.cluster.hosts import SimControllerHost, SimGroupHost
 from tests.sim.cluster.inspection import Inspection
 from tests.sim.cluster.trace import Trace
@@ -99,6 +100,9 @@ class World(Inspection):
         self.invariants = Invariants(self.twins if self.settings.twins else None)
         # This callback runs for a process that cannot start because its log is corrupt.
         self.on_refused: Callable[[Process], None] = lambda process: None
+        # If this is set, the groups that start afterwards authorize and batch their calls, as real ones do.
+        self.entrance: Entrance | None = None
+        self.start_ms = START_MS  # The time of day at which the world began. Raising it steps all clocks.
         self.deaths = 0  # This counts the processes that died of a disk fault or at a crash point.
         self.joining = Counter[int]()  # This counts the joins in progress for each group.
         self.tables = Counter[str]()  # This counts the ingested and the rejected tables of all replicas.
@@ -195,9 +199,10 @@ class World(Inspection):
         process.server = server
         node = server.replica.node
         transport = process.transport
+        has_entrance = self.entrance is not None and process.gid != CONTROLLER
         self.network.listen(
             host,
-            server.handle,
+            partial(self.entrance.handle, server) if has_entrance else server.handle,
             lambda method, batch: node.receive(transport.unpack(batch, method)),
             transport.broke,
             transport.arriving,
@@ -217,7 +222,7 @@ class World(Inspection):
         )
 
         def clock_ms() -> int:
-            return START_MS + process.skew_ms + int(process.reads.now() * 1000)
+            return self.start_ms + process.skew_ms + int(process.reads.now() * 1000)
 
         def machine() -> ControllerMachine | ShardMachine:
             if process.gid == CONTROLLER:
