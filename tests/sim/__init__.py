@@ -12,12 +12,13 @@ Each part imports only from those above it in this list, which `suite/test_layou
     environment/   the simulated disk, network, name server and certificates
     checks/        the invariants of the replicas
     processes.py   the process of a replica, and the settings of a world
-    cluster/       the parts of a world: storage engine, hosts, queries and trace
+    cluster/       the parts of a world: storage engine, hosts, entrance, queries and trace
     world.py       a whole cluster, and `in_world`, which runs a test in one
     raft/          one Raft group without shards, and bare Raft cores
     models/        models of the balancer, of migration and of two-phase commit, without Raft
     workloads/     the clients, each with the checks of its guarantees
     faults/        what goes wrong in a world, and what its admins do
+    shared/        the model of a key, and the callers of `shared_soak.py`, which it judges
     nodes/         a cluster of nodes, with its own rules and histories
     backups/       the archiver, the writers and the last phase of `backup_soak.py`
     scenarios/     scenarios that tests run with many parameters
@@ -29,6 +30,7 @@ Each part imports only from those above it in this list, which `suite/test_layou
 Every other file is a command, such as `python -m tests.sim.soak`:
 
     soak.py                a whole cluster, with most workloads and every kind of fault
+    shared_soak.py         every operation through every door, on the same keys
     node_soak.py           a cluster of nodes
     backup_soak.py         backups, the archiver and restores
     balance_soak.py        concurrent splits, merges and moves

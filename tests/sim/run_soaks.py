@@ -36,6 +36,7 @@ SOAKS = {
     "backup": Soak("tests.sim.backup_soak"),
     "balance": Soak("tests.sim.balance_soak"),
     "strike": Soak("tests.sim.strike_soak"),
+    "shared": Soak("tests.sim.shared_soak"),
 }
 
 

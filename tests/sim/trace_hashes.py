@@ -29,6 +29,7 @@ SOAKS = {
     "node": "tests.sim.node_soak",
     "queue": "tests.sim.queue_soak",
     "raft": "tests.sim.raft_soak",
+    "shared": "tests.sim.shared_soak",
     "strike": "tests.sim.strike_soak",
     "version": "tests.sim.version_soak",
 }

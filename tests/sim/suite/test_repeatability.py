@@ -27,6 +27,7 @@ SEEDS = {
     "node": 0,
     "queue": 0,
     "raft": 0,
+    "shared": 1,
     "strike": 1,
     "version": 1,
 }

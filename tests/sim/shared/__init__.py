@@ -1,0 +1,20 @@
+"""The parts of `tests/sim/shared_soak.py`, in which all kinds of callers work on the same few dozen keys.
+
+Begin with `model.py`, which is the specification of a key. Each caller uses one *door* to the cluster, and
+records its calls as operations of that model.
+
+    model.py              what each operation returns, and what it leaves behind
+    history.py            the recorded calls, and the changes of each key
+    checker.py            judges a history by the model, with `key_search.py` for each key
+    draws.py              the keys, and random operations on them
+    access.py             the users, and the check of their permissions
+
+    door.py               what all callers have in common
+    clerk_door.py         a clerk or a namespace, outside transactions
+    transaction_door.py   its transactions and snapshots
+
+    logins.py             the dialers and clerks of the users
+    callers.py            starts a seed's callers and observers
+    limits.py             the limits that a seed may shrink
+    troubles.py           the faults
+"""

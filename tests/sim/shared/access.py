@@ -1,0 +1,73 @@
+"""The users of the seeds with access control, and the check that exactly their forbidden calls are denied."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from shardkv.access.authorizer import AccessControl
+from shardkv.shardctrler.access.accounts import Accounts, Role
+from shardkv.shardctrler.access.accounts import User as Account
+from shardkv.wire.kv.frames import Limits
+from shardkv.wire.security.auth import Login, Member
+from shardkv.wire.security.secrets import Secrets, Verifier
+from tests.sim.shared.checker import WrongReply, describe
+from tests.sim.shared.draws import FAMILIES, LOCK, PREFIX
+from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call
+from tests.sim.shared.model import READS, Operation
+
+REDIS_PROXY_KEYS = PREFIX + b"\0"
+
+
+class User(NamedTuple):
+    name: str
+    prefixes: tuple[bytes, ...] = (b"",)
+    may_write: bool = True
+
+    @property
+    def login(self) -> Login | None:
+        return Login(self.name, f"token-of-{self.name}") if self.name else None
+
+    def may(self, operation: Operation) -> bool:
+        return operation.key.startswith(self.prefixes) and (self.may_write or operation.kind in READS)
+
+
+ANONYMOUS = User("")  # Access control is off.
+OWNER = User("owner")
+GUEST = User("guest", (REDIS_PROXY_KEYS, *FAMILIES[:4], LOCK))
+READER = User("reader", may_write=False)
+USERS = (OWNER, GUEST, READER)
+
+
+def access_control(is_enabled: bool) -> AccessControl:
+    """The authorizer of all groups. The users do not change during a run."""
+    accounts = Accounts(1, is_enabled, {user.name: _account_of(user) for user in USERS})
+    return AccessControl(lambda: accounts, Member("sim", 1, 1), Secrets(), False, Limits())
+
+
+def _account_of(user: User) -> Account:
+    role = Role.READ_WRITE if user.may_write else Role.READ_ONLY
+    return Account(user.name, role, tuple(filter(None, user.prefixes)), Verifier.of(user.login.token))
+
+
+def check_permissions(call: Call, user: User) -> None:
+    """Raises WrongReply. It also removes from the call what its user cannot have done."""
+    if call.outcome is DONE and not user.may_write:
+        # A write that finds nothing to do need not be denied. If it has done something, no call explains that.
+        call.operations = [each for each in call.operations if each.kind not in ("delete", "expire", "cas")]
+    allowed = [operation for operation in call.operations if user.may(operation)]
+    is_allowed = len(allowed) == len(call.operations)
+    if call.outcome is DENIED and not user.may_write and _needs_commit(call):
+        return
+    if call.outcome is (DENIED if is_allowed else DONE):
+        raise WrongReply(f"{user} {'may' if is_allowed else 'may not'} make this call:\n{describe(call)}")
+    if call.outcome is UNKNOWN and not is_allowed:
+        if call.is_atomic:
+            call.outcome = NO_EFFECT
+        else:
+            call.operations = allowed
+
+
+def _needs_commit(call: Call) -> bool:
+    """transactions.md: a read-only user can be denied if a transaction "depends on TTLs or versions"."""
+    spans_keys = call.is_atomic and len({operation.key for operation in call.operations}) > 1
+    return spans_keys and any(operation.kind in ("ttl", "version") for operation in call.operations)

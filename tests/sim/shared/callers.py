@@ -1,0 +1,67 @@
+"""Starts the callers and observers of a seed, each in its process, and stops them again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from random import Random
+
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.sim.loop import Host
+from tests.sim.shared.access import ANONYMOUS, GUEST, OWNER, READER, User
+from tests.sim.shared.door import Run
+from tests.sim.shared.draws import PREFIX
+from tests.sim.shared.logins import clerk_for
+from tests.sim.shared.transaction_door import TransactionDoor
+from tests.sim.shared.watched_copy import WatchedCopy
+from tests.sim.workloads.lone_clerks import LoneClerk
+from tests.sim.world import World
+
+CLERK_TIMEOUTS = (0.3, 1.0, 1.0, 4.0)
+SIGNAL_RATE = 0.02
+
+
+class Callers:
+    def __init__(self, world: World, run: Run, has_users: bool) -> None:
+        self._world, self._run, self._has_users = world, run, has_users
+        self._owner = OWNER if has_users else ANONYMOUS  # This user may do everything.
+        self.copies: list[WatchedCopy] = []
+        self._callers: list[asyncio.Task[None]] = []
+        self._watchers: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
+        self._start_clerks()
+
+    def _start_clerks(self) -> None:
+        run = self._run
+        for name, prefix in ("a clerk", b""), ("a namespace", PREFIX):
+            for user in self._owner, self._any_user():
+                clerk, host = self._clerk(user)
+                self._call(TransactionDoor(run, name, user, clerk, prefix).call_until_over(), host)
+        user = self._any_user()
+        clerk, host = self._clerk(user, kind=LoneClerk)
+        host.context.run(clerk.use_direct_path, Random(run.rng.random()), SIGNAL_RATE)
+        self._call(TransactionDoor(run, "a lone clerk", user, clerk).call_until_over(), host)
+
+    def _any_user(self) -> User:
+        return self._run.rng.choice([GUEST, GUEST, READER]) if self._has_users else ANONYMOUS
+
+    def _clerk(self, user: User, **options: object):
+        name, timeout = f"clerk-{len(self._world.clerks)}:1", self._run.rng.choice(CLERK_TIMEOUTS)
+        return clerk_for(self._world, user, name, timeout, **options)
+
+    def _call(self, work: Coroutine, host: Host | None = None) -> None:
+        self._callers.append(asyncio.create_task(work, context=host and host.context.copy()))
+
+    def check_failures(self) -> None:
+        for task in self._callers + self._watchers:
+            if task.done():
+                task.result()
+
+    async def stop_calling(self) -> None:
+        self._run.is_over = True
+        await asyncio.gather(*self._callers)
+
+    async def stop_watching(self) -> None:
+        self.check_failures()
+        await cancel_and_wait(*self._watchers)

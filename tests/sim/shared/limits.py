@@ -1,0 +1,67 @@
+"""Shrinks some of the product's limits in each seed, so that a few dozen small keys cross them.
+
+These are the limits that callers meet. `faults/limits.py` has those of migrations and of two-phase commit.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from importlib import import_module
+from random import Random
+from unittest import mock
+
+from shardkv.server.reads import budget
+from tests.sim.faults.limits import small_constants
+from tests.sim.faults.strikes import short_session_pages
+
+SHRUNK_SHARE = 0.4
+# A module with one of its limits, and the small values that a seed may give it.
+LIMITS = {
+    ("shardkv.client.requests", "SCAN_PAGE_PAIRS"): (2, 3),
+    ("shardkv.client.snapshots.client", "FRAME_KEYS"): (1, 2),
+    ("shardkv.gateway.service", "MAX_LIST_READS"): (1, 2),
+    ("shardkv.resp.commands.keyspace", "SCAN_PAGE_KEYS"): (2, 5),
+    ("shardkv.resp.clerk", "SNAPSHOT_READ_KEYS"): (1, 2),
+    ("shardkv.resp.pipeline", "MAX_STEPS"): (2, 3),
+    ("shardkv.server.reads.budget", "REPLY_PAIRS"): (3, 8),
+    ("shardkv.server.reads.operations", "MIN_MULTI_GET_KEYS"): (1,),
+    ("shardkv.server.reads.pages", "SCAN_PAGE_PAIRS"): (1, 3),
+    ("shardkv.server.watching", "REPLY_BYTES"): (1, 300),
+    ("shardkv.state.change_buffer", "MAX_BUFFER_BYTES"): (4000, 20_000),
+    ("shardkv.state.change_log_reader", "PAGE_BYTES"): (1, 300),
+    ("shardkv.state.writes", "DELETE_PAGE_KEYS"): (1, 2),
+    ("shardkv.wire.kv.frames", "SLICE_PAIRS"): (2, 5),
+}
+FRAME_OPERATIONS = (4, 8)  # A clerk begins with a quarter of this, which must not be less than one.
+
+
+@contextmanager
+def small_limits(seed: int) -> Iterator[None]:
+    rng = Random(f"limits of callers {seed}")
+    with short_session_pages(seed), small_constants(seed), ExitStack() as patches:
+        for (module, name), values in LIMITS.items():
+            if rng.random() < SHRUNK_SHARE:
+                _shrink(patches, module, name, rng.choice(values))
+        # The defaults of this class were copied from the limits when it was defined.
+        pairs = budget.SLICE_PAIRS
+        small = partial(
+            budget.Budget, reply_pairs=budget.REPLY_PAIRS, slice_pairs=pairs, next_slice_pairs=pairs
+        )
+        patches.enter_context(mock.patch("shardkv.server.reads.operations.Budget", small))
+        if rng.random() < SHRUNK_SHARE:
+            dispatcher = import_module("shardkv.client.transport.dispatcher")
+            options = replace(dispatcher.BATCHER_OPTIONS, max_frame_operations=rng.choice(FRAME_OPERATIONS))
+            patches.enter_context(mock.patch.object(dispatcher, "BATCHER_OPTIONS", options))
+        yield
+
+
+def _shrink(patches: ExitStack, module: str, name: str, value: int) -> None:
+    """Change a limit in its module, and in those that have imported it."""
+    usual = getattr(import_module(module), name)
+    for other_name, other in list(sys.modules.items()):
+        if other_name.startswith("shardkv.") and vars(other).get(name) is usual:
+            patches.enter_context(mock.patch.object(other, name, value))

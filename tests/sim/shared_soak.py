@@ -1,0 +1,170 @@
+"""One model judges every operation through every door: `python -m tests.sim.shared_soak --seeds N`.
+
+Clerks and the callers of gRPC, HTTP and Redis all work on the same few dozen keys, while faults strike and the
+shards move. Watches and a mirror observe those keys. `shared/model.py` must then explain every reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from functools import partial
+from random import Random
+
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.wire.util.tasks import cancel_and_wait
+from tests.sim import loop
+from tests.sim.cluster.entrance import Entrance
+from tests.sim.environment.network import NetworkFaults
+from tests.sim.faults.limits import draw_migration_options
+from tests.sim.faults.slow_parts import vary_read_speeds
+from tests.sim.processes import Settings
+from tests.sim.seeds import run_command
+from tests.sim.shared import checker
+from tests.sim.shared.access import ANONYMOUS, access_control
+from tests.sim.shared.callers import Callers
+from tests.sim.shared.clerk_door import ClerkDoor
+from tests.sim.shared.door import Run
+from tests.sim.shared.draws import KEYS, LOCK, LONG_TTL, PREFIX, Draws
+from tests.sim.shared.history import DONE, History
+from tests.sim.shared.limits import small_limits
+from tests.sim.shared.troubles import Troubles
+from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS
+from tests.sim.workloads.timeouts import checking_timeouts
+from tests.sim.world import World
+
+STEPS = 36
+STEP_SECONDS = 0.25
+# A seed draws the share of its steps that begin a fault, and that which begin an episode of strikes.
+FAULT_SHARES = (0.02, 0.06, 0.2)
+EPISODE_SHARES = (0.03, 0.1, 1.0)
+AIMED_SHARE = 0.08  # This share begins a fault of `shared/troubles.py`.
+ACCESS_CONTROL_SHARE = 0.3  # This share of the seeds has users.
+RETAINING_SHARE = 0.7  # This share has a change log.
+CATCH_UP_SECONDS = 30.0  # In a healthy cluster, short TTLs end and all watches catch up within this time.
+
+
+def settings_of(seed: int, rng: Random) -> Settings:
+    return Settings(
+        controllers=1,
+        replicas=rng.choice([1, 1, 3]),
+        shards=1,
+        network_faults=NetworkFaults(repeat=rng.choice([0, 0.05]), long_delay=rng.choice([0, 0.1])),
+        compact_bytes=rng.choice([20_000, 1 << 20]),
+        migration=draw_migration_options(rng),
+        process_death=0.5,
+        slow_parts=True,
+        twins=seed % 4 == 0,  # Other soaks always have twins, which cost much CPU.
+    )
+
+
+@checking_timeouts()
+async def scenario(seed: int, history: History, steps: int) -> Counter[str]:
+    rng = Random(seed)
+    world = World(seed, settings_of(seed, rng))
+    try:
+        return await _scenario(world, Run(rng, history, Draws(rng, history)), steps)
+    finally:
+        world.check_failures()  # A failure inside a replica is the better explanation.
+
+
+async def _scenario(world: World, run: Run, steps: int) -> Counter[str]:
+    rng = run.rng
+    has_users = rng.random() < ACCESS_CONTROL_SHARE
+    world.entrance = Entrance(access_control(has_users))
+    await _start_cluster(world, rng)
+    if rng.random() < RETAINING_SHARE:
+        await _retain_changes(world)
+        run.has_all_logs = True
+    callers, troubles = Callers(world, run, has_users), Troubles(world, rng)
+    troubles.on_logs_lost = partial(setattr, run, "has_all_logs", False)
+    callers.start()
+    await _disturb(world, rng, troubles, callers, steps)
+    await troubles.stop()
+
+    async with asyncio.timeout(SETTLE_SECONDS):
+        await callers.stop_calling()
+    await world.settle(SETTLE_SECONDS)
+    await world.decide_all(SETTLE_SECONDS)
+    await _wait_for_expiry_and_watches(world, run, callers)
+    await callers.stop_watching()
+    await world.converge(SETTLE_SECONDS)
+    world.compare_replicas()
+    await world.close()
+    return troubles.counts + world.twins.counts
+
+
+async def _start_cluster(world: World, rng: Random) -> None:
+    """Spread the keys over a few shards of two or three groups."""
+    await world.start_all()
+    gids = [1, 2, 3][: rng.choice([2, 3])]
+    await world.join(*gids)
+    await world.settle()
+    await world.wait_for_levels()
+    for key in rng.sample(KEYS[1:], rng.randint(1, 4)):
+        await world.split((await world.config()).lookup(key).id, key)
+        shard = (await world.config()).lookup(key)
+        await world.move(shard.id, rng.choice([gid for gid in gids if gid != shard.gid]))
+        await world.settle()
+
+
+async def _retain_changes(world: World) -> None:
+    rule = ctl.Retention(prefixes=[PREFIX], minutes=24 * 60, max_bytes=1 << 30)
+    await world.controller.admin(ctl.AdminRequest(retain=rule), SETTLE_SECONDS)
+    config = await world.config()
+    for gid in config.groups:
+        while (await world.leader(gid)).group.machine.ownership.config_num < config.num:
+            await asyncio.sleep(0.01)
+
+
+async def _disturb(world: World, rng: Random, troubles: Troubles, callers: Callers, steps: int) -> None:
+    disks = rng.choice(["fast", "fast", "varying", "slow"])
+    if disks == "slow":
+        troubles.slow_down_disks()
+    slow_reads = asyncio.create_task(vary_read_speeds(world, rng)) if disks == "varying" else None
+    fault_share, episode_share = rng.choice(FAULT_SHARES), rng.choice(EPISODE_SHARES)
+    downtime_step = rng.randrange(3 * steps)  # So a third of the seeds has a downtime.
+    for step in range(steps):
+        await asyncio.sleep(STEP_SECONDS)
+        if rng.random() < episode_share:
+            troubles.begin_episode()
+        if rng.random() < fault_share:
+            await troubles.step()
+        if rng.random() < AIMED_SHARE:
+            troubles.begin_aimed_fault()
+        if step == downtime_step:
+            troubles.begin_downtime()
+        world.check_failures()
+        callers.check_failures()
+    await cancel_and_wait(slow_reads)
+
+
+async def _wait_for_expiry_and_watches(world: World, run: Run, callers: Callers) -> None:
+    """Read all keys until none has a short TTL, and every watch has delivered every change."""
+    auditor = ClerkDoor(run, "the auditor", ANONYMOUS, world.clerk())
+    deadline = loop.world_time() + CATCH_UP_SECONDS
+    while True:
+        await auditor.read_entries(KEYS)
+        audit = run.history.calls[-1]
+        assert audit.outcome is DONE, checker.describe(audit)
+        ttls = {read.key: read.result for read in audit.operations if read.kind == "ttl"}
+        problems = [f"{key!r} does not expire" for key, ttl in ttls.items() if ttl < LONG_TTL / 2]
+        problems += filter(None, (copy.lag() for copy in callers.copies))
+        callers.check_failures()
+        if not problems:
+            return
+        assert loop.world_time() < deadline, "\n".join(problems)
+        await asyncio.sleep(1.0)
+
+
+def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
+    """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
+    history = History()
+    with loop.logging_disabled(), history.recording_changes(), small_limits(seed):
+        counts = loop.run(scenario(seed, history, steps), limit=LIMIT_SECONDS, seed=seed)
+    checker.check(history, KEYS, [LOCK])
+    return counts + history.counts
+
+
+if __name__ == "__main__":
+    run_command(run_seed, default_seeds=300)
