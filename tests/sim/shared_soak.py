@@ -86,6 +86,7 @@ async def _scenario(world: World, run: Run, steps: int) -> Counter[str]:
         await callers.stop_calling()
     await world.settle(SETTLE_SECONDS)
     await world.decide_all(SETTLE_SECONDS)
+    await callers.repeat_kept_writes()
     await _wait_for_expiry_and_watches(world, run, callers)
     await callers.stop_watching()
     await world.converge(SETTLE_SECONDS)

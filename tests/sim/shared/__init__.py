@@ -12,7 +12,10 @@ records its calls as operations of that model.
     door.py               what all callers have in common
     clerk_door.py         a clerk or a namespace, outside transactions
     transaction_door.py   its transactions and snapshots
+    grpc_door.py          gRPC, with `messages.py`
+    http_door.py          HTTP
 
+    front_ends.py         the gRPC service and the proxies, without listeners
     logins.py             the dialers and clerks of the users
     callers.py            starts a seed's callers and observers
     limits.py             the limits that a seed may shrink

@@ -11,6 +11,9 @@ from tests.sim.loop import Host
 from tests.sim.shared.access import ANONYMOUS, GUEST, OWNER, READER, User
 from tests.sim.shared.door import Run
 from tests.sim.shared.draws import PREFIX
+from tests.sim.shared.front_ends import Channel, SimHttpProxy
+from tests.sim.shared.grpc_door import KEPT_WRITES, GrpcDoor
+from tests.sim.shared.http_door import HttpDoor
 from tests.sim.shared.logins import clerk_for
 from tests.sim.shared.transaction_door import TransactionDoor
 from tests.sim.shared.watched_copy import WatchedCopy
@@ -26,11 +29,14 @@ class Callers:
         self._world, self._run, self._has_users = world, run, has_users
         self._owner = OWNER if has_users else ANONYMOUS  # This user may do everything.
         self.copies: list[WatchedCopy] = []
+        self._http = [SimHttpProxy(world, f"http-{number}:1") for number in (1, 2)]
+        self._repeaters: list[GrpcDoor] = []
         self._callers: list[asyncio.Task[None]] = []
         self._watchers: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
         self._start_clerks()
+        self._start_grpc_and_http()
 
     def _start_clerks(self) -> None:
         run = self._run
@@ -42,6 +48,13 @@ class Callers:
         clerk, host = self._clerk(user, kind=LoneClerk)
         host.context.run(clerk.use_direct_path, Random(run.rng.random()), SIGNAL_RATE)
         self._call(TransactionDoor(run, "a lone clerk", user, clerk).call_until_over(), host)
+
+    def _start_grpc_and_http(self) -> None:
+        run, channel = self._run, Channel(self._world, self._run.rng)
+        for user in self._owner, self._any_user():
+            self._repeaters += GrpcDoor(run, "gRPC", user, channel), HttpDoor(run, "HTTP", user, self._http)
+        for door in self._repeaters:
+            self._call(door.call_until_over())
 
     def _any_user(self) -> User:
         return self._run.rng.choice([GUEST, GUEST, READER]) if self._has_users else ANONYMOUS
@@ -61,6 +74,9 @@ class Callers:
     async def stop_calling(self) -> None:
         self._run.is_over = True
         await asyncio.gather(*self._callers)
+
+    async def repeat_kept_writes(self) -> None:
+        await asyncio.gather(*(door.repeat_late(KEPT_WRITES) for door in self._repeaters))
 
     async def stop_watching(self) -> None:
         self.check_failures()

@@ -55,7 +55,7 @@ def _of_the_transaction(transaction, *arguments, **keywords) -> float:
     return _given_or_default(transaction, timeout=transaction._timeout)
 
 
-def _of_the_snapshot(clerk, ranges, timeout) -> float:
+def _of_the_snapshot(clerk, ranges, timeout, **keywords) -> float:
     return _given_or_default(clerk, timeout=timeout)
 
 

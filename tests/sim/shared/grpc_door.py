@@ -1,0 +1,305 @@
+"""The calls of the service `KV`, from a caller that repeats its writes as docs/grpc.md advises."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from shardkv import shardkv_pb2 as pb
+from tests.sim.shared import messages
+from tests.sim.shared.access import User
+from tests.sim.shared.checker import WrongReply
+from tests.sim.shared.door import Door, Run, each_key, exactly, failed_expectation, listed, scanned
+from tests.sim.shared.draws import END, KEYS, START, end_of
+from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, Outcome
+from tests.sim.shared.model import COUNTED, IMPOSSIBLE, READS, Operation
+from tests.sim.shared.transaction_door import record_results
+
+BATCH_KINDS = ("get", "get", "ttl", "put", "put", "append", "delete", "cas", "incr", "expire")
+KINDS = (*BATCH_KINDS, "put_if", "delete_if")
+TXN_WRITES = ("put", "put", "append", "delete", "incr", "expire")
+# These are the reasons of grpc.md. An empty one stands for a lost reply. Any other reason fails the seed.
+INCONCLUSIVE = ("", "outcome-unknown", "session-expired")
+IMPOSSIBLE_WRITES = ("not-a-number", "overflow")
+FINAL = ("conflict", *IMPOSSIBLE_WRITES)
+REJECTIONS = ("not-reachable", "locked", "busy", "out-of-space", "denied", "refused", "snapshot-expired")
+
+TIMEOUTS = (0.3, 0.6, 1.0, 3.0)
+ATTEMPTS = 4
+LOSS_RATE = 0.25  # A caller stops waiting for this share of the replies to its writes.
+LOSS_SECONDS = (0.001, 0.004, 0.02, 0.05)
+KEPT_WRITES = 20  # A caller may repeat this many finished writes later.
+
+
+class Failed(Exception):
+    """A call has failed. If its caller has repeated it, the reason describes only the last attempt."""
+
+    def __init__(self, reason: str, text: str = "") -> None:
+        assert reason in (*INCONCLUSIVE, *FINAL, *REJECTIONS), f"a call has failed with {reason}: {text}"
+        super().__init__(reason, text)
+        self.reason, self.is_repeated = reason, False
+
+    @property
+    def outcome(self) -> Outcome:
+        """grpc.md: "If your own code repeated the write, an earlier call may have applied it"."""
+        if self.reason in INCONCLUSIVE or (self.is_repeated and self.reason not in FINAL):
+            return UNKNOWN
+        return DENIED if self.reason == "denied" else NO_EFFECT
+
+
+@dataclass
+class Write:
+    """A write that may be repeated. It is complete once it has its reply."""
+
+    method: str
+    request: Any
+    has_identity: bool
+    is_repeated: bool = False  # Whether the caller's own code has repeated it, and not gRPC.
+    reply: Any = None
+
+
+class GrpcDoor(Door):
+    MARKED_SHARE = 0.5  # For this share of the writes, it is gRPC that repeats them, and marks them so.
+
+    def __init__(self, run: Run, name: str, user: User, channel) -> None:
+        """`channel.call(user, method, request, seconds, earlier_attempts)` makes one attempt."""
+        super().__init__(run, name, user)
+        self.channel = channel
+        self._session, self._seq = self.rng.randbytes(16), 0
+        self._kept: list[Write] = []
+
+    def actions(self):
+        return {
+            self.single: 6,
+            self.batch: 5,
+            self.txn: 4,
+            self.repeat_late: 1,
+            self.scan: 1.5,
+            self.list_keys: 0.3,
+            self.count: 0.5,
+            self.delete_range: 0.5,
+            self.snapshot: 0.5,
+        }
+
+    @contextmanager
+    def calling(self, name: str, operations: Sequence[Operation], **properties: object) -> Iterator[Call]:
+        """Record the call in the block, with the outcome that its error gives, and suppress that error."""
+        call = self.begin(name, operations, **properties)
+        try:
+            yield call
+        except Failed as failure:
+            self.end(call, failure.outcome)
+        else:
+            self.end(call)
+
+    # ---- Attempts
+
+    async def send(self, method: str, request: Any, earlier_attempts: int = 0) -> Any:
+        return await self.channel.call(self.user, method, request, self.rng.choice(TIMEOUTS), earlier_attempts)
+
+    def new_write(self, method: str, request: Any) -> Write:
+        if self.rng.random() < 0.2:
+            return Write(method, request, has_identity=False)
+        if self.rng.random() < 0.1:
+            self._session, self._seq = self.rng.randbytes(16), 0
+        self._seq += 1
+        kept = [each.request.identity for each in self._kept if hasattr(each.request, "identity")]
+        acked_below = min([self._seq, *(each.seq for each in kept if each.session == self._session)])
+        request.identity.CopyFrom(pb.Identity(session=self._session, seq=self._seq, acked_below=acked_below))
+        return Write(method, request, has_identity=True)
+
+    async def complete(self, write: Write) -> Any:
+        """Send a write, again if it has an identity and its outcome is unknown. Raises Failed."""
+        is_marked = self.rng.random() < self.MARKED_SHARE
+        for attempt in range(ATTEMPTS):
+            write.is_repeated = attempt > 0 and not is_marked
+            try:
+                write.reply = await self._attempt(write, attempt if is_marked else 0)
+                break
+            except Failed as failure:
+                failure.is_repeated = write.is_repeated
+                if not write.has_identity or failure.reason not in INCONCLUSIVE or attempt == ATTEMPTS - 1:
+                    raise
+            self.history.counts["repetitions after a lost reply"] += 1
+        if write.has_identity and not getattr(write.reply, "errors", 0):
+            self._kept.append(write)
+            if len(self._kept) > KEPT_WRITES:
+                self._kept.pop(self.rng.randrange(KEPT_WRITES))
+        return write.reply
+
+    async def _attempt(self, write: Write, earlier_attempts: int) -> Any:
+        sending = self.send(write.method, write.request, earlier_attempts)
+        if self.rng.random() >= LOSS_RATE:
+            return await sending
+        with suppress(TimeoutError, Failed):
+            await asyncio.wait_for(sending, self.rng.choice(LOSS_SECONDS))
+        raise Failed("")
+
+    async def repeat_late(self, most: int = 2) -> None:
+        """kv.proto: "Each repetition gets the first reply, except for the reads of a `Batch`".
+
+        If it were applied again, the checker would find no call for its change.
+        """
+        for write in self.rng.sample(self._kept, min(most, len(self._kept))):
+            with suppress(Failed):
+                reply = await self.send(write.method, write.request)
+                if not messages.is_repeated_reply(write.reply, reply):
+                    raise WrongReply(f"{self.name}: {write} was repeated, and has now got {reply}")
+                self.history.counts["late repetitions"] += 1
+
+    # ---- Keys
+
+    async def single(self) -> None:
+        operation = self.draws.operation(KINDS)
+        method, request = messages.request_of(operation)
+        with self.calling(method, [operation]) as call:
+            try:
+                is_read = operation.kind in READS
+                reply = await (self.send(method, request) if is_read else self._write(method, request))
+            except Failed as failure:
+                if failure.reason not in IMPOSSIBLE_WRITES:
+                    raise
+                operation.result = IMPOSSIBLE
+            else:
+                messages.record_reply(call, reply)
+
+    async def _write(self, method: str, request: Any) -> Any:
+        return await self.complete(self.new_write(method, request))
+
+    async def batch(self) -> None:
+        """kv.proto: the operations "are not atomic, but those on one key take effect in order"."""
+        operations = self.draws.operations(BATCH_KINDS, 6)
+        calls = [self.begin("Batch", [operation]) for operation in operations]
+        write = self.new_write("Batch", messages.batch_request(operations))
+        try:
+            reply = await self.complete(write)
+        except Failed as failure:
+            # grpc.md: "If the whole call fails, some writes may have been applied."
+            is_denied = failure.reason == "denied" and not all(map(self.user.may, operations))
+            for call in calls:
+                self.end(call, NO_EFFECT if is_denied else UNKNOWN)
+            return
+        for call, result in zip(calls, reply.results, strict=True):
+            self.end(call, self._record_batch_result(call, result, write))
+        # grpc.md: "A repeated `Batch` reads again, so a read can see a later write of its own batch."
+        ordered: list[Call] = []
+        for call in calls:
+            call.after = [each for each in ordered if each.operations[0].key == call.operations[0].key]
+            if call.outcome is DONE and (call.is_write or not write.is_repeated):
+                ordered.append(call)
+
+    def _record_batch_result(self, call: Call, result: Any, write: Write) -> Outcome:
+        if not result.HasField("error"):
+            messages.record_reply(call, getattr(result, result.WhichOneof("what")))
+        elif result.error.reason in IMPOSSIBLE_WRITES:
+            call.operations[0].result = IMPOSSIBLE
+        else:
+            failure = Failed(result.error.reason, result.error.message)
+            failure.is_repeated = write.is_repeated
+            return failure.outcome
+        return DONE
+
+    async def txn(self) -> None:
+        reads = [Operation("get", key) for key in self.draws.keys(2) if self.rng.random() < 0.4]
+        expectations, writes = self.draws.expectations(), self.draws.operations(TXN_WRITES, 4)
+        request = messages.txn_request(reads, expectations, writes, want_results=self.rng.random() < 0.5)
+        with self.calling("Txn", [*reads, *expectations, *writes]) as call:
+            reply = await self._write("Txn", request)
+            if not reply.incomplete:
+                for read, found in zip(reads, reply.read, strict=True):
+                    read.result = messages.value_of(found)
+            if not reply.done:
+                call.operations = [*reads, failed_expectation(expectations, reply.unexpected)]
+            elif request.want_results and not reply.incomplete:
+                record_results(writes, reply.results[-len(writes) :])
+
+    # ---- Ranges. Each call has one page, which is atomic.
+
+    async def scan(self) -> None:
+        request = self._draw_scan()
+        with self.calling("Scan", each_key("get", request["start"], request["end"])) as call:
+            reply = await self.send("Scan", pb.ScanRequest(**request))
+            call.operations = _page_reads(reply, **request)
+
+    def _draw_scan(self) -> dict[str, Any]:
+        start, end = self.draws.range()
+        reverse, keys_only = self.rng.random() < 0.5, self.rng.random() < 0.3
+        limit = self.rng.choice([0, 0, 1, 3])
+        return {"start": start, "end": end, "limit": limit, "reverse": reverse, "keys_only": keys_only}
+
+    async def list_keys(self) -> None:
+        family = self.draws.family()
+        with self.calling("List", each_key("exists", family, end_of(family)), is_atomic=False) as call:
+            found = await self._list(family, "List", lambda request: request)
+            call.operations = listed(call, family, found)
+
+    async def _list(self, family: bytes, method: str, wrap) -> list[bytes]:
+        found, reply = [], pb.ListReply(more=True)
+        while reply.more:
+            request = pb.ListRequest(prefix=family, start=reply.next, limit=self.rng.choice([0, 1, 2]))
+            reply = await self.send(method, wrap(request))
+            found += reply.keys
+        return found
+
+    async def count(self) -> None:
+        start, end = self.draws.range()
+        with self.calling("Count", each_key("exists", start, end)) as call:
+            reply = await self.send("Count", pb.CountRequest(start=start, end=end))
+            call.operations = each_key("exists", start, reply.next if reply.more else end, result=COUNTED)
+            call.total = exactly(reply.count)
+
+    async def delete_range(self) -> None:
+        start, end = self.draws.range(6)
+        request = pb.DeleteRangeRequest(start=start, end=end, limit=self.rng.choice([0, 0, 1, 2]))
+        # Until the reply has arrived, nobody knows where the page ends.
+        with self.calling("DeleteRange", each_key("delete", start, end), is_atomic=False) as call:
+            reply = await self._write("DeleteRange", request)
+            call.operations = each_key("delete", start, reply.next if reply.more else end, result=COUNTED)
+            call.total, call.is_atomic = exactly(reply.deleted), True
+
+    async def snapshot(self) -> None:
+        with self.calling("OpenSnapshot", [Operation("get", key) for key in KEYS]) as call:
+            token = (await self.send("OpenSnapshot", pb.OpenSnapshotRequest(start=START, end=END))).snapshot
+            opened_at = self.history.now()
+            await self.think()
+            call.operations = await self._read_snapshot(token, call)
+            await self.send("CloseSnapshot", pb.CloseSnapshotRequest(snapshot=token))
+        if call.outcome is DONE:
+            call.ended = opened_at
+
+    async def _read_snapshot(self, token: str, call: Call) -> list[Operation]:
+        scan, keys = self._draw_scan(), self.draws.keys(6)
+        page = await self.send("SnapshotScan", pb.SnapshotScanRequest(snapshot=token, **scan))
+        reads = _page_reads(page, **scan)
+        reply = await self.send("SnapshotGet", pb.SnapshotGetRequest(snapshot=token, keys=keys))
+        for key, found in zip(keys, reply.values, strict=True):
+            reads.append(Operation("get", key, result=messages.value_of(found)))
+        if self.rng.random() < 0.5:
+            family = self.draws.family()
+            found = await self._list(
+                family, "SnapshotList", lambda request: pb.SnapshotListRequest(snapshot=token, list=request)
+            )
+            return reads + listed(call, family, found)
+        start, end = self.draws.range()
+        reply = await self.send("SnapshotCount", pb.SnapshotCountRequest(snapshot=token, start=start, end=end))
+        call.total = exactly(reply.count)
+        return reads + each_key("exists", start, reply.next if reply.more else end, result=COUNTED)
+
+
+def _page_reads(
+    page: pb.ScanReply, start: bytes, end: bytes, limit: int, reverse: bool, keys_only: bool
+) -> list[Operation]:
+    """The reads of all keys up to where the next page begins."""
+    if limit and len(page.items) > limit:
+        raise WrongReply(f"a page of up to {limit} keys has {page.items}")
+    if page.more:
+        start, end = (page.next, end) if reverse else (start, page.next)
+    if keys_only:
+        return scanned(start, end, [(item.key, True) for item in page.items], None, reverse, "exists")
+    values = scanned(start, end, [(item.key, item.value) for item in page.items], None, reverse, "get")
+    # kv.proto: a version is not set "below feature level 6", as in a group that has just started.
+    versions = [Operation("version", item.key, result=item.version) for item in page.items if item.version]
+    return values + versions
