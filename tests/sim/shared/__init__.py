@@ -14,6 +14,7 @@ records its calls as operations of that model.
     transaction_door.py   its transactions and snapshots
     grpc_door.py          gRPC, with `messages.py`
     http_door.py          HTTP
+    redis_door.py         Redis, with `redis_commands.py`
 
     front_ends.py         the gRPC service and the proxies, without listeners
     logins.py             the dialers and clerks of the users

@@ -11,10 +11,11 @@ from tests.sim.loop import Host
 from tests.sim.shared.access import ANONYMOUS, GUEST, OWNER, READER, User
 from tests.sim.shared.door import Run
 from tests.sim.shared.draws import PREFIX
-from tests.sim.shared.front_ends import Channel, SimHttpProxy
+from tests.sim.shared.front_ends import Channel, SimHttpProxy, SimRedisProxy
 from tests.sim.shared.grpc_door import KEPT_WRITES, GrpcDoor
 from tests.sim.shared.http_door import HttpDoor
 from tests.sim.shared.logins import clerk_for
+from tests.sim.shared.redis_door import RedisDoor
 from tests.sim.shared.transaction_door import TransactionDoor
 from tests.sim.shared.watched_copy import WatchedCopy
 from tests.sim.workloads.lone_clerks import LoneClerk
@@ -37,6 +38,7 @@ class Callers:
     def start(self) -> None:
         self._start_clerks()
         self._start_grpc_and_http()
+        self._start_redis()
 
     def _start_clerks(self) -> None:
         run = self._run
@@ -55,6 +57,11 @@ class Callers:
             self._repeaters += GrpcDoor(run, "gRPC", user, channel), HttpDoor(run, "HTTP", user, self._http)
         for door in self._repeaters:
             self._call(door.call_until_over())
+
+    def _start_redis(self) -> None:
+        proxies = [SimRedisProxy(self._world, f"redis-{number}:1", prefix="") for number in (1, 2)]
+        for user in self._owner, self._owner, self._any_user():
+            self._call(RedisDoor(self._run, "Redis", user, proxies).call_until_over())
 
     def _any_user(self) -> User:
         return self._run.rng.choice([GUEST, GUEST, READER]) if self._has_users else ANONYMOUS

@@ -1,0 +1,263 @@
+"""The calls of a Redis client: commands, pipelines, and transactions with `WATCH` or with a `once:` id."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from tests.resp.raw_client import encode_commands
+from tests.sim.shared import redis_commands
+from tests.sim.shared.access import User
+from tests.sim.shared.checker import WrongReply
+from tests.sim.shared.door import ROUND_SECONDS, Door, Run, each_key, exactly, scanned
+from tests.sim.shared.draws import END, PREFIX, START, end_of
+from tests.sim.shared.front_ends import SimRedisProxy, Socket
+from tests.sim.shared.grpc_door import ATTEMPTS, KEPT_WRITES, LOSS_RATE, LOSS_SECONDS
+from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, Outcome
+from tests.sim.shared.model import COUNTED, IMPOSSIBLE, Between, Operation
+from tests.sim.shared.redis_commands import CONDITIONAL, READS, TOTALS, UNCONDITIONAL, Command, name_of
+
+Words = Sequence[object]
+
+LOST = "-UNKNOWN the reply was lost"
+CONFLICT = "*-1"  # The reply of an EXEC whose watched keys have changed.
+NOT_A_COUNTER = ("-ERR value is not an integer", "-ERR increment or decrement would overflow")
+# The first words of the errors that faults can cause. Any other error fails the seed.
+OUTCOMES = {
+    "-UNKNOWN": UNKNOWN,
+    "-UNAVAILABLE": NO_EFFECT,
+    "-OOM": NO_EFFECT,
+    "-EXECABORT": NO_EFFECT,
+    "-NOPERM": DENIED,
+    CONFLICT: NO_EFFECT,
+}
+
+
+def outcome_of(reply: object) -> Outcome:
+    if not isinstance(reply, str) or reply.startswith("+"):
+        return DONE
+    assert reply.split()[0] in OUTCOMES, f"a command has failed with {reply}"
+    return OUTCOMES[reply.split()[0]]
+
+
+async def read_reply(reader: asyncio.StreamReader) -> object:
+    """An int, bytes, None or a list. Any other reply is its line as a str, as in `tests/resp/raw_client.py`."""
+    line = (await reader.readuntil(b"\r\n"))[:-2]
+    kind, rest = line[:1], line[1:]
+    if kind == b":":
+        return int(rest)
+    if kind == b"$":
+        return None if rest == b"-1" else (await reader.readexactly(int(rest) + 2))[:-2]
+    if kind == b"*" and rest != b"-1":
+        return [await read_reply(reader) for _ in range(int(rest))]
+    return line.decode(errors="replace")
+
+
+class RedisDoor(Door):
+    def __init__(self, run: Run, name: str, user: User, proxies: Sequence[SimRedisProxy]) -> None:
+        super().__init__(run, name, user)
+        self._proxies = proxies
+        self._socket: Socket | None = None
+        self._kept: list[tuple[list[Words], object]] = []  # Finished transactions with ids, and their replies.
+
+    def actions(self):
+        return {
+            self.pipeline: 8,
+            self.read_many: 3,
+            self.write_many: 2.5,
+            self.multi: 2,
+            self.multi_once: 2,
+            self.repeat_late: 0.5,
+            self.watch: 4,
+            self.watch_in_pipeline: 1,
+            self.copy: 1,
+            self.list_keys: 1,
+            self.count: 0.3,
+        }
+
+    async def send(self, commands: Sequence[Words], may_lose: bool = False) -> list[object]:
+        """Send a pipeline, and return its replies. After losing them, the client connects to any proxy."""
+        if self._socket is None:
+            self._socket = self.rng.choice(self._proxies).connect()
+            if self.user.login is not None:
+                assert await self.send([("AUTH", self.user.name, self.user.login.token)]) == ["+OK"]
+        self._socket.send(encode_commands(commands))
+        if may_lose and self.rng.random() < LOSS_RATE:
+            await asyncio.sleep(self.rng.choice(LOSS_SECONDS))
+            self._socket.hang_up()
+            self._socket = None
+            return [LOST] * len(commands)
+        return [await read_reply(self._socket.reader) for _ in commands]
+
+    def _draw(self, names: Sequence[str], keys: Sequence[bytes]) -> Command:
+        return redis_commands.draw_command(self.rng.choice(names), keys, self.draws, self.rng)
+
+    # ---- Commands
+
+    async def pipeline(self) -> None:
+        keys, length = self.draws.keys(3), self.rng.choice([1, 1, 2, 5])
+        commands = [self._draw((*UNCONDITIONAL, *TOTALS, *CONDITIONAL), keys) for _ in range(length)]
+        await self._run_commands(commands, may_lose=length == 1)
+
+    async def read_many(self) -> None:
+        for _ in range(3):
+            await self._run_commands([self._draw(("MGET", "MGET", "MGET", "EXISTS"), self.draws.wide_keys)])
+
+    async def write_many(self) -> None:
+        await self._run_commands([self._draw(("MSET", "MSET", "DEL"), self.draws.wide_keys)])
+
+    async def _run_commands(self, commands: Sequence[Command], may_lose: bool = False) -> list[Call]:
+        """redis.md: "A connection's commands take effect in the order in which they were sent"."""
+        calls = [self.begin(command.words[0], command.operations) for command in commands]
+        replies = await self.send([command.words for command in commands], may_lose)
+        for number, (command, call, reply) in enumerate(zip(commands, calls, replies, strict=True)):
+            # redis.md: "Consecutive writes of a pipeline share a transaction."
+            call.may_share_commit = len(commands) > 1 and call.is_write
+            # redis.md: after `UNKNOWN`, "later commands can overtake it".
+            call.after = [earlier for earlier in calls[:number] if earlier.outcome is DONE]
+            if isinstance(reply, str) and reply.startswith(NOT_A_COUNTER):
+                command.operations[0].result, reply = IMPOSSIBLE, None
+            elif outcome_of(reply) is DONE:
+                command.record(reply, call)
+            self.end(call, outcome_of(reply))
+        return calls
+
+    async def list_keys(self) -> None:
+        """redis.md: `KEYS` works "page by page". Like `SCAN`, it promises no order."""
+        family, name = self.draws.family(), self.rng.choice(["KEYS", "SCAN"])
+        call = self.begin(name, each_key("exists", family, end_of(family)), is_atomic=False)
+        pattern = name_of(family) + b"*"
+        (reply,) = await self.send([(name, pattern)]) if name == "KEYS" else [await self._scan(pattern)]
+        if outcome_of(reply) is DONE:
+            found = [(PREFIX + each, True) for each in sorted(reply)]
+            call.operations = scanned(family, end_of(family), found, None, False, "exists")
+        self.end(call, outcome_of(reply))
+
+    async def _scan(self, pattern: bytes) -> object:
+        cursor, names = b"0", []
+        while True:
+            (reply,) = await self.send([("SCAN", cursor, "MATCH", pattern)])
+            if outcome_of(reply) is not DONE:
+                return reply
+            cursor, names = reply[0], names + reply[1]
+            if cursor == b"0":
+                return names
+
+    async def count(self) -> None:
+        call = self.begin("DBSIZE", each_key("exists", START, END, result=COUNTED), is_atomic=False)
+        (reply,) = await self.send([("DBSIZE",)])
+        call.total = exactly(reply) if outcome_of(reply) is DONE else None
+        self.end(call, outcome_of(reply))
+
+    # ---- Transactions
+
+    def _draw_transaction(self, keys: Sequence[bytes]) -> list[Command]:
+        commands = [self._draw(UNCONDITIONAL, keys) for _ in range(self.rng.randint(1, 3))]
+        if self.rng.random() < 0.3:
+            commands.insert(self.rng.randrange(len(commands)), self._draw(TOTALS, keys))
+        return commands
+
+    def _begin_exec(self, name: str, commands: Sequence[Command], conditions: Sequence[Operation] = ()) -> Call:
+        return self.begin(name, [*conditions, *(each for command in commands for each in command.operations)])
+
+    def _end_exec(self, call: Call, commands: Sequence[Command], reply: object) -> None:
+        if outcome_of(reply) is DONE:
+            for command, own_reply in zip(commands, reply, strict=True):
+                command.record(own_reply, call)
+        self.end(call, outcome_of(reply))
+
+    async def multi(self) -> None:
+        commands = self._draw_transaction(self.draws.keys(3))
+        call = self._begin_exec("MULTI", commands)
+        *_, reply = await self.send(_transaction(commands), may_lose=True)
+        self._end_exec(call, commands, reply)
+
+    async def multi_once(self) -> None:
+        """redis.md: "A repetition within 10 minutes only returns the original replies"."""
+        commands = self._draw_transaction(self.draws.keys(3))
+        words = _transaction(commands)
+        words.insert(-1, self._once())
+        call, was_unknown = self._begin_exec("MULTI with once", commands), False
+        for _ in range(ATTEMPTS):
+            *_, reply = await self.send(words, may_lose=True)
+            if outcome_of(reply) is not UNKNOWN:
+                break
+            was_unknown = True
+        if outcome_of(reply) is DONE:
+            self._kept = [*self._kept[-KEPT_WRITES:], (words, reply)]
+            self._end_exec(call, commands, reply[:-1])
+        elif outcome_of(reply) is DENIED and not self.user.may_write:  # The id is a write too.
+            self.end(call, NO_EFFECT)
+        else:
+            self.end(call, UNKNOWN if was_unknown else outcome_of(reply))
+
+    async def copy(self) -> None:
+        """Only a reply shows what was copied, so the transaction reads it, and is repeated until it has one."""
+        source, target = self.draws.key(), self.draws.key()
+        if source == target or not all(self.user.may(Operation("put", key)) for key in (source, target)):
+            return
+        commands = [self._draw((name,), [source]) for name in ("SETNX", "GET", "PTTL")]
+        name = self.rng.choice(["RENAME", "RENAMENX", "COPY"])
+        words = _transaction(commands)
+        words[-1:-1] = [(name, name_of(source), name_of(target)), self._once()]
+        call = self._begin_exec(name, commands)
+        while outcome_of(reply := (await self.send(words, may_lose=True))[-1]) is not DONE:
+            await asyncio.sleep(ROUND_SECONDS)
+        _, value, ttl_ms, is_copied, _ = reply
+        if name != "RENAME":
+            call.operations.append(Operation("exists", target, result=not is_copied))
+        if is_copied:
+            call.operations.append(Operation("put", target, value, None if ttl_ms < 0 else ttl_ms / 1000))
+        if is_copied and name != "COPY":
+            call.operations.append(Operation("delete", source))
+        self._end_exec(call, commands, reply[: len(commands)])
+
+    def _once(self) -> Words:
+        return "ECHO", f"once:{self.rng.getrandbits(64)}"
+
+    async def repeat_late(self) -> None:
+        for words, first_reply in self.rng.sample(self._kept, min(1, len(self._kept))):
+            *_, reply = await self.send(words)
+            if outcome_of(reply) is DONE and reply != first_reply:
+                raise WrongReply(f"{self.name}: {words} has first got {first_reply}, and then {reply}")
+            self.history.counts["late repetitions"] += 1
+
+    async def watch(self) -> None:
+        """If the EXEC commits, no watched key has a new version, and all that was read of them still holds.
+
+        redis.md: "`WATCH` does not notice if a missing key is created and deleted again, unless the same
+        connection reads or writes the key while it exists." So the version of an absent key counts as 0.
+        """
+        keys, began = self.draws.keys(2), self.history.now()
+        (reply,) = await self.send([("WATCH", *map(name_of, keys))])
+        if outcome_of(reply) is not DONE:
+            return
+        conditions = [self._unchanged(key) for key in keys]
+        await self.think()
+        for read in await self._run_commands([self._draw(READS, keys)]):
+            conditions += read.operations if read.outcome is DONE else ()
+        await self.think()
+        commands = self._draw_transaction([*keys, self.draws.key()][self.rng.choice([0, -1]) :])
+        call = self._begin_exec("WATCH", commands, conditions)
+        call.began = began  # The TTLs among the conditions were read since then.
+        *_, reply = await self.send(_transaction(commands), may_lose=True)
+        self._end_exec(call, commands, reply)
+
+    def _unchanged(self, key: bytes) -> Operation:
+        return Operation("version", key, result=Between(0, self.history.changes[key][-1].version))
+
+    async def watch_in_pipeline(self) -> None:
+        """redis.md: a failed `WATCH` "fails the commands and the `MULTI` that have arrived by then"."""
+        key, commands = self.draws.key(), self._draw_transaction(self.draws.keys(2))
+        call = self._begin_exec("WATCH in a pipeline", commands, [Operation("get", key)])
+        watch_reply, *_, reply = await self.send([("WATCH", name_of(key)), *_transaction(commands)])
+        if outcome_of(watch_reply) is DONE:
+            self._end_exec(call, commands, reply)
+        elif isinstance(reply, list):
+            raise WrongReply(f"{self.name}: WATCH has failed with {watch_reply}, but its EXEC has committed")
+        else:
+            self.end(call, NO_EFFECT)
+
+
+def _transaction(commands: Sequence[Command]) -> list[Words]:
+    return [("MULTI",), *(command.words for command in commands), ("EXEC",)]
