@@ -15,6 +15,7 @@ records its calls as operations of that model.
     grpc_door.py          gRPC, with `messages.py`
     http_door.py          HTTP
     redis_door.py         Redis, with `redis_commands.py`
+    observers.py          watches, mirrors and the change log, with `watched_copy.py`
 
     front_ends.py         the gRPC service and the proxies, without listeners
     logins.py             the dialers and clerks of the users

@@ -10,11 +10,12 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim.loop import Host
 from tests.sim.shared.access import ANONYMOUS, GUEST, OWNER, READER, User
 from tests.sim.shared.door import Run
-from tests.sim.shared.draws import PREFIX
+from tests.sim.shared.draws import END, PREFIX, START, end_of
 from tests.sim.shared.front_ends import Channel, SimHttpProxy, SimRedisProxy
 from tests.sim.shared.grpc_door import KEPT_WRITES, GrpcDoor
 from tests.sim.shared.http_door import HttpDoor
 from tests.sim.shared.logins import clerk_for
+from tests.sim.shared.observers import Inspector, MirrorDoor, watch_over_http, watch_with_clerk
 from tests.sim.shared.redis_door import RedisDoor
 from tests.sim.shared.transaction_door import TransactionDoor
 from tests.sim.shared.watched_copy import WatchedCopy
@@ -39,6 +40,7 @@ class Callers:
         self._start_clerks()
         self._start_grpc_and_http()
         self._start_redis()
+        self._start_observers()
 
     def _start_clerks(self) -> None:
         run = self._run
@@ -63,6 +65,19 @@ class Callers:
         for user in self._owner, self._owner, self._any_user():
             self._call(RedisDoor(self._run, "Redis", user, proxies).call_until_over())
 
+    def _start_observers(self) -> None:
+        run = self._run
+        for kind, name in (Inspector, "the inspector"), (MirrorDoor, "a mirror"):
+            clerk, host = self._clerk(self._owner)
+            self._call(kind(run, name, self._owner, clerk).call_until_over(), host)
+        clerk, host = self._clerk(self._owner)
+        whole, part = self._copy("a watch", START, END), self._copy("a namespace's watch", *run.draws.range())
+        self._watch(watch_with_clerk(run, whole, clerk, b""), host)
+        self._watch(watch_with_clerk(run, part, clerk, PREFIX), host)
+        family = run.draws.family()
+        copy = self._copy("an HTTP watch", family, end_of(family))
+        self._watch(watch_over_http(run, copy, self._owner, self._http))
+
     def _any_user(self) -> User:
         return self._run.rng.choice([GUEST, GUEST, READER]) if self._has_users else ANONYMOUS
 
@@ -70,8 +85,15 @@ class Callers:
         name, timeout = f"clerk-{len(self._world.clerks)}:1", self._run.rng.choice(CLERK_TIMEOUTS)
         return clerk_for(self._world, user, name, timeout, **options)
 
+    def _copy(self, name: str, start: bytes, end: bytes) -> WatchedCopy:
+        self.copies.append(WatchedCopy(self._run.history, name, start, end))
+        return self.copies[-1]
+
     def _call(self, work: Coroutine, host: Host | None = None) -> None:
         self._callers.append(asyncio.create_task(work, context=host and host.context.copy()))
+
+    def _watch(self, work: Coroutine, host: Host | None = None) -> None:
+        self._watchers.append(asyncio.create_task(work, context=host and host.context.copy()))
 
     def check_failures(self) -> None:
         for task in self._callers + self._watchers:
