@@ -22,4 +22,6 @@ records its calls as operations of that model.
     callers.py            starts a seed's callers and observers
     limits.py             the limits that a seed may shrink
     troubles.py           the faults
+
+`tests/sim/suite/test_shared.py` lists the product's operations that no door calls, with the reasons.
 """
