@@ -75,7 +75,8 @@ def test_a_received_database_is_durable_before_current_names_it(power: Power, tm
     async def move() -> None:
         source = await sender.open_snapshot()
         sink = receiver.open_sink(META)
-        await receiver.flush()  # This also waits for all earlier work on the background thread.
+        await receiver.flush()
+        await asyncio.wrap_future(receiver._background.submit(lambda: None))  # Its first work stores SUMS.
         power.taken()
         await stream_into(source, sink, lambda data: data)
         calls = [call for call in power.taken() if "arrived-" not in call]
