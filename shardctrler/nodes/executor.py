@@ -149,7 +149,7 @@ class Executor:
         The controllers reject such a group, so it never learns another map, and nobody may wait for that.
         """
         machine = self._machine
-        departed = machine.known_groups.keys() - machine.config.groups.keys()
+        departed = set(machine.known_groups) - machine.config.groups.keys()
         forgotten = departed - {claim.gid for claim in machine.claims()}
         for gid, report in polled.items():
             if gid in forgotten and report is not None:

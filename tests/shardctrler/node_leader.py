@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from shardkv.raft.errors import Stopped
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.controller_pb2 import Claim
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.wire.calls import ok_reply, parse_reply
 from tests.doubles.dialling import Scripted
@@ -21,6 +22,7 @@ class Leader:
     def __init__(self, scene):
         self.scene, self.nodes = scene, scene.table
         self.config, self.known_groups = scene.config, scene.known_groups
+        self.claims = lambda: [Claim(gid=gid) for gid in self.known_groups]
         self.proposals, self.rejections = 0, 0
         self.failures = []
         self.fail = self.failures.append
