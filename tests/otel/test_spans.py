@@ -30,10 +30,13 @@ from shardkv import (
 )
 from shardkv.client._sync import driver
 from shardkv.otel import ShardKVInstrumentor
+from shardkv.otel._calls import Call
+from shardkv.otel._wrappers import _iterate_async
 from tests.client.both_clerks import both_clerks, done, run_with_async_clerk
 from tests.client.one_group import DONE, LOST, OneGroup
 from tests.helpers.clerk_methods import result_of
 from tests.helpers.waiting import until
+from tests.sim.world import in_world
 
 pytestmark = pytest.mark.versions
 
@@ -257,6 +260,38 @@ def test_a_scan_has_one_span_that_is_never_current_for_its_caller(run_scenario, 
         assert (scan.name, scan.parent, errors_of(spans)) == ("scan", request.context, [None, None])
 
     run_scenario(scenario)
+
+
+def test_an_async_snapshot_has_a_span_for_its_opening(traces):
+    results = []
+    ShardKVInstrumentor()._tracing.response_hook = lambda span, instance, result: results.append(result)
+
+    @in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+    async def scenario(world):
+        async with world.clerk().snapshot() as snapshot:
+            assert [span.name for span in traces.take()] == ["snapshot"]
+            assert results == [snapshot]
+
+    scenario()
+
+
+def test_closing_a_traced_async_generator_closes_the_clerks_own(traces):
+    events = []
+
+    async def items():
+        try:
+            yield 1
+        finally:
+            events.append("closed")
+
+    async def scenario():
+        inner = items()  # This reference keeps the garbage collector from closing it.
+        traced = _iterate_async(Call(ShardKVInstrumentor()._tracing, "scan", None, (), {}), inner)
+        await anext(traced)
+        await traced.aclose()
+        assert events == ["closed"]
+
+    asyncio.run(scenario())
 
 
 def test_background_work_has_no_span_and_keeps_none(traces):
