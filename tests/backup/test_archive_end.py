@@ -297,6 +297,39 @@ def test_the_end_of_a_gap_divides_no_transaction_of_the_departed_group(
     assert at(groups, tmp_path, latest_ms(groups)) == BOTH
 
 
+def give_away_unread(groups: Groups, source: Log, target: Log) -> None:
+    """The source leaves, and the target installs its shard at `END - 100`. Only the target is archived."""
+    (shard,) = source.machine.ownership.descriptors.values()
+    install = pb.Install(shard=shard.shard, epoch=2, final=True, clock_ms=LATER + END - 100)
+    data = layout.data_range(shard.start, shard.end)
+    for bounds in (data, layout.participant_range(shard.shard), layout.session_range(shard.shard)):
+        for key, value in source.machine.engine.scan(*bounds):
+            install.items.add(key=key, value=value)
+    giver, taker = Group(source.name.gid, ("a:1",), 1), Group(target.name.gid, ("c:1",), 1)
+    move = Move(shard.shard, shard.start, shard.end, giver, taker)
+    write_at(target, 100).learn(Change(2, moves=(move,), left=(giver.gid,)))
+    write_at(target, END - 100).write(commands.install(install))
+
+
+@pytest.mark.parametrize("gids", [(3, 4), (4, 3)])
+def test_the_end_of_a_gap_divides_no_transaction_of_two_departed_groups(groups, tmp_path, gids):
+    """Group 1's successor has a clock that is ahead, so it dates its commit after both drains."""
+    one, two = groups.logs
+    ahead, other = map(Log, gids)
+    for source in groups.logs:
+        archive(groups, source, end_ms=LATER)
+        unread = Watermark(len(source.entries), 1, LATER, LATER, joined=1, unread_from_ms=LATER)
+        store_watermark(groups, source, replace(unread, has_left=True, absent_from_ms=LATER + END))
+    decide_only_in_group_2(groups, ResolveAction.COMMIT, END - 300)
+    give_away_unread(groups, one, ahead)
+    groups.logs = ahead, two
+    groups.resolve(0, END + 20, 1, ResolveAction.COMMIT)
+    groups.prepare(1, END - 250, 3, acked=3)
+    give_away_unread(groups, two, other)
+    archive(groups, ahead, other, end_ms=LATER + END + 500)
+    assert at(groups, tmp_path, LATER + END) == BOTH
+
+
 # ---- The commands
 
 

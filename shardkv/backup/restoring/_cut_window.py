@@ -73,20 +73,18 @@ class CutWindow:
         # The install may have set off a split or a merge, so the shard is found by its keys.
         descriptors = target.machine.ownership.descriptors.values()
         holders = [each for each in descriptors if each.serves and overlap(each.start, each.end, *key_range)]
+        for holder in holders:
+            install.acked_below += target.acknowledgements(holder)
         votes = [vote for entries in self.events.values() for entry in entries for vote in entry.voted]
-        recent = {(session, listed) for (session, _), listed in votes}
-        earlier = {(session, listed) for (session, _), listed in self.waiting.items()}
-        for session, listed in recent | earlier:
+        for session, listed in {(session, listed) for (session, _), listed in votes}:
             for number in listed.numbers:
                 first_key, _ = listed.span(number)
                 descriptor = next((each for each in holders if each.contains(first_key)), None)
                 if descriptor is None:
                     continue
                 status = target.machine.participants.status(descriptor, session, number)
-                if status is ParticipantStatus.COMMITTED and (session, listed) in recent:
+                if status is ParticipantStatus.COMMITTED:
                     install.committed.append((session, number))
-                elif status is ParticipantStatus.OVER:
-                    install.acked_below.append((session, max(listed.numbers) + 1))
 
     def commits_of(self, transactions: Collection[Transaction]) -> list[EntryId]:
         """The entries that commit any participant of these transactions."""

@@ -24,10 +24,12 @@ from shardkv.backup.restoring.cluster_writer import chunks_of
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import Store
 from shardkv.raft.protocol.messages import Entry, EntryKind, Index, SnapshotMeta
+from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.shard_map import Group
 from shardkv.state import commands, layout
 from shardkv.state.digests import ABOVE_ALL
 from shardkv.state.machine import ShardMachine
+from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn.participant import ParticipantState
 from shardkv.state.values import HEADER, MARKER
 from shardkv.storage.database import RocksOptions
@@ -121,6 +123,14 @@ class RebuiltGroup:
         held = chain.from_iterable(self.machine.participants.by_shard.values())
         committed = (participant for participant in held if participant.state is ParticipantState.COMMITTED)
         return {(participant.session, participant.participant_list) for participant in committed}
+
+    def acknowledgements(self, descriptor: ShardDescriptor) -> Iterator[ParticipantId]:
+        """Each session of a shard, with the number below which its clerk has acknowledged everything."""
+        # After a split or a merge, another shard may still have some of the session entries.
+        for shard in filter(None, (descriptor.shard, descriptor.session_source)):
+            for item, stored in self._engine.scan(*layout.session_range(shard)):
+                _, session = layout.parse_session_key(item)
+                yield session, SessionEntry.decode(stored).acked_below
 
     def pairs(self, held_range: HeldRange) -> Iterator[tuple[bytes, bytes]]:
         """The pairs in a range, by engine keys."""
