@@ -330,6 +330,28 @@ def test_the_end_of_a_gap_divides_no_transaction_of_two_departed_groups(groups, 
     assert at(groups, tmp_path, LATER + END) == BOTH
 
 
+@pytest.mark.parametrize("learned_at", [100, END + 5])
+def test_a_shard_that_has_passed_through_an_unread_group_needs_its_earlier_freeze(groups, tmp_path, learned_at):
+    """Group 2's clock is ahead. It writes to both of its shards, and gives one to group 3 through group 1."""
+    unread, source = groups.logs
+    target, three = Log(3), Group(3, ("c:1",), 1)
+    archive(groups, unread, end_ms=LATER)
+    watermark = Watermark(len(unread.entries), 1, LATER, LATER, joined=1, unread_from_ms=LATER)
+    store_watermark(groups, unread, replace(watermark, has_left=True, absent_from_ms=LATER + END))
+    write_at(source, 50).learn(Change(2, moves=(Move(1, b"", b"m", ONE, TWO),)))
+    write_at(source, 60).install_all(1, 2, [])
+    write_at(source, learned_at).learn(Change(3, moves=(Move(1, b"", b"m", TWO, ONE),)))
+    write_at(source, END + 10).put("n")
+    write_at(source, END + 11).put("a", shard=1)
+    write_at(source, END + 20).write(commands.freeze(1, 3))
+    write_at(source, END + 21).put("z")
+    for change in (Change(2), Change(3), Change(4, moves=(Move(1, b"", b"m", ONE, three),), left=(1,))):
+        write_at(target, 100 + change.num).learn(change)
+    write_at(target, END - 20).install_all(1, 4, [("a", "x")])
+    archive(groups, source, target, end_ms=LATER + END + 500)
+    assert at(groups, tmp_path, LATER + END) == {"a": "x", "n": "x"}
+
+
 # ---- The commands
 
 

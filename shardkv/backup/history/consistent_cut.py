@@ -8,7 +8,8 @@ another group already depends on, and the iteration terminates.
 A migration ends with a *handover*: the source freezes the shard, the target installs its last chunk, and the
 source releases it. Each phase depends on the one before in the same way. Without the install, a released shard
 would have no holder. Without the freeze, the target would have the effects of transactions that the source
-logged after its cutoff.
+logged after its cutoff. An install also depends on the freezes of the shard's earlier migrations. That matters
+if the shard has passed through a group whose log is not archived.
 
 Some participants may have voted but still wait for the decision. They are resolved when the groups are rebuilt
 (restore.py). If an archive ends before a vote, it lacks a participant of the transaction, and the restore
@@ -191,6 +192,7 @@ class _IncludedEvents:
         self._committed = set[ParticipantId]()
         self._acked_below: dict[bytes, int] = {}
         self._handovers = set[Handover]()
+        self._installed_epochs: dict[int, int] = {}  # The epoch of each shard's last install.
 
     def add(self, events: EntryEvents) -> None:
         self._committed.update(events.committed)
@@ -198,11 +200,16 @@ class _IncludedEvents:
             self._acked_below[session] = max(below, self._acked_below.get(session, 0))
         if events.handover is not None:
             self._handovers.add(events.handover)
+            shard, epoch, phase = events.handover
+            if phase is Phase.INSTALL:
+                self._installed_epochs[shard] = max(epoch, self._installed_epochs.get(shard, 0))
 
     def depend_on(self, events: EntryEvents) -> bool:
         """Whether the state of a group already depends on this entry."""
         if events.handover is not None:
             shard, epoch, phase = events.handover
+            if phase is Phase.FREEZE and epoch < self._installed_epochs.get(shard, 0):
+                return True
             return any(Handover(shard, epoch, later) in self._handovers for later in Phase if later > phase)
         for (session, _), participants in events.voted:
             if any((session, other) in self._committed for other in participants.numbers):
