@@ -9,7 +9,7 @@ Begin with `__main__.py`, which is `make bench-vs-etcd`. In each round, a store 
 The other comparisons are with etcd alone, and are commands of their own:
 
     python_clients.py   many Python processes with one caller each, which `processes.py` runs
-    native_clients.py   gRPC and HTTP under the load of a native client (`h2load.py`)
+    native_clients.py   gRPC, HTTP and the Redis proxy under native clients (`h2load.py`, `redis_load.py`)
     light_load.py       the servers' CPU without calls and at 200 calls a second, and one caller's latency
     locks.py            workers that loop on one lock
     hot_keys.py         transactions on four hot accounts

@@ -7,7 +7,7 @@ rounds of all stores take eight minutes. With `--results FILE`, the rounds that 
 are included.
 
 Three more tables compare shardkv with etcd: under load from many Python processes (`python_clients.py`), under
-a light load (`light_load.py`), and over gRPC and HTTP from a native client (`native_clients.py`).
+a light load (`light_load.py`), and over gRPC, HTTP and the Redis proxy (`native_clients.py`).
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def installed(stores: Sequence[type[Cluster]]) -> list[type[Cluster]]:
 
 
 def compare_native_clients(rounds: int, seconds: float) -> None:
-    """Print the table of gRPC and HTTP, or what is missing for it."""
+    """Print the table of the native clients, or what is missing for it."""
     if missing := " ".join(native_clients.missing_packages()):
         print(f"without the native client's table. On Debian: apt-get install {missing}", file=sys.stderr)
         return

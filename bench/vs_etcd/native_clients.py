@@ -1,8 +1,9 @@
-"""Compares shardkv's gRPC and HTTP with etcd's gRPC and JSON gateway, under load from a native client.
+"""Compares shardkv's gRPC, HTTP and Redis proxy with etcd's gRPC and JSON gateway, under native clients.
 
-Python's gRPC client costs so much CPU that it hides the difference between the servers. Here h2load keeps
-32 connections busy, each with one key. Each round starts both stores with three replicas and without TLS.
-All requests go to the leader, except for those to shardkv's HTTP proxy, whose CPU counts as the servers'.
+Python's gRPC client costs so much CPU that it hides the difference between the servers. Here h2load, or
+redis-benchmark for the Redis proxy, keeps 32 connections busy on 32 keys, without pipelining. Each round starts
+both stores with three replicas and without TLS. Both sync each put on a majority, and gets are linearizable.
+All requests go to the leader, except for those to shardkv's proxies, whose CPU counts as the servers'.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from statistics import median
 
 from bench.command import Command, positive, seconds, some_of
 from bench.live import LiveCluster, free_port_base
-from bench.vs_etcd import h2load
+from bench.vs_etcd import h2load, redis_load
 from bench.vs_etcd.cluster import HOST
 from bench.vs_etcd.etcd_client import EtcdClient, message_classes
 from bench.vs_etcd.h2load import GRPC, Request
@@ -32,12 +33,13 @@ VALUE = b"x" * 256
 # etcd's replies have its revision as a varint, which grows by a byte at 2⁷, 2¹⁴ and 2²¹ puts.
 MAX_REPETITIONS = 3
 OPERATIONS = ("put", "get")
-PARTS = ("grpc", "http")
+PARTS = ("grpc", "http", "redis")
 TITLES = {
     "etcd grpc": "etcd, gRPC",
     "etcd json": "etcd, JSON gateway",
     "grpc": "shardkv, gRPC",
     "http": "shardkv, plain HTTP routes",
+    "redis": "shardkv, Redis proxy",
 }
 BASELINES = {"etcd grpc": "times etcd's gRPC", "etcd json": "times etcd's JSON", "grpc": "times our gRPC"}
 
@@ -96,6 +98,16 @@ def measure_load(requests: Sequence[Request], pids: Sequence[int], duration: flo
     return h2load.measure(requests, pids, duration)
 
 
+def measure_redis_proxy(port: int, pids: Sequence[int], duration: float) -> Round:
+    """Run the puts and then the gets of the Redis proxy."""
+    value = VALUE.decode()
+    puts = redis_load.measure(port, ["SET", redis_load.KEY, value], CONNECTIONS, pids, duration)
+    if redis_load.values(port, CONNECTIONS) != [value] * CONNECTIONS:
+        raise h2load.LoadFailed(f"{TITLES['redis']}: a get has not returned the value of the puts")
+    gets = redis_load.measure(port, ["GET", redis_load.KEY], CONNECTIONS, pids, duration)
+    return {"redis put": puts, "redis get": gets}
+
+
 def measure_etcd(duration: float) -> Round:
     with Etcd() as etcd:
         leader = EtcdClient.of_leader(etcd.addresses, None).address
@@ -105,13 +117,17 @@ def measure_etcd(duration: float) -> Round:
 
 def measure_shardkv(duration: float, parts: Sequence[str]) -> Round:
     figures: Round = {}
-    http_port = free_port_base(1)
-    options = {"http_port": http_port} if "http" in parts else {}
+    first_port = free_port_base(2)
+    ports = {"http": first_port, "redis": first_port + 1}
+    options = {f"{part}_port": port for part, port in ports.items() if part in parts}
     with LiveCluster(groups=1, shards=1, **options) as live:
-        addresses = {"grpc": live.leader(1).address, "http": f"{HOST}:{http_port}"}
-        interfaces = {"grpc": our_grpc, "http": our_http}
-        for part in parts:
-            figures |= measure(part, partial(interfaces[part], addresses[part]), server_pids(live), duration)
+        pids = server_pids(live)
+        if "grpc" in parts:
+            figures |= measure("grpc", partial(our_grpc, live.leader(1).address), pids, duration)
+        if "http" in parts:
+            figures |= measure("http", partial(our_http, f"{HOST}:{ports['http']}"), pids, duration)
+        if "redis" in parts:
+            figures |= measure_redis_proxy(ports["redis"], pids, duration)
     return figures
 
 
@@ -131,7 +147,7 @@ def table(rounds: Sequence[Round]) -> list[str]:
     names = [name for name in TITLES if f"{name} put" in rounds[0]]
     baselines = [name for name in BASELINES if name in names]
     figure_titles = {"ops_per_s": "ops/s", "p50_ms": "p50, ms", "server_cpu_us": "servers' CPU, µs"}
-    title = f"{CONNECTIONS} connections of h2load"
+    title = f"{CONNECTIONS} connections of a native client"
     lines = [(title, *figure_titles.values(), *(BASELINES[name] for name in baselines))]
     for operation in OPERATIONS:
         for name in names:
@@ -144,9 +160,11 @@ def table(rounds: Sequence[Round]) -> list[str]:
     return markdown(lines)
 
 
-def missing_packages() -> list[str]:
+def missing_packages(parts: Sequence[str] = PARTS) -> list[str]:
     """The Debian packages of the required programs that are not installed."""
     packages = {"etcd": "etcd-server", h2load.PROGRAM: h2load.PACKAGE}
+    if "redis" in parts:
+        packages[redis_load.PROGRAM] = redis_load.PACKAGE
     return [package for program, package in packages.items() if shutil.which(program) is None]
 
 
@@ -156,7 +174,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=seconds, default=2.0, help="the duration of each load")
     parser.add_argument("--parts", type=some_of(PARTS), default=PARTS, help=f"some of {','.join(PARTS)}")
     options = parser.parse()
-    if missing := " ".join(missing_packages()):
+    if missing := " ".join(missing_packages(options.parts)):
         parser.exit(1, f"{parser.prog}: a program is not installed. On Debian: apt-get install {missing}\n")
     print("\n".join(table([run_round(options.seconds, options.parts) for _ in range(options.rounds)])))
 

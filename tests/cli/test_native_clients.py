@@ -1,4 +1,4 @@
-"""The benchmark with h2load counts only loads whose replies are all successes, and pairs its ratios."""
+"""The benchmark with native clients counts only loads whose replies are all successes, and pairs its ratios."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import grpc
 import pytest
 
-from bench.vs_etcd import h2load, native_clients
+from bench.redis_proxy import redis_process
+from bench.vs_etcd import h2load, native_clients, redis_load
 
 pytestmark = pytest.mark.processes
 needs_h2load = pytest.mark.skipif(not shutil.which("h2load"), reason="h2load is not installed")
+needs_redis = pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed")
 
 
 @contextmanager
@@ -79,6 +81,22 @@ def test_a_load_of_successes_has_figures(server):
 def test_a_single_failed_reply_fails_the_load(server, message):
     with server(failing_call=2) as request, pytest.raises(h2load.LoadFailed, match=message):
         h2load.measure([request], [os.getpid()], 0.1)
+
+
+@needs_redis
+def test_a_load_on_the_redis_proxy_has_figures():
+    figures = native_clients.measure_shardkv(0.1, ["redis"])
+    assert list(figures) == ["redis put", "redis get"]
+    for load in figures.values():
+        assert min(load["ops_per_s"], load["p50_ms"], load["server_cpu_us"]) > 0
+
+
+@needs_redis
+def test_an_error_reply_fails_a_redis_load():
+    with redis_process() as (port, pid):
+        assert redis_load.values(port, 2) == ["", ""]
+        with pytest.raises(h2load.LoadFailed, match="not an integer"):
+            redis_load.measure(port, ["INCRBY", redis_load.KEY, "many"], 2, [pid], 0.1)
 
 
 def test_the_table_compares_each_interface_with_each_baseline():
