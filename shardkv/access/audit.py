@@ -92,6 +92,7 @@ from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import is_addresses_request
 from shardkv.shardctrler.nodes_pb2 import NodeAdminRequest
 from shardkv.wire.security.auth import Caller, Origin
+from shardkv.wire.util._streams import write_unbuffered
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.loggers import logger_of
 from shardkv.wire.util.text import printable
@@ -293,8 +294,7 @@ class AuditLog:
         data = (json.dumps(fields) + "\n").encode("ascii")
         try:
             if self._path is None:
-                sys.stderr.write(data.decode("ascii"))
-                sys.stderr.flush()
+                write_unbuffered(sys.stderr, data.decode("ascii"))
             else:
                 self._reopen_if_moved(self._path)
                 if self._size and self._size + len(data) > self._max_file_bytes:

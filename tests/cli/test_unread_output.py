@@ -179,3 +179,22 @@ def test_a_server_logs_to_a_stream_that_a_program_has_redirected():
     program = f"import io, sys; sys.stderr = io.StringIO(); sys.stderr.write = sys.stdout.write{SERVER}"
     program = program.replace("log_output.FLUSH_SECONDS = 0.1", "")
     assert subprocess.check_output([sys.executable, "-c", program], timeout=60).endswith(b"root stopping\n")
+
+
+AUDITED = """
+from shardkv.access.audit import AuditLog
+from shardkv.observe.exporting.log_output import queue_unhandled_warnings
+queue_unhandled_warnings()
+audit = AuditLog(None)
+audit.record("login", who="app", allowed=True)
+audit.close()
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("reader", ["hangs", "exits"])
+def test_a_proxy_ends_although_its_audit_lines_are_not_read(reader):
+    buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
+    with unread_pipe(reader) as pipe:
+        done = subprocess.run([sys.executable, "-c", AUDITED], stderr=pipe, env=buffered, timeout=30)
+    assert done.returncode == 0

@@ -18,7 +18,7 @@ Begin with `steps.py`, because the servers' long computations build on it.
                      addresses, and `extras.py` says how to install an optional dependency.
                      `host_header.py` checks the host name of an HTTP request.
     Logging          `log_throttle.py` limits repeated lines, and `loggers.py` keeps the former logger
-                     names of `logger_names.py`.
+                     names of `logger_names.py`. `_streams.py` writes to a stream that nobody may read.
     The system       `platform.py` has the calls that differ between systems, and `fork_guard.py` keeps `fork()`
                      out of native locks. `ready_probe.py` is the format of readiness probes.
     Objects          `immutable.py` makes cheap value classes.

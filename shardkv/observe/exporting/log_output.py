@@ -27,6 +27,7 @@ from logging.handlers import QueueHandler, QueueListener
 from pathlib import Path
 from typing import TextIO
 
+from shardkv.wire.util._streams import write_unbuffered
 from shardkv.wire.util.log_throttle import LogThrottle
 from shardkv.wire.util.text import format_time, printable
 
@@ -132,8 +133,8 @@ class _RateLimitedQueueHandler(QueueHandler):
 class _StreamWriter(QueueListener):
     """A writer thread for a standard stream. It drops the lines that cannot be written.
 
-    It bypasses the stream's buffer and `logging.Handler`. The interpreter takes the locks of both when it
-    exits, so a thread that hangs in a write must not hold them.
+    It bypasses `logging.Handler`. The interpreter takes a handler's lock when it exits, so a thread that hangs
+    in a write must not hold it.
     """
 
     def __init__(
@@ -150,17 +151,7 @@ class _StreamWriter(QueueListener):
         with suppress(OSError, ValueError):  # A broken or closed stream leaves no place to report that.
             if self._file is not None:
                 _rotate_stderr(self._file)
-            self._write(self._formatter.format(record) + "\n")
-
-    def _write(self, line: str) -> None:
-        stream = self._stream
-        if stream is sys.__stdout__ or stream is sys.__stderr__:
-            unwritten = line.encode(stream.encoding, "backslashreplace")
-            while unwritten:
-                unwritten = unwritten[os.write(stream.fileno(), unwritten) :]
-        else:  # A program has redirected the stream, which may have no descriptor.
-            stream.write(line)
-            stream.flush()
+            write_unbuffered(self._stream, self._formatter.format(record) + "\n")
 
     def wait_for_lines(self, deadline: float) -> None:
         """Wait until the queued lines are written, but only until that monotonic time."""
