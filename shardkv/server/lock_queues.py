@@ -426,7 +426,8 @@ class LockQueues(Service):
                     self._read_all(queue)
                     self._notify(queue)
             for key in sorted(changed or ()):
-                for queue in list(self._by_key[key]):
+                # The key may have no queue left, if `_notify` has dropped a semaphore's at an earlier slot.
+                for queue in list(self._by_key.get(key, ())):
                     self._read(queue, [key])
                     self._notify(queue)
         except RaftError:  # The replica has stopped.

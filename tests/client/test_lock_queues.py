@@ -351,6 +351,30 @@ async def test_a_waiter_follows_its_lock_to_another_group_at_once(world: World) 
     assert await waiter < released_at + 1
 
 
+@in_world(replicas=1, controllers=1, shards=1)
+async def test_dropping_the_queue_of_a_moved_semaphore_hides_no_expiry(world: World) -> None:
+    holder, outdated = world.clerk(), world.clerk()
+    await world.split((await world.config()).lookup(b"s/0").id, b"s/1", force=True)
+    await world.settle()
+    lower, upper = [(await world.config()).lookup(key) for key in (b"s/0", b"s/1")]
+    assert lower.gid == upper.gid
+    await outdated.get("s/0")
+    await world.move(lower.id, 3 - lower.gid)
+    await world.settle()
+    locks = [holder.lock("t", ttl=2), *[holder.semaphore("s", 3, ttl=2) for _ in range(3)]]
+    await asyncio.gather(*[lock.acquire() for lock in locks])
+    waiter = asyncio.create_task(take(world.clerk(), "t"))
+    await asyncio.sleep(2)  # From now on, the keys are renewed together, so they expire together.
+    await world.kill_clerk(holder)
+    for _ in range(10):
+        # This caller leaves the semaphore's queue at its former group, which keeps a tombstone for a second.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0), outdated.semaphore("s", 3):
+                pass
+        await asyncio.sleep(0.5)
+    await asyncio.wait_for(waiter, 60)
+
+
 @pytest.mark.costly
 @in_world(**ONE_GROUP)
 async def test_a_lock_whose_reply_comes_after_its_ttl_is_acquired_again(world: World) -> None:
