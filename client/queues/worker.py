@@ -270,7 +270,11 @@ class Worker:
                 self._spread = max(self._spread * SEARCH.spread_decay, 1.0)
                 await self._confirm(claims, sent_at, timeout)
             else:
-                self._spread = min(self._spread * 2, SEARCH.max_spread)
+                # An expired job is no sign of other workers, and a lone one must go on taking the oldest jobs.
+                # Another worker's claim leaves the payload alone, so that commit would fail at the stamp.
+                expiring_jobs = [claim.job for claim in claims if claim.job_ttl is not None]
+                if transaction.unexpected not in expiring_jobs:
+                    self._spread = min(self._spread * 2, SEARCH.max_spread)
                 self._keep_alive.forget(claims)
         except BaseException:
             # The clerk's writes to a key take effect in order, so the release follows the claim, if any.

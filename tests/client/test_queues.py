@@ -659,6 +659,33 @@ async def test_a_cancelled_take_keeps_the_order(world: World) -> None:
         await queue.finish(*jobs)
 
 
+@in_small_world
+async def test_a_job_that_expires_before_its_claim_keeps_the_others_in_order(world: World) -> None:
+    queue, claim = world.clerk().queue("q"), worker.Worker._claim
+
+    async def claim_late(self, candidates, timeout):
+        if candidates[0].payload == b"expiring":
+            await asyncio.sleep(3)
+        return await claim(self, candidates, timeout)
+
+    with mock.patch.object(worker.Worker, "_claim", claim_late):
+        for _ in range(8):
+            await queue.put("expiring", expires=1)
+            await put_numbers(queue, 2, expires=60)
+            jobs = await queue.take() + await queue.take()
+            assert payloads(jobs) == [b"0", b"1"]
+            await queue.finish(*jobs)
+
+
+@in_small_world
+async def test_workers_that_want_the_same_expiring_jobs_spread_out(world: World) -> None:
+    queues = [world.clerk().queue("q") for _ in range(4)]
+    await put_numbers(queues[0], 8, expires=60)
+    with mock.patch.object(worker.Search, "find", autospec=True, side_effect=worker.Search.find) as find:
+        await asyncio.gather(*[queue.take() for queue in queues])
+    assert max(wanted for (_, wanted, *_), _ in find.call_args_list) > 1
+
+
 @pytest.mark.parametrize("outage_seconds", [1.5, 5.0])
 def test_an_outage_between_a_claim_and_its_confirmation_keeps_the_order(outage_seconds: float) -> None:
     @in_small_world
