@@ -94,10 +94,10 @@ class Service:
 
     def _owner_of_files(self, data: Path, keeps_unit: bool) -> pwd.struct_passwd:
         """The user as whom the service will run. Root can use anyone's files, so it does not take them over."""
-        usual = _ensure_user(home=data)
+        default_user = _ensure_user(home=data)
         unit = [self._unit_file()] if keeps_unit else []
         configured = find_configured_user([*unit, *find_drop_ins(self.name, UNITS)])
-        return usual if configured is None or configured.pw_uid == 0 else configured
+        return default_user if configured is None or configured.pw_uid == 0 else configured
 
     def _unit_file(self) -> Path:
         return UNITS / f"{self.name}.service"

@@ -227,13 +227,13 @@ def test_the_files_go_to_the_user_as_whom_the_service_runs(
     node.unit.write_text(node.unit.read_text().replace("User=shardkv", f"User={edited}"))
     node.add_drop_in("shardkv-node.service.d", drop_in)
     kv = pwd.struct_passwd(("kv", "", STRANGER, STRANGER, "", "/", ""))
-    root, usual = pwd.getpwuid(0), pwd.getpwuid(os.getuid())
+    root, default = pwd.getpwuid(0), pwd.getpwuid(os.getuid())
     monkeypatch.setattr(pwd, "getpwnam", {"kv": kv, "root": root}.__getitem__)
-    monkeypatch.setattr(pwd, "getpwuid", {STRANGER: kv, usual.pw_uid: usual}.__getitem__)
+    monkeypatch.setattr(pwd, "getpwuid", {STRANGER: kv, default.pw_uid: default}.__getitem__)
     monkeypatch.setattr(os, "chown", chown := mock.Mock())
     monkeypatch.setattr(systemd, "_run", commands := mock.Mock())
 
     assert getattr(node, command)().exit_code == 0
-    assert {call.args[1] for call in chown.call_args_list} == {STRANGER if is_own_user else usual.pw_uid}
+    assert {call.args[1] for call in chown.call_args_list} == {STRANGER if is_own_user else default.pw_uid}
     owners = {call.args[3] for call in commands.call_args_list if call.args[0] == "chown"}
     assert owners == ({f"{STRANGER}:{STRANGER}"} if is_own_user else set())
