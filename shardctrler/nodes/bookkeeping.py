@@ -144,11 +144,31 @@ def _keep_retired(
     leader. It is not deleted, because the order may never have been committed. If its group still runs after
     all, `reconcile` makes it a MEMBER again.
     """
-    running = {each.gid for each in before.replicas.values() if each.state in RUNNING}
+    retired = _retired_groups(before, known_groups)
     for _, replica in sorted(before.replicas.items()):
-        is_retired = replica.gid in known_groups and replica.gid not in running
-        if is_retired and replica.node not in reachable:
+        if replica.gid in retired and replica.node not in reachable:
             edits.update(replica, state=State.KEPT, is_probe=False, reason="the controllers were recovered")
+
+
+def stop_leftovers(encoded: bytes, before: NodeTable, omitted_groups: Collection[Gid]) -> bytes:
+    """Amend an encoded change of `recover_nodes`, given the known groups that the rebuilt map lacks.
+
+    A reachable node may have missed the order to stop a retired group too. But if that group still has a
+    majority, the rebuilt map has it, and its replicas must keep running.
+    """
+    change = pb.NodeChange.FromString(encoded)
+    retired = _retired_groups(before, omitted_groups)
+    for replica in change.replicas:
+        if replica.gid in retired:
+            replica.state, replica.is_probe = State.KEPT, False
+    return change.SerializeToString(deterministic=True)
+
+
+def _retired_groups(table: NodeTable, gids: Collection[Gid]) -> set[Gid]:
+    """Those of these groups that have assignments, none of which should run."""
+    assigned = {each.gid for each in table.replicas.values()}
+    running = {each.gid for each in table.replicas.values() if each.state in RUNNING}
+    return (assigned - running).intersection(gids)
 
 
 def reconcile(survey: Survey, edits: Edits, group: PlacedGroup) -> None:

@@ -26,6 +26,7 @@ from shardkv.shardctrler.access._lost_changes import RECOVERY_WARNING
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.codec import change_from_pb
 from shardkv.shardctrler.machine import ControllerMachine
+from shardkv.shardctrler.nodes.bookkeeping import stop_leftovers
 from shardkv.shardctrler.recovery.reassignment import Reassignment, too_old
 from shardkv.shardctrler.recovery.rebuild import describe_rebuild, pending_migrations, plan_with_reassignment
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
@@ -201,7 +202,9 @@ class ForeignGroups:
         users, text = self._newest_users(reports)
         lines += [text, RECOVERY_WARNING]
         message.accounts = users
-        message.nodes, node_lines = self.recovered_nodes()
+        node_change, node_lines = self.recovered_nodes()
+        omitted_groups = self._machine.known_groups.keys() - {claim.gid for claim in message.claims}
+        message.nodes = stop_leftovers(node_change, self._machine.nodes, omitted_groups)
         lines += node_lines
         creations = change_from_pb(message.changes[-1]).moves  # These moves create the empty shards.
         lost = [*creations, *reassignment.lost]

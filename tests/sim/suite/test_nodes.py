@@ -532,8 +532,10 @@ def test_after_recover_only_an_operator_deletes(gid):
     scenario()
 
 
-@pytest.mark.parametrize("is_forced", cases([False, True], fast=1))
-def test_a_group_stays_retired_on_a_node_that_has_missed_its_end_and_a_recovery(is_forced):
+@pytest.mark.parametrize(
+    ("is_forced", "is_back_for_rebuild"), cases([(False, False), (True, False), (False, True)], fast=1)
+)
+def test_a_group_stays_retired_on_a_node_that_has_missed_its_end_and_a_recovery(is_forced, is_back_for_rebuild):
     @with_nodes(slots=(2, 2, 2))
     async def scenario(world):
         first, second, away = world.nodes
@@ -549,6 +551,8 @@ def test_a_group_stays_retired_on_a_node_that_has_missed_its_end_and_a_recovery(
         await world.force_single_voter(controllers[first])
         world.start_node(first)
         await world.until(lambda: world.table.is_recovering)
+        if is_back_for_rebuild:
+            world.start_node(away)
         await asyncio.sleep(3)
         await world.rebuild_map()
         await world.resume()
