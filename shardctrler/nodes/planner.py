@@ -133,6 +133,15 @@ def plan(
     return _Round(Survey(table, config, known_groups, seen, options), edits, lost_groups).run()
 
 
+def _departed_group_advice(gid: Gid) -> str:
+    """The remedies for a departed group without a majority. `status` has none once its shards have left."""
+    return (
+        "start its replicas. Only if their disks are lost for good, run `shardkv recover DIRECTORY "
+        "--writes-may-be-lost` on the survivor with the newest log, or if there is none, "
+        f"`shardkv admin leave {gid} --data-is-lost`"
+    )
+
+
 class _Round:
     """The decisions of one round.
 
@@ -213,6 +222,8 @@ class _Round:
         if group.report is None:
             if survey.is_forming(group):
                 self._describe_start(group)
+            elif group.voters and survey.has_departed(gid):
+                self._wait(f"{group.name} {NO_MAJORITY}: {_departed_group_advice(gid)}", [gid])
             elif group.voters or gid in survey.config.groups:
                 self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are", [gid])
             return False

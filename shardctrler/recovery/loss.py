@@ -61,6 +61,8 @@ NOTHING_IS_LOST = (
     "a replica still has the data, or nobody waits for it: start the group's other replicas, or let that one "
     "continue alone (`shardkv recover`). Without --data-is-lost, a group that runs hands its shards over"
 )
+NO_WAIT_OF_GROUPS = "no shard changes, but recovered groups no longer wait for a reply of the lost group"
+NO_WAIT_OF_PLANNER = "no shard changes, but the planner no longer waits for a reply of the lost group"
 
 
 class _LossPlan:
@@ -256,18 +258,24 @@ class GroupLossRecovery:
         disputed = () if plan.has_effect else disputed_keys(config, found)
         reassignment = plan.reassign(disputed, machine.next_shard)
         loss, lines = plan.request(), plan.lines() + reassignment.lines
+        holders: set[Gid] = set()  # The silent groups that must reply first.
         if not plan.has_effect and gids:
-            is_repeated = all(claim.lost for claim in machine.claims() if claim.gid in gids)
-            # A recovered group may be waiting for the lost one to confirm a takeover.
-            if is_repeated or not any(holdings.is_recovering for holdings in found):
-                raise AdminRejection(RejectionCode.UNSAFE, ALREADY_LOST if is_repeated else NOTHING_IS_LOST)
-            lines.append("no shard changes, but recovered groups no longer wait for a reply of the lost group")
+            if all(claim.lost for claim in machine.claims() if claim.gid in gids):
+                raise AdminRejection(RejectionCode.UNSAFE, ALREADY_LOST)
+            if any(holdings.is_recovering for holdings in found):
+                # A recovered group may be waiting for the lost one to confirm a takeover.
+                lines.append(NO_WAIT_OF_GROUPS)
+            elif self._is_awaited_by_planner(lost):
+                holders = set(silent)  # One of them may have yet to copy a shard from the lost group.
+                lines.append(NO_WAIT_OF_PLANNER)
+            else:
+                raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST)
         elif not plan.has_effect:
             found += [await fetch_named(self._dialer, address) for address in addresses]
             check_intact(machine, found, silent, [group.gid for group in self._foreign_groups()])
             return None
         ranges = [*plan.emptied.values(), *reassignment.lost]
-        holders = await run_in_steps(possible_holders(machine.history, ranges, found, silent))
+        holders |= await run_in_steps(possible_holders(machine.history, ranges, found, silent))
         if holders:
             named = " ".join(map(str, sorted(gids | holders)))
             raise AdminRejection(
@@ -278,6 +286,14 @@ class GroupLossRecovery:
             )
         await check_replicas(self._dialer, reassignment)
         return _Proposal(loss, reassignment, lines, ranges, plan.returnable(reassignment))
+
+    def _is_awaited_by_planner(self, lost: set[Join]) -> bool:
+        """Whether one of these groups has left, but has voters that the planner keeps until it replies."""
+        machine = self._machine
+        if not machine.config.groups:
+            return False  # The last group to leave keeps its shards, although no migration shows that.
+        departed = {gid for gid, _ in lost} - machine.config.groups.keys()
+        return any(machine.nodes.as_group(gid).addresses for gid in departed)
 
     async def _lost_joins(self, gids: set[Gid]) -> set[Join]:
         """The joins of these groups whose data no replica has. Raises AdminRejection."""

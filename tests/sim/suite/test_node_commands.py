@@ -10,6 +10,7 @@ from shardkv.cli.commands import nodes as node_commands
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes import service
+from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
 from tests.sim.faults.lost_data import give_up
 from tests.sim.nodes.node_world import with_nodes
@@ -125,6 +126,64 @@ async def test_the_nodes_restart_for_an_upgrade_without_can_stop_while_a_group_i
             await asyncio.sleep(1)
     done = await command("admin", "leave", "1", "--data-is-lost", "--yes")
     assert not done.exit_code, done.output
+
+
+async def drain_and_lose(world, disks_by_group):
+    """Let groups leave, and lose so many of their disks before the planner can retire them."""
+    await world.admin(pause=True)
+    for gid in disks_by_group:
+        await world.leave(gid)
+        await asyncio.sleep(6)
+    for gid, disks in disks_by_group.items():
+        for replica in world.running(gid)[:disks]:
+            world.lose_directory(world.node_of(replica), replica.replica)
+        if disks == 3:
+            world.invariants.forget(gid)
+    await asyncio.sleep(3)
+    await world.admin(pause=False)
+    await asyncio.sleep(3)
+
+
+@with_nodes(slots=(2, 2, 2))
+async def test_status_names_the_recovery_of_a_drained_group_without_a_majority(world):
+    command = Console(world).type
+    await drain_and_lose(world, {2: 2})
+    assert "shardkv recover" in (await command("status")).stdout
+    assert (await command("admin", "leave", "2", "--data-is-lost", "--yes")).exit_code
+
+    (survivor,) = filter(world.is_intact, world.running(2))
+    world.crash_node(node := world.node_of(survivor), power=False)
+    await world.force_single_voter(survivor)
+    world.start_node(node)
+    await world.rest()
+    assert await world.can_stop("n1")
+
+
+@with_nodes(slots=(3, 3, 3))
+async def test_drained_groups_that_have_lost_all_disks_can_be_declared_lost(world):
+    command = Console(world).type
+    values = await fill(world)
+    await drain_and_lose(world, {2: 3, 3: 3})
+    assert "shardkv admin leave 2 --data-is-lost" in (await command("status")).stdout
+    refused = await command("admin", "leave", "2", "--data-is-lost", "--yes")
+    assert refused.exit_code and "leave 2 3 --data-is-lost" in refused.stderr
+
+    done = await command("admin", "leave", "2", "3", "--data-is-lost", "--yes")
+    assert not done.exit_code and "no shard changes" in done.output, done.output
+    await world.rest()
+    assert await world.can_stop("n1")
+    await all_there(world, values)
+
+
+@with_nodes()
+async def test_the_loss_of_the_last_group_to_leave_is_not_shown_as_harmless(world):
+    await world.leave(1, force=True)
+    for replica in world.running(1):
+        world.lose_directory(world.node_of(replica), replica.replica)
+    world.invariants.forget(1)
+    await asyncio.sleep(3)
+    refused = await Console(world).type("admin", "leave", "1", "--data-is-lost", "--yes")
+    assert refused.exit_code and world.running(1)
 
 
 @with_nodes(slots=(1, 1, 1, 1))
