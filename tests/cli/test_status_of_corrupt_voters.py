@@ -79,4 +79,5 @@ def test_the_old_voters_of_a_membership_change_count_too():
 
 @pytest.mark.parametrize(("has_nodes", "survivor"), [(False, "stop the replica at a:4"), (True, "/data/a")])
 def test_a_corrupt_replica_is_not_chosen_for_a_recovery(has_nodes, survivor):
-    assert survivor in shown((intact(10), corrupt(11), None, None, None), has_nodes)
+    text = shown((intact(10), corrupt(11), None, None, None), has_nodes)
+    assert survivor in text and "has the newest log" not in text

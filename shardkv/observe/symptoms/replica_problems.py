@@ -430,9 +430,9 @@ def no_leader_problem(name: str, gid: int, replicas: Statuses, awaits_rebuild: b
         ProblemKind.NO_MAJORITY,
         f"{name} has no leader that replies, because it has no majority: {', '.join(lost)} {verb} down or "
         f"without the old disk. Start or restart {pronoun} on the old data. Only if that is lost for good, "
-        f"stop the replica at {survivor}, which has the newest log (on a local cluster, use `shardkv down`). "
-        f"Run `shardkv recover DATA --writes-may-be-lost --address {survivor}` with its directory as DATA, "
-        "and start it again",
+        f"stop the replica at {survivor}, the best survivor that replies (on a local cluster, use "
+        f"`shardkv down`). Run `shardkv recover DATA --writes-may-be-lost --address {survivor}` with its "
+        "directory as DATA, and start it again",
         facts=["recover"],
         addresses=[*lost, survivor],
     )
