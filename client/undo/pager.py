@@ -77,7 +77,8 @@ class UndoPager(HistoryPager):
         """Return `until`, but at most the start of the run. Call it after the last page. Raises BadPeriod.
 
         The start of the run is the newest time of a first page, or the date of a change in the period if that
-        is later. So a repetition with this time reverts the same changes.
+        is later. So a repetition with this time reverts these changes too. It spares a later write only if the
+        clock that dates it has passed this time.
         """
         now = to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
         start = max(now, self._newest_in_period)
