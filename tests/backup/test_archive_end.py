@@ -11,6 +11,7 @@ import re
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -19,9 +20,11 @@ from shardkv.backup.archiving.watermarks import EMPTY
 from shardkv.backup.history.archive import Watermark, watermark_name
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring import restore
 from shardkv.backup.restoring._cut_window import IncompleteCut
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state import commands, layout
 from shardkv.wire.kv.transactions import ResolveAction
@@ -297,7 +300,7 @@ def test_the_end_of_a_gap_divides_no_transaction_of_the_departed_group(
     assert at(groups, tmp_path, latest_ms(groups)) == BOTH
 
 
-def give_away_unread(groups: Groups, source: Log, target: Log) -> None:
+def give_away_unread(groups: Groups, source: Log, target: Log, idle_sessions: int = 0) -> None:
     """The source leaves, and the target installs its shard at `END - 100`. Only the target is archived."""
     (shard,) = source.machine.ownership.descriptors.values()
     install = pb.Install(shard=shard.shard, epoch=2, final=True, clock_ms=LATER + END - 100)
@@ -305,6 +308,9 @@ def give_away_unread(groups: Groups, source: Log, target: Log) -> None:
     for bounds in (data, layout.participant_range(shard.shard), layout.session_range(shard.shard)):
         for key, value in source.machine.engine.scan(*bounds):
             install.items.add(key=key, value=value)
+    for number in range(idle_sessions):
+        key = layout.session_key(shard.shard, b"idle %11d" % number)
+        install.items.add(key=key, value=SessionEntry(acked_below=9, used_ms=LATER).encode())
     giver, taker = Group(source.name.gid, ("a:1",), 1), Group(target.name.gid, ("c:1",), 1)
     move = Move(shard.shard, shard.start, shard.end, giver, taker)
     write_at(target, 100).learn(Change(2, moves=(move,), left=(giver.gid,)))
@@ -325,9 +331,13 @@ def test_the_end_of_a_gap_divides_no_transaction_of_two_departed_groups(groups, 
     groups.logs = ahead, two
     groups.resolve(0, END + 20, 1, ResolveAction.COMMIT)
     groups.prepare(1, END - 250, 3, acked=3)
-    give_away_unread(groups, two, other)
+    give_away_unread(groups, two, other, idle_sessions=10)
     archive(groups, ahead, other, end_ms=LATER + END + 500)
-    assert at(groups, tmp_path, LATER + END) == BOTH
+    with mock.patch.object(restore, "consistent_cut", wraps=restore.consistent_cut) as cut:
+        assert at(groups, tmp_path, LATER + END) == BOTH
+    _, events = cut.call_args.args
+    kept = {session for entries in events.values() for entry in entries for session, _ in entry.acked_below}
+    assert len(kept) == 1  # The idle sessions cost neither memory nor time.
 
 
 @pytest.mark.parametrize("learned_at", [100, END + 5])

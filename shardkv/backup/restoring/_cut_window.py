@@ -73,9 +73,13 @@ class CutWindow:
         # The install may have set off a split or a merge, so the shard is found by its keys.
         descriptors = target.machine.ownership.descriptors.values()
         holders = [each for each in descriptors if each.serves and overlap(each.start, each.end, *key_range)]
+        all_entries = [entry for entries in self.events.values() for entry in entries]
+        votes = [vote for entry in all_entries for vote in entry.voted]
+        # A shard may know very many sessions, but only those with a step in the window can extend the cut.
+        sessions = {session for (session, _), _ in votes}
+        sessions |= {session for entry in all_entries for session, _ in entry.resolved}
         for holder in holders:
-            install.acked_below += target.acknowledgements(holder)
-        votes = [vote for entries in self.events.values() for entry in entries for vote in entry.voted]
+            install.acked_below += target.acknowledgements(holder, sessions)
         for session, listed in {(session, listed) for (session, _), listed in votes}:
             for number in listed.numbers:
                 first_key, _ = listed.span(number)

@@ -6,7 +6,7 @@ unresolved transactions stay in memory.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Set
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
@@ -124,13 +124,14 @@ class RebuiltGroup:
         committed = (participant for participant in held if participant.state is ParticipantState.COMMITTED)
         return {(participant.session, participant.participant_list) for participant in committed}
 
-    def acknowledgements(self, descriptor: ShardDescriptor) -> Iterator[ParticipantId]:
-        """Each session of a shard, with the number below which its clerk has acknowledged everything."""
+    def acknowledgements(self, descriptor: ShardDescriptor, sessions: Set[bytes]) -> Iterator[ParticipantId]:
+        """Each of these sessions that a shard knows, with the number below which everything is acknowledged."""
         # After a split or a merge, another shard may still have some of the session entries.
         for shard in filter(None, (descriptor.shard, descriptor.session_source)):
-            for item, stored in self._engine.scan(*layout.session_range(shard)):
-                _, session = layout.parse_session_key(item)
-                yield session, SessionEntry.decode(stored).acked_below
+            for session in sessions:
+                stored = self._engine.get(layout.session_key(shard, session))
+                if stored is not None:
+                    yield session, SessionEntry.decode(stored).acked_below
 
     def pairs(self, held_range: HeldRange) -> Iterator[tuple[bytes, bytes]]:
         """The pairs in a range, by engine keys."""
