@@ -69,8 +69,7 @@ class Undo(Transactions):
         if keys have TTLs or have expired, because a mistaken `expire` is not logged, and so is not reverted.
 
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
-          clock. A period that is reversed or in the future raises ValueError. So does a missing `until` if
-          changes are dated over a minute ahead of that clock.
+          clock. A period that is reversed or in the future raises ValueError.
         - `dry_run`: write nothing, and only report.
         - `strict`: raise UndoConflict before the first write if any key would be skipped as written later or
           made permanent. A key that is written after this check is still skipped, so stop the writers first.
@@ -120,11 +119,12 @@ class Undo(Transactions):
         """Read the whole history into the plan, and return the end of the period."""
         while True:
             changes = self._on_loop(lambda: self._core.read_history(pager, timeout))
+            until = pager.end_of_period()
             for change in changes:
                 assert isinstance(change, TimedChange)
-                plan.add(change, pager.cutoff)
+                plan.add(change, until)
             if pager.is_done:
-                return pager.end_of_period()
+                return until
 
     def _check_ttls(self, plan: UndoPlan, span: Span, timeout: float) -> str:
         """Return a warning if an `expire` in the period may have doomed a key, or else an empty string."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
 from shardkv.client.change_history.pager import (
     MAX_SKEW_SECONDS,
@@ -30,7 +30,7 @@ MIN_UNIX_SECONDS = 10**8  # As a Unix time this is in 1973, and as a duration it
 
 
 class BadPeriod(ValueError):
-    """The period of an undo is reversed, lies in the future, begins with a duration, or needs an end."""
+    """The period of an undo is reversed, lies in the future, or begins with a duration."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,35 +62,20 @@ class UndoPager(HistoryPager):
         # For each group, the wall time of its first page, and the monotonic time at which that arrived.
         self._clocks: dict[Gid, tuple[int, float]] = {}
         self._groups_with_ttls: set[Gid] = set()  # The logs that have begun to record previous TTLs.
-        self._newest_in_period = to_datetime(0)  # The latest date of a listed change, up to `cutoff`.
-
-    @property
-    def cutoff(self) -> datetime:
-        """The latest date of a change in the period.
-
-        Without `until`, the period ends where the listing does. The cluster's present time would exclude the
-        last writes if a clock has stepped back since, as it does when a new leader's clock is behind.
-        """
-        return self._until or datetime.max.replace(tzinfo=UTC)
 
     def end_of_period(self) -> datetime:
-        """Return `until`, but at most the start of the run. Call it after the last page. Raises BadPeriod.
+        """Return `until`, but at most the start of the run. Call it after the first page. Raises BadPeriod.
 
-        The start of the run is the newest time of a first page, or the date of a change in the period if that
-        is later. So a repetition with this time reverts these changes too. It spares a later write only if the
-        clock that dates it has passed this time.
+        A group sends its first page once its committed transactions are in the log. So the newest of those
+        pages' times is not before any write that was acknowledged before the call.
         """
-        now = to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
-        start = max(now, self._newest_in_period)
-        max_skew = timedelta(seconds=MAX_SKEW_SECONDS)
+        start = to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
         until = self._until or start
         if self._since > start:
-            raise _in_future("begins", self._since, now)
+            raise _in_future("begins", self._since, start)
         # A local time that was read as UTC would revert the writes that `until` is meant to spare.
-        if until > start + max_skew:
-            raise _in_future("ends", until, now)
-        if self._until is None and start > now + max_skew:
-            raise _wrong_clock(start, now)  # Those changes may be much older than the mistake.
+        if until > start + timedelta(seconds=MAX_SKEW_SECONDS):
+            raise _in_future("ends", until, start)
         return min(until, start)
 
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
@@ -107,8 +92,6 @@ class UndoPager(HistoryPager):
             ttl_ms = logged.previous_ttl - PreviousTtl.DUE  # The value had this long to live at the change.
             deadline = arrived + (ttl_ms - age_ms) / 1000
         plain = super()._to_change(gid, logged)
-        if plain.time <= self.cutoff:
-            self._newest_in_period = max(self._newest_in_period, plain.time)
         return TimedChange(
             key=plain.key,
             time=plain.time,
@@ -137,13 +120,4 @@ def _in_future(verb: str, when: datetime, now: datetime) -> BadPeriod:
     return BadPeriod(
         f"the period {verb} at {format_time(to_wall_ms(when))}, which is in the future: the cluster's "
         f"clock shows {format_time(to_wall_ms(now))}. Both times are in UTC, so check the time zone"
-    )
-
-
-def _wrong_clock(newest: datetime, now: datetime) -> BadPeriod:
-    return BadPeriod(
-        "nothing was written, because a clock was wrong: changes of these keys are dated up to "
-        f"{format_time(to_wall_ms(newest))}, but the cluster's clock shows {format_time(to_wall_ms(now))}. "
-        "Check them with `history`. Then give the first time as `until` to revert them, or the second to "
-        "spare them"
     )

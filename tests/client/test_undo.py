@@ -238,45 +238,6 @@ async def test_the_period_includes_both_ends_and_must_not_be_reversed_or_in_the_
     assert outcomes(await clerk.undo("", since=change.time, until=change.time)) == {"deleted": "a"}
 
 
-async def mistake_before_a_clock_step(world, seconds):
-    """Overwrite `a` by a clock that is this far ahead of the one that follows. Returns the mistake's period."""
-    clerk = await retaining(world, a="good")
-    since = await now(world)
-    await asyncio.sleep(5)
-    leader = await world.leader(1)
-    leader.skew_ms += seconds * 1000
-    await clerk.put("a", "bad")
-    until = await now(world)
-    leader.skew_ms -= seconds * 1000
-    return clerk, since, until
-
-
-@pytest.mark.parametrize("has_until", [False, True])
-def test_a_write_is_reverted_although_the_clock_is_now_behind_its_date(has_until):
-    @one_group
-    async def scenario(world):
-        clerk, since, until = await mistake_before_a_clock_step(world, 59)
-        preview = await clerk.undo("", since=since, until=until if has_until else None, dry_run=True)
-        assert outcomes(preview) == {"restored": "a"}
-        assert await clerk.undo("", since=since, until=preview.until) == preview
-        assert await stored(clerk) == {"a": "good"}
-
-    scenario()
-
-
-@one_group
-async def test_the_caller_decides_on_writes_that_are_dated_far_ahead(world):
-    clerk, since, until = await mistake_before_a_clock_step(world, 61)
-    with pytest.raises(ValueError, match=r"nothing was written.*a clock was wrong"):
-        await clerk.undo("", since=since)
-    spared = await clerk.undo("", since=since, until=await now(world) + 30)
-    assert not outcomes(spared) and spared.until.timestamp() < await now(world)
-    with pytest.raises(ValueError, match=r"ends at .* in the future"):
-        await clerk.undo("", since=since, until=until + 70)
-    assert await stored(clerk) == {"a": "bad"}
-    assert outcomes(await clerk.undo("", since=since, until=until)) == {"restored": "a"}
-
-
 @three_groups
 async def test_an_acknowledged_transaction_is_reverted_although_it_is_resolved_during_the_call(world):
     clerk, since = await begin(world)
