@@ -67,6 +67,7 @@ class Undo(Transactions):
 
         Skipping a key may revert only a part of a transaction. The result then has `warnings`. It also has one
         if keys have TTLs or have expired, because a mistaken `expire` is not logged, and so is not reverted.
+        Another says that a clock has stepped back, so that the period may lack the last changes.
 
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
@@ -98,7 +99,8 @@ class Undo(Transactions):
             except ChangesLost as error:
                 gap = check_gap(str(error), span, pager.retention, partial)
                 plan.clear()
-                until = self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
+                pager = UndoPager(span, since, until, allows_gaps=True)
+                until = self._plan_undo(plan, pager, seconds)
             ttl_warning = self._check_ttls(plan, span, seconds)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, strict)
             found: UndoResult[bytes] = UndoResult(until)
@@ -113,6 +115,8 @@ class Undo(Transactions):
                 on_start(until)
             result: UndoResult[bytes] = UndoResult(until, gap)
             self._undo_pages(plan.pages(), rules, result, seconds, dry_run, on_key, ttl_warning)
+            if clock_warning := pager.clock_warning():
+                result.warnings.append(clock_warning)
             return result
 
     def _plan_undo(self, plan: UndoPlan, pager: UndoPager, timeout: float) -> datetime:

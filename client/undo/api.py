@@ -65,6 +65,7 @@ class AsyncUndo(AsyncTransactions):
 
         Skipping a key may revert only a part of a transaction. The result then has `warnings`. It also has one
         if keys have TTLs or have expired, because a mistaken `expire` is not logged, and so is not reverted.
+        Another says that a clock has stepped back, so that the period may lack the last changes.
 
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
@@ -96,7 +97,8 @@ class AsyncUndo(AsyncTransactions):
             except ChangesLost as error:
                 gap = check_gap(str(error), span, pager.retention, partial)
                 plan.clear()
-                until = await self._plan_undo(plan, UndoPager(span, since, until, allows_gaps=True), seconds)
+                pager = UndoPager(span, since, until, allows_gaps=True)
+                until = await self._plan_undo(plan, pager, seconds)
             ttl_warning = await self._check_ttls(plan, span, seconds)
             rules = UndoRules(assume_no_ttl, gap is not None, self._remaining, strict)
             found: UndoResult[bytes] = UndoResult(until)
@@ -111,6 +113,8 @@ class AsyncUndo(AsyncTransactions):
                 on_start(until)
             result: UndoResult[bytes] = UndoResult(until, gap)
             await self._undo_pages(plan.pages(), rules, result, seconds, dry_run, on_key, ttl_warning)
+            if clock_warning := pager.clock_warning():
+                result.warnings.append(clock_warning)
             return result
 
     async def _plan_undo(self, plan: UndoPlan, pager: UndoPager, timeout: float) -> datetime:

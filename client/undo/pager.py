@@ -62,6 +62,7 @@ class UndoPager(HistoryPager):
         # For each group, the wall time of its first page, and the monotonic time at which that arrived.
         self._clocks: dict[Gid, tuple[int, float]] = {}
         self._groups_with_ttls: set[Gid] = set()  # The logs that have begun to record previous TTLs.
+        self._newest_date = self._since  # The latest date of a listed change, except for those after `until`.
 
     def end_of_period(self) -> datetime:
         """Return `until`, but at most the start of the run. Call it after the first page. Raises BadPeriod.
@@ -69,7 +70,7 @@ class UndoPager(HistoryPager):
         A group sends its first page once its committed transactions are in the log. So the newest of those
         pages' times is not before any write that was acknowledged before the call.
         """
-        start = to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
+        start = self._start_of_run()
         until = self._until or start
         if self._since > start:
             raise _in_future("begins", self._since, start)
@@ -77,6 +78,23 @@ class UndoPager(HistoryPager):
         if until > start + timedelta(seconds=MAX_SKEW_SECONDS):
             raise _in_future("ends", until, start)
         return min(until, start)
+
+    def clock_warning(self) -> str:
+        """A warning if changes are dated after the run's start, or else "". Call it after the last page.
+
+        The listing ends at that start, so a clock has then stepped back, as it does if a new leader's is
+        behind. Such a change may be the mistake, or much older. Reverting it would be a guess.
+        """
+        if self._newest_date <= self._start_of_run():
+            return ""
+        return (
+            "the cluster's clock has stepped back, so some earlier changes are dated in the future, and count "
+            "as later writes. Check them with `history`. To revert them too, repeat the undo after "
+            f"{format_time(to_wall_ms(self._newest_date))}, with that time as the period's end"
+        )
+
+    def _start_of_run(self) -> datetime:
+        return to_datetime(max(wall_ms for wall_ms, _ in self._clocks.values()))
 
     def _on_page(self, gid: Gid, page: HistoryPage) -> None:
         wall_ms = page.now_ms or to_wall_ms(time.time())  # A server of 0.8 does not send its time.
@@ -92,6 +110,8 @@ class UndoPager(HistoryPager):
             ttl_ms = logged.previous_ttl - PreviousTtl.DUE  # The value had this long to live at the change.
             deadline = arrived + (ttl_ms - age_ms) / 1000
         plain = super()._to_change(gid, logged)
+        if self._until is None or plain.time <= self._until:
+            self._newest_date = max(self._newest_date, plain.time)
         return TimedChange(
             key=plain.key,
             time=plain.time,

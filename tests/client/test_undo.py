@@ -1,7 +1,8 @@
 """`clerk.undo` in a simulated cluster, whose clocks are far from this machine's."""
 
 import asyncio
-from datetime import timedelta
+import re
+from datetime import datetime, timedelta
 from math import inf
 from unittest import mock
 
@@ -236,6 +237,34 @@ async def test_the_period_includes_both_ends_and_must_not_be_reversed_or_in_the_
     assert (await clerk.undo(start="b", since=since, until=since + 50)).until.timestamp() < await now(world)
     (change,) = [each async for each in clerk.history("", since=since)]
     assert outcomes(await clerk.undo("", since=change.time, until=change.time)) == {"deleted": "a"}
+
+
+@pytest.mark.parametrize("has_until", [False, True])
+def test_a_write_that_is_dated_ahead_of_the_clock_is_reported_and_can_be_reverted_later(has_until):
+    @one_group
+    async def scenario(world):
+        clerk = await retaining(world, a="good")
+        since = await now(world)
+        await asyncio.sleep(5)
+        leader = await world.leader(1)
+        leader.skew_ms += 30_000
+        await clerk.put("a", "bad")
+        until = await now(world)
+        leader.skew_ms -= 30_000
+
+        early = await clerk.undo("", since=since, until=until if has_until else None)
+        assert not outcomes(early)
+        (warning,) = early.warnings
+        advised = datetime.fromisoformat(re.search(r"stepped back.* repeat the undo after (\S+),", warning)[1])
+        spared = await clerk.undo("", since=since, until=await now(world))
+        assert not outcomes(spared) and not spared.warnings
+
+        await asyncio.sleep(31)
+        late = await clerk.undo("", since=since, until=advised)
+        assert outcomes(late) == {"restored": "a"} and not late.warnings
+        assert await stored(clerk) == {"a": "good"}
+
+    scenario()
 
 
 @three_groups
