@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
+from shardkv.gateway._issue_time import send_with_issue_time
 from shardkv.gateway.dispatch import FINAL_CODES, OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode, Scope
 from shardkv.gateway.principal import PRINCIPAL
@@ -49,11 +50,7 @@ class ControllerService:
         self._dial = dial
 
     async def Admin(self, request: pb.AdminRequest, context: Any) -> pb.AdminReply:
-        time_remaining = context.time_remaining()
-        timeout = prepare_admin(request, self._encrypted, time_remaining)
-        attempt = partial(self._admin, request, timeout)
-        reply = await self._with_leader(attempt, time_remaining, ErrorCode.UNKNOWN)
-        return pb.AdminReply.FromString(reply)
+        return await send_with_issue_time(request, partial(self._send_admin, context))
 
     async def Query(self, request: pb.QueryRequest, context: Any) -> bytes:
         attempt = partial(self._server.query, request, may_shed=False)  # gRPC callers do not retry.
@@ -62,6 +59,13 @@ class ControllerService:
             raise CallFailed(ErrorCode.NOT_FOUND, f"there is no configuration {request.num} yet")
         _, config = parse_reply(reply)
         return config
+
+    async def _send_admin(self, context: Any, request: pb.AdminRequest) -> pb.AdminReply:
+        time_remaining = context.time_remaining()
+        timeout = prepare_admin(request, self._encrypted, time_remaining)
+        attempt = partial(self._admin, request, timeout)
+        reply = await self._with_leader(attempt, time_remaining, ErrorCode.UNKNOWN)
+        return pb.AdminReply.FromString(reply)
 
     async def _with_leader(
         self, attempt: Callable[[], Awaitable[T]], time_remaining: float | None, otherwise: ErrorCode

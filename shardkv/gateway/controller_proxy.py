@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from typing import Any
 
+from shardkv.gateway._issue_time import send_with_issue_time
 from shardkv.gateway.controller import prepare_admin
 from shardkv.gateway.dispatch import OPTIONS
 from shardkv.gateway.errors import CallFailed, ErrorCode
@@ -47,6 +49,9 @@ class ControllerProxy:
             raise CallFailed(ErrorCode.NOT_REACHABLE, str(error)) from error
 
     async def Admin(self, request: pb.AdminRequest, context: Any) -> pb.AdminReply:
+        return await send_with_issue_time(request, partial(self._send_admin, context))
+
+    async def _send_admin(self, context: Any, request: pb.AdminRequest) -> pb.AdminReply:
         """The request has a session, so the controllers apply it once however often it is sent."""
         timeout = TIME_SHARE * prepare_admin(request, self._encrypted, context.time_remaining())
         principal = PRINCIPAL.get()

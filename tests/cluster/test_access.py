@@ -52,10 +52,8 @@ def by_grpc(live, login, fill):
     with grpc.insecure_channel(live.controllers[0]) as channel:
         request = ctl.AdminRequest(session=os.urandom(16), seq=1, user="mallory")
         fill(request)
-        for _ in range(2):  # The first reply supplies the controllers' time.
-            metadata = [("authorization", f"Bearer {login.name}:{login.token}")]
-            reply = ctl_grpc.ControllerStub(channel).Admin(request, timeout=10, metadata=metadata)
-            request.issued_ms = reply.clock_ms
+        metadata = [("authorization", f"Bearer {login.name}:{login.token}")]
+        reply = ctl_grpc.ControllerStub(channel).Admin(request, timeout=10, metadata=metadata)
         assert not reply.refusal, reply
 
 

@@ -238,3 +238,11 @@ def test_a_replica_without_its_users_reports_an_unknown_outcome_for_a_write_with
         assert not service.mock_calls
 
     run(scenario())
+
+
+@in_world(groups=(1,), replicas=1, controllers=1)
+async def test_only_an_empty_or_all_zero_session_is_no_identity(world: World) -> None:
+    service = service_at(world, leader(world, 1))
+    for session, values in (b"", [1, 2]), (bytes(16), [1, 2]), (bytes(15) + b"\x01", [1, 1]):
+        increment = pb.IncrRequest(key=HERE + session, by=1, identity=identity(1, session=session))
+        assert [(await service.Incr(increment, Context())).value for _ in values] == values

@@ -152,8 +152,9 @@ def test_callers_see_no_error_during_a_decommission_and_a_rolling_restart(tmp_pa
         services = {name.split(".")[-1] for name in ProtoReflectionDescriptorDatabase(channel).get_services()}
         assert services == {"KV", "Controller", "Health", "ServerReflection"}
         assert len(controller.Query(ctl.QueryRequest(latest=True), timeout=30).groups) == 1
-        request = ctl.AdminRequest(session=os.urandom(16), seq=1, rebalance={})
-        assert controller.Admin(request, timeout=30).clock_ms
+        request = ctl.AdminRequest(session=os.urandom(16), seq=1, pin={"shard": 1, "pinned": True})
+        reply = controller.Admin(request, timeout=30)
+        assert not reply.refusal and controller.Admin(request, timeout=30) == reply
         changes = kv.Watch(pb.WatchRequest(), timeout=30)
         assert next(changes) is not None and changes.cancel()
 
