@@ -4,13 +4,16 @@ Only the ports and the lines of progress vary. A line `…` stands for any numbe
 line, `…` stands for any text.
 """
 
+import json
 import re
 import shlex
+import sys
 
 import pytest
 
 from shardkv.process.local_cluster import Cluster
 from tests.check.shell_blocks import open_shell, shell_blocks
+from tests.check.sources import ROOT
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
 
@@ -42,6 +45,18 @@ def test_the_session_on_a_local_cluster_prints_what_the_page_shows(tmp_path):
         for command, shown in commands(on_nodes=False):
             output = with_default_ports(shell.type(command), tmp_path / "work/data")
             assert matches(shown, output), f"$ {command}\n{output}"
+
+
+@pytest.mark.processes
+def test_the_program_moves_a_shard_drains_a_group_and_joins_it_again(tmp_path):
+    (program,) = re.findall(r"(?ms)^```python\n(.*?)^```$", (ROOT / "docs/groups.md").read_text())
+    with open_shell(tmp_path) as shell:
+        shell.type("shardkv up --detach && shardkv put A first && shardkv put z last")
+        output = shell.type(f"{shlex.quote(sys.executable)} -u - <<'END'\n{program}END")
+        assert matches(["configuration 3", "configuration 4", "…", "served: True", "configuration 5"], output)
+        shards = json.loads(shell.type("shardkv admin query -o json"))["shards"]
+        assert {shard["gid"] for shard in shards} == {1, 2}
+        assert [shell.type(f"shardkv get {key}") for key in "Az"] == ["first", "last"]
 
 
 @pytest.mark.costly

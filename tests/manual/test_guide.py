@@ -34,12 +34,13 @@ GRPCURL = re.compile(
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 EVENT = re.compile(r"[A-Z]\w+\(.*\)")  # A comment such as `Reset(start=…)` shows a repr.
-# tests/manual/test_tutorial.py runs the tutorial, tests/cli/test_tour.py the README, and
-# tests/node/test_guide.py the gRPC client. Generated pages show signatures.
+# tests/manual/test_tutorial.py runs the tutorial, tests/manual/test_groups.py the page on groups,
+# tests/cli/test_tour.py the README, and tests/node/test_guide.py the gRPC client. Generated pages show
+# signatures.
 PAGES = [
     page
     for page in sorted(DOCS.glob("*.md"))
-    if page.name not in ("tutorial.md", "grpc.md")
+    if page.name not in ("tutorial.md", "groups.md", "grpc.md")
     and BLOCK.search(text := page.read_text())
     and "<!-- Generated" not in text
 ]
