@@ -10,6 +10,7 @@ from shardkv.cli.commands import nodes as node_commands
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes import service
+from shardkv.wire.kv.features import LEVEL
 from tests.helpers.cases import cases
 from tests.sim.faults.lost_data import give_up
 from tests.sim.nodes.node_world import with_nodes
@@ -79,6 +80,27 @@ async def test_a_host_can_stop_only_if_all_of_its_nodes_can(world):
     await world.admin(can_stop=second.address)
     assert "node n1:7400 cannot stop now" in await refusal(world, can_stop="n1")
     assert second.address in await refusal(world, decommission="n1")
+
+
+@with_nodes(slots=(1, 1, 1))
+async def test_a_fixed_number_of_groups_keeps_new_nodes_from_creating_one_at_the_newest_level(world):
+    """These are the commands of "Rolling back" in docs/upgrading.md."""
+    console = Console(world)
+
+    async def levels():
+        groups = json.loads((await console.type("status", "-o", "json")).stdout)["groups"]
+        return {gid: [replica["level"] for replica in group.values()] for gid, group in groups.items()}
+
+    assert (await console.type("admin", "node", "groups", "1")).exit_code == 0
+    for _ in range(3):
+        world.add_node()
+    await world.until(lambda: len(world.table.nodes) == 6)
+    await world.rest()
+    assert list(await levels()) == ["1"]
+
+    assert (await console.type("admin", "node", "groups", "0")).exit_code == 0
+    await world.rest()
+    assert (await levels())["2"] == [LEVEL] * 3
 
 
 @pytest.mark.parametrize("fixed", cases([0, 2], fast=1))
