@@ -10,7 +10,9 @@ PYTHON ?= $(shell for each in $(BIN)/python python3 python3.14 python3.13 python
 CHECK_PYTHON = $(PYTHON) $(IS_SUPPORTED) || { \
   echo "shardkv needs Python 3.11 to 3.14, and $(PYTHON) is not one of these."; \
   echo "The code uses features of 3.11, and RocksDB's binding has no wheel for 3.15 or later."; \
-  echo "Install a supported version, or name one, as in: make PYTHON=/path/to/python3.14"; \
+  echo "Name a supported version with PYTHON=. For example, get one with micromamba:"; \
+  echo "  micromamba create -y -p ~/python3.14 -c conda-forge python=3.14"; \
+  echo "  make $(or $(MAKECMDGOALS),up) PYTHON=~/python3.14/bin/python"; \
   exit 1; } >&2
 VENV := .venv
 BIN := $(VENV)/bin

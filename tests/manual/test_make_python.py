@@ -70,6 +70,13 @@ def test_without_one_make_names_the_versions_and_creates_nothing(tmp_path, pytho
     assert "needs Python 3.11 to 3.14" in output and "RocksDB" in output and "created by" not in output
 
 
+@pytest.mark.parametrize("arguments", [[], ["up"]])
+def test_make_advises_the_commands_of_the_manual_for_getting_a_python(tmp_path, arguments):
+    lines = make(tmp_path, {"python3": 15}, *arguments).splitlines()
+    create, run = (line.strip() for line in lines if line.startswith("  "))
+    assert f"```text\n{create}\n{run}\n```" in (ROOT / "docs/install.md").read_text()
+
+
 @pytest.mark.parametrize(("minor", "left"), [(15, {"pip"}), (12, {"pip", "python", "python3", "python3.12"})])
 def test_an_environment_loses_only_an_interpreter_that_is_not_supported(tmp_path, minor, left):
     for name in ("pip", "python", "python3", f"python3.{minor}"):

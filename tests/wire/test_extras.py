@@ -32,6 +32,17 @@ def test_the_advice_is_the_command_of_the_manual(is_posix, python, extra, quote,
     assert wheel == f"{quote}PATH.whl[{extra}]{quote}" and "`'PATH.whl[server]'`" in manual
 
 
+@pytest.mark.parametrize("minor", [14, 15])
+@pytest.mark.parametrize("extra", ["server", "web", "backup", "cli", "certs", "redis"])
+def test_an_extra_that_cannot_be_installed_is_not_advised(extra, minor, monkeypatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "version_info", (3, minor, 0))
+        advice = install_advice(extra)
+    needs_other_python = minor == 15 and extra in ("server", "web", "backup")
+    assert ("Python 3.11 to 3.14" in advice and "docs/install.md" in advice) == needs_other_python
+    assert ("pip install" in advice) != needs_other_python
+
+
 def test_the_path_of_the_interpreter_is_quoted(monkeypatch) -> None:
     monkeypatch.setattr(sys, "executable", "/my venv/python")
     assert install_advice("web").startswith("run '/my venv/python' -m pip install '.[web]' in")

@@ -14,6 +14,9 @@ SERVER_PACKAGES = {
 }
 # The extra that installs each package.
 EXTRAS = dict.fromkeys(CLI_PACKAGES, "cli") | dict.fromkeys(SERVER_PACKAGES, "server") | {"redis": "redis"}
+# These extras need RocksDB's binding, which has no wheel from this version of Python on.
+_SERVER_EXTRAS = ("server", "web", "backup")
+_FIRST_UNSUPPORTED_PYTHON = (3, 15)
 
 
 def install_advice(extra: str) -> str:
@@ -21,6 +24,11 @@ def install_advice(extra: str) -> str:
 
     It never names the bare package: shardkv has no release on PyPI, so that could be somebody else's code.
     """
+    if extra in _SERVER_EXTRAS and sys.version_info >= _FIRST_UNSUPPORTED_PYTHON:
+        return (
+            f"install the extra [{extra}] on Python 3.11 to 3.14, because RocksDB's binding has no wheel for "
+            "later versions. docs/install.md shows how to get such a Python"
+        )
     command = f"{_quoted(sys.executable)} -m pip install {_quoted(f'.[{extra}]')}"
     wheel = _quoted(f"PATH.whl[{extra}]")
     return f"run {command} in a checkout of shardkv. For a wheel, write {wheel} instead"
