@@ -21,12 +21,13 @@ import shardkv.testing
 from shardkv.cli.main import main
 from shardkv.state.ownership import TRANSITIONS
 from tests.check.sources import sources
+from tests.sim.run_soaks import SOAKS
 
 ROOT = Path(__file__).parents[2]
 DOCS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "examples/README.md"])
 LINK = re.compile(r"\]\((?!https?:)([^)#]+)")
 REFERENCE = re.compile(r"`([\w./-]+\.py)::([\w.]+)`")
-FILE = re.compile(r"`((?:raft|shardctrler|shardkv|client|tests|bench|docs|proto)/[\w./-]+\.\w+)`")
+FILE = re.compile(r"`((?:wire|raft|shardctrler|shardkv|client|tests|bench|docs|proto)/[\w./-]+\.\w+)`")
 
 
 def symbols(path: Path) -> set[str]:
@@ -75,6 +76,29 @@ def test_the_pages_and_sections_that_the_source_and_the_deployment_files_name_ex
         titles = re.findall(r"(?m)^#+ (.+)$", (ROOT / page).read_text())
         if section := title_before or anchor or title_after:
             assert anchor_of(section) in map(anchor_of, titles), f"{page} has no section {section}"
+
+
+def table_in(page: str, heading: str) -> list[list[str]]:
+    """The cells of each row of the table under this heading."""
+    section = (ROOT / page).read_text().split(f"\n## {heading}\n")[1].split("\n#")[0]
+    _header, _rule, *rows = re.findall(r"(?m)^\| (.+) \|$", section)
+    return [row.split(" | ") for row in rows]
+
+
+def test_each_fast_path_is_listed_with_its_general_path_and_a_test() -> None:
+    """Each cell must name code in a form whose existence the first test of this file checks."""
+    rows = table_in("docs/architecture.md", "Fast paths")
+    assert rows
+    for fast_path, general_path, test in rows:
+        assert test.startswith("`tests/"), fast_path
+        for cell in fast_path, general_path, test:
+            assert REFERENCE.match(cell) or FILE.match(cell), cell
+
+
+def test_the_table_of_topics_names_test_files_and_exactly_the_soaks_that_exist() -> None:
+    rows = table_in("docs/testing.md", "Where a topic is tested")
+    assert all(FILE.match(files) for _, files, _ in rows)
+    assert {soak for _, _, soaks in rows for soak in re.findall(r"`(\w+)`", soaks)} == SOAKS.keys()
 
 
 def anchor_of(title: str) -> str:

@@ -1,0 +1,1 @@
+"""The tests of what the HTTP proxy and the Redis proxy share: logins, readiness and TLS."""
