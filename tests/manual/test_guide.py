@@ -129,9 +129,7 @@ def test_the_python_blocks_run_as_printed(
             names["r"].close()
     else:
         run(page, text, names)
-    if page.name == "client.md":  # It defines a WSGI application and a test.
-        pages = [names["application"]({}, lambda status, headers: None) for _ in range(2)]
-        assert pages == [[b"visitor 11\n"], [b"visitor 12\n"]]
+    if page.name == "client.md":  # It defines a test.
         names["test_ada"](shardkv_clerk)
     if page.name == "celery.md":
         # tests/cli/test_package.py lets a worker run this task.

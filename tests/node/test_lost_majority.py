@@ -15,7 +15,8 @@ from tests.node.manual import steps
 pytestmark = [pytest.mark.timeout(600), *drills.pytestmark]
 
 STORE = "/var/lib/shardkv-backups --key-file backup.key"
-RECOVER, REBUILD_MAP, CERTIFY, INSTALL, RETIRE, PUT_BACK, FINISH = steps("Recover nodes")
+RECOVER, CERTIFY, INSTALL, RETIRE, PUT_BACK, FINISH = steps("Recover nodes")
+(REBUILD_MAP,) = steps("Rebuild the map")
 
 
 class Operator:
