@@ -11,6 +11,7 @@ import re
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -19,9 +20,11 @@ from shardkv.backup.archiving.watermarks import EMPTY
 from shardkv.backup.history.archive import Watermark, watermark_name
 from shardkv.backup.history.entry_times import TOLERANCE_MS
 from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring import restore
 from shardkv.backup.restoring._cut_window import IncompleteCut
 from shardkv.backup.restoring.restore import Restore
 from shardkv.backup.restoring.restore_point import LATEST, choose_restore_point
+from shardkv.raft.sessions import SessionEntry
 from shardkv.shardctrler.shard_map import Change, Group, Move
 from shardkv.state import commands, layout
 from shardkv.wire.kv.transactions import ResolveAction
@@ -295,6 +298,68 @@ def test_the_end_of_a_gap_divides_no_transaction_of_the_departed_group(
     archive(groups, target)
     archive(groups, other, end_ms=LATER + END + 500)
     assert at(groups, tmp_path, latest_ms(groups)) == BOTH
+
+
+def give_away_unread(groups: Groups, source: Log, target: Log, idle_sessions: int = 0) -> None:
+    """The source leaves, and the target installs its shard at `END - 100`. Only the target is archived."""
+    (shard,) = source.machine.ownership.descriptors.values()
+    install = pb.Install(shard=shard.shard, epoch=2, final=True, clock_ms=LATER + END - 100)
+    data = layout.data_range(shard.start, shard.end)
+    for bounds in (data, layout.participant_range(shard.shard), layout.session_range(shard.shard)):
+        for key, value in source.machine.engine.scan(*bounds):
+            install.items.add(key=key, value=value)
+    for number in range(idle_sessions):
+        key = layout.session_key(shard.shard, b"idle %11d" % number)
+        install.items.add(key=key, value=SessionEntry(acked_below=9, used_ms=LATER).encode())
+    giver, taker = Group(source.name.gid, ("a:1",), 1), Group(target.name.gid, ("c:1",), 1)
+    move = Move(shard.shard, shard.start, shard.end, giver, taker)
+    write_at(target, 100).learn(Change(2, moves=(move,), left=(giver.gid,)))
+    write_at(target, END - 100).write(commands.install(install))
+
+
+@pytest.mark.parametrize("gids", [(3, 4), (4, 3)])
+def test_the_end_of_a_gap_divides_no_transaction_of_two_departed_groups(groups, tmp_path, gids):
+    """Group 1's successor has a clock that is ahead, so it dates its commit after both drains."""
+    one, two = groups.logs
+    ahead, other = map(Log, gids)
+    for source in groups.logs:
+        archive(groups, source, end_ms=LATER)
+        unread = Watermark(len(source.entries), 1, LATER, LATER, joined=1, unread_from_ms=LATER)
+        store_watermark(groups, source, replace(unread, has_left=True, absent_from_ms=LATER + END))
+    decide_only_in_group_2(groups, ResolveAction.COMMIT, END - 300)
+    give_away_unread(groups, one, ahead)
+    groups.logs = ahead, two
+    groups.resolve(0, END + 20, 1, ResolveAction.COMMIT)
+    groups.prepare(1, END - 250, 3, acked=3)
+    give_away_unread(groups, two, other, idle_sessions=10)
+    archive(groups, ahead, other, end_ms=LATER + END + 500)
+    with mock.patch.object(restore, "consistent_cut", wraps=restore.consistent_cut) as cut:
+        assert at(groups, tmp_path, LATER + END) == BOTH
+    _, events = cut.call_args.args
+    kept = {session for entries in events.values() for entry in entries for session, _ in entry.acked_below}
+    assert len(kept) == 1  # The idle sessions cost neither memory nor time.
+
+
+@pytest.mark.parametrize("learned_at", [100, END + 5])
+def test_a_shard_that_has_passed_through_an_unread_group_needs_its_earlier_freeze(groups, tmp_path, learned_at):
+    """Group 2's clock is ahead. It writes to both of its shards, and gives one to group 3 through group 1."""
+    unread, source = groups.logs
+    target, three = Log(3), Group(3, ("c:1",), 1)
+    archive(groups, unread, end_ms=LATER)
+    watermark = Watermark(len(unread.entries), 1, LATER, LATER, joined=1, unread_from_ms=LATER)
+    store_watermark(groups, unread, replace(watermark, has_left=True, absent_from_ms=LATER + END))
+    write_at(source, 50).learn(Change(2, moves=(Move(1, b"", b"m", ONE, TWO),)))
+    write_at(source, 60).install_all(1, 2, [])
+    write_at(source, learned_at).learn(Change(3, moves=(Move(1, b"", b"m", TWO, ONE),)))
+    write_at(source, END + 10).put("n")
+    write_at(source, END + 11).put("a", shard=1)
+    write_at(source, END + 20).write(commands.freeze(1, 3))
+    write_at(source, END + 21).put("z")
+    for change in (Change(2), Change(3), Change(4, moves=(Move(1, b"", b"m", ONE, three),), left=(1,))):
+        write_at(target, 100 + change.num).learn(change)
+    write_at(target, END - 20).install_all(1, 4, [("a", "x")])
+    archive(groups, source, target, end_ms=LATER + END + 500)
+    assert at(groups, tmp_path, LATER + END) == {"a": "x", "n": "x"}
 
 
 # ---- The commands
