@@ -11,6 +11,7 @@ from shardkv.state.change_buffer import ChangesGone
 from shardkv.state.change_log_reader import ChangeLogReader
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv.versions import ANY_VERSION
+from tests.sim.checks import hand_overs
 
 # ---- Versions only rise
 
@@ -23,6 +24,8 @@ def a_migration_leaves_the_counter_behind(patch: pytest.MonkeyPatch) -> None:
         return original(self, chunk, index)
 
     patch.setattr(ShardMachine, "_install_chunk", install)
+    # That check would end the seed before any caller could see a version fall.
+    patch.setattr(hand_overs, "_version_differences", lambda *states: ())
 
 
 def a_recovery_keeps_the_old_versions(patch: pytest.MonkeyPatch) -> None:
