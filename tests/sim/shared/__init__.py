@@ -12,10 +12,13 @@ records its calls as operations of that model.
     door.py               what all callers have in common
     clerk_door.py         a clerk or a namespace, outside transactions
     transaction_door.py   its transactions and snapshots
+    typed_door.py         a nested namespace with a codec
     grpc_door.py          gRPC, with `messages.py`
     http_door.py          HTTP
     redis_door.py         Redis, with `redis_commands.py`
-    observers.py          watches, mirrors and the change log, with `watched_copy.py`
+    tenants.py            callers of those three whose users lose permissions
+    observers.py          watches, mirrors and the change log, with `watched_copy.py` and `past_changes.py`
+    running_ttls.py       checks that TTLs do not pause in a healthy cluster
 
     front_ends.py         the gRPC service and the proxies, without listeners
     logins.py             the dialers and clerks of the users

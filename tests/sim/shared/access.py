@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import NamedTuple
 
 from shardkv.access.authorizer import AccessControl
 from shardkv.shardctrler.access.accounts import Accounts, Role
 from shardkv.shardctrler.access.accounts import User as Account
 from shardkv.wire.kv.frames import Limits
-from shardkv.wire.security.auth import Login, Member
+from shardkv.wire.security.auth import Caller, FastPath, Login, Member
 from shardkv.wire.security.secrets import Secrets, Verifier
 from tests.sim.shared.checker import WrongReply, describe
 from tests.sim.shared.draws import FAMILIES, LOCK, PREFIX
@@ -38,10 +39,28 @@ READER = User("reader", may_write=False)
 USERS = (OWNER, GUEST, READER)
 
 
-def access_control(is_enabled: bool) -> AccessControl:
-    """The authorizer of all groups. The users do not change during a run."""
-    accounts = Accounts(1, is_enabled, {user.name: _account_of(user) for user in USERS})
-    return AccessControl(lambda: accounts, Member("sim", 1, 1), Secrets(), False, Limits())
+class Users(AccessControl):
+    """The authorizer of all groups. They all enforce a change at once."""
+
+    def __init__(self, is_enabled: bool) -> None:
+        self._current = Accounts(1, is_enabled, {user.name: _account_of(user) for user in USERS})
+        super().__init__(lambda: self._current, Member("sim", 1, 1), Secrets(), False, Limits())
+
+    def set(self, user: User) -> None:
+        """Add a user, or change its permissions."""
+        account, old = _account_of(user), self._current
+        if user.name in old.users:  # A new verifier would end the user's logins.
+            account = replace(account, verifier=old.users[user.name].verifier)
+        self._current = Accounts(old.version + 1, old.enabled, {**old.users, user.name: account})
+
+    def fast_path(self, caller: Caller, method: str) -> FastPath | None:
+        """A real server drops its fast paths when the users change, but `Entrance` keeps them."""
+        accounts, admit = self._current, super().fast_path(caller, method)
+        return admit and (lambda payload: admit(payload) if accounts is self._current else None)
+
+
+def access_control(is_enabled: bool) -> Users:
+    return Users(is_enabled)
 
 
 def _account_of(user: User) -> Account:
@@ -51,9 +70,6 @@ def _account_of(user: User) -> Account:
 
 def check_permissions(call: Call, user: User) -> None:
     """Raises WrongReply. It also removes from the call what its user cannot have done."""
-    if call.outcome is DONE and not user.may_write:
-        # A write that finds nothing to do need not be denied. If it has done something, no call explains that.
-        call.operations = [each for each in call.operations if each.kind not in ("delete", "expire", "cas")]
     allowed = [operation for operation in call.operations if user.may(operation)]
     is_allowed = len(allowed) == len(call.operations)
     if call.outcome is DENIED and not user.may_write and _needs_commit(call):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
@@ -13,9 +14,10 @@ from tests.sim.shared import messages
 from tests.sim.shared.access import User
 from tests.sim.shared.checker import WrongReply
 from tests.sim.shared.door import Door, Run, each_key, exactly, failed_expectation, listed, scanned
-from tests.sim.shared.draws import END, KEYS, START, end_of
+from tests.sim.shared.draws import END, START, end_of
 from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, Outcome
 from tests.sim.shared.model import COUNTED, IMPOSSIBLE, READS, Operation
+from tests.sim.shared.past_changes import HistoryListing
 from tests.sim.shared.transaction_door import record_results
 
 BATCH_KINDS = ("get", "get", "ttl", "put", "put", "append", "delete", "cas", "incr", "expire")
@@ -25,12 +27,22 @@ TXN_WRITES = ("put", "put", "append", "delete", "incr", "expire")
 INCONCLUSIVE = ("", "outcome-unknown", "session-expired")
 IMPOSSIBLE_WRITES = ("not-a-number", "overflow")
 FINAL = ("conflict", *IMPOSSIBLE_WRITES)
-REJECTIONS = ("not-reachable", "locked", "busy", "out-of-space", "denied", "refused", "snapshot-expired")
+REJECTIONS = (
+    "not-reachable",
+    "locked",
+    "busy",
+    "out-of-space",
+    "denied",
+    "refused",
+    "snapshot-expired",
+    "changes-lost",
+)
 
 TIMEOUTS = (0.3, 0.6, 1.0, 3.0)
 ATTEMPTS = 4
 LOSS_RATE = 0.25  # A caller stops waiting for this share of the replies to its writes.
 LOSS_SECONDS = (0.001, 0.004, 0.02, 0.05)
+LAST_DELIMITER = b"1"  # No key continues after this byte, so a listing with it has all keys.
 KEPT_WRITES = 20  # A caller may repeat this many finished writes later.
 
 
@@ -65,7 +77,7 @@ class GrpcDoor(Door):
     MARKED_SHARE = 0.5  # For this share of the writes, it is gRPC that repeats them, and marks them so.
 
     def __init__(self, run: Run, name: str, user: User, channel) -> None:
-        """`channel.call(user, method, request, seconds, earlier_attempts)` makes one attempt."""
+        """`channel` is a `Channel` of `front_ends.py`."""
         super().__init__(run, name, user)
         self.channel = channel
         self._session, self._seq = self.rng.randbytes(16), 0
@@ -76,9 +88,12 @@ class GrpcDoor(Door):
             self.single: 6,
             self.batch: 5,
             self.txn: 4,
+            self.read_txn: 1,
+            self.read_stale: 0.2,
             self.repeat_late: 1,
             self.scan: 1.5,
-            self.list_keys: 0.3,
+            self.list_keys: 0.7,
+            self.list_history: 0.3,
             self.count: 0.5,
             self.delete_range: 0.5,
             self.snapshot: 0.5,
@@ -99,6 +114,9 @@ class GrpcDoor(Door):
 
     async def send(self, method: str, request: Any, earlier_attempts: int = 0) -> Any:
         return await self.channel.call(self.user, method, request, self.rng.choice(TIMEOUTS), earlier_attempts)
+
+    def stream(self, method: str, request: Any) -> AsyncIterator[Any]:
+        return self.channel.stream(self.user, method, request)
 
     def new_write(self, method: str, request: Any) -> Write:
         if self.rng.random() < 0.2:
@@ -154,7 +172,7 @@ class GrpcDoor(Door):
 
     async def single(self) -> None:
         operation = self.draws.operation(KINDS)
-        method, request = messages.request_of(operation)
+        method, request = messages.request_of(operation, want_version=self.rng.random() < 0.6)
         with self.calling(method, [operation]) as call:
             try:
                 is_read = operation.kind in READS
@@ -164,7 +182,15 @@ class GrpcDoor(Door):
                     raise
                 operation.result = IMPOSSIBLE
             else:
-                messages.record_reply(call, reply)
+                messages.record_reply(call, request, reply)
+
+    async def read_stale(self) -> None:
+        """kv.proto: such a read "may miss the latest writes"."""
+        key = self.draws.key()
+        with suppress(Failed):
+            reply = await self.send("Get", pb.GetRequest(key=key, stale=True))
+            if all(change.value != messages.value_of(reply) for change in self.history.changes[key]):
+                raise WrongReply(f"a stale read has found {reply}, which {key!r} has never had")
 
     async def _write(self, method: str, request: Any) -> Any:
         return await self.complete(self.new_write(method, request))
@@ -173,7 +199,8 @@ class GrpcDoor(Door):
         """kv.proto: the operations "are not atomic, but those on one key take effect in order"."""
         operations = self.draws.operations(BATCH_KINDS, 6)
         calls = [self.begin("Batch", [operation]) for operation in operations]
-        write = self.new_write("Batch", messages.batch_request(operations))
+        request = messages.batch_request(operations, want_versions=self.rng.random() < 0.6)
+        write = self.new_write("Batch", request)
         try:
             reply = await self.complete(write)
         except Failed as failure:
@@ -182,8 +209,10 @@ class GrpcDoor(Door):
             for call in calls:
                 self.end(call, NO_EFFECT if is_denied else UNKNOWN)
             return
-        for call, result in zip(calls, reply.results, strict=True):
-            self.end(call, self._record_batch_result(call, result, write))
+        if reply.errors != sum(result.HasField("error") for result in reply.results):
+            raise WrongReply(f"a batch has miscounted its errors: {reply}")
+        for call, sent, result in zip(calls, request.operations, reply.results, strict=True):
+            self.end(call, self._record_batch_result(call, sent, result, write))
         # grpc.md: "A repeated `Batch` reads again, so a read can see a later write of its own batch."
         ordered: list[Call] = []
         for call in calls:
@@ -191,9 +220,11 @@ class GrpcDoor(Door):
             if call.outcome is DONE and (call.is_write or not write.is_repeated):
                 ordered.append(call)
 
-    def _record_batch_result(self, call: Call, result: Any, write: Write) -> Outcome:
+    def _record_batch_result(self, call: Call, sent: Any, result: Any, write: Write) -> Outcome:
         if not result.HasField("error"):
-            messages.record_reply(call, getattr(result, result.WhichOneof("what")))
+            kind = sent.WhichOneof("what")
+            assert result.HasField(kind), f"a batch has got {result} for {sent}"
+            messages.record_reply(call, getattr(sent, kind), getattr(result, kind))
         elif result.error.reason in IMPOSSIBLE_WRITES:
             call.operations[0].result = IMPOSSIBLE
         else:
@@ -204,17 +235,28 @@ class GrpcDoor(Door):
 
     async def txn(self) -> None:
         reads = [Operation("get", key) for key in self.draws.keys(2) if self.rng.random() < 0.4]
-        expectations, writes = self.draws.expectations(), self.draws.operations(TXN_WRITES, 4)
+        writes = self.draws.operations(TXN_WRITES, 4)
+        await self._transact(reads, writes[:1] if self.rng.random() < 0.2 else writes)
+
+    async def read_txn(self) -> None:
+        keys = self.draws.wide_keys if self.rng.random() < 0.5 else self.draws.keys(4)
+        await self._transact([Operation("get", key) for key in keys], writes=[])
+
+    async def _transact(self, reads: list[Operation], writes: list[Operation]) -> None:
+        expectations = self.draws.expectations()
         request = messages.txn_request(reads, expectations, writes, want_results=self.rng.random() < 0.5)
         with self.calling("Txn", [*reads, *expectations, *writes]) as call:
-            reply = await self._write("Txn", request)
+            reply = await (self._write if writes else self.send)("Txn", request)
             if not reply.incomplete:
                 for read, found in zip(reads, reply.read, strict=True):
                     read.result = messages.value_of(found)
             if not reply.done:
                 call.operations = [*reads, failed_expectation(expectations, reply.unexpected)]
             elif request.want_results and not reply.incomplete:
-                record_results(writes, reply.results[-len(writes) :])
+                conditions = len(request.write) - len(writes)  # The expected versions come first.
+                if reply.results[:conditions] != [0] * conditions:
+                    raise WrongReply(f"{request} has got {reply}")
+                record_results(writes, reply.results[conditions:])
 
     # ---- Ranges. Each call has one page, which is atomic.
 
@@ -233,16 +275,28 @@ class GrpcDoor(Door):
     async def list_keys(self) -> None:
         family = self.draws.family()
         with self.calling("List", each_key("exists", family, end_of(family)), is_atomic=False) as call:
-            found = await self._list(family, "List", lambda request: request)
-            call.operations = listed(call, family, found)
+            call.operations = await self._list(call, family, "List", lambda request: request)
 
-    async def _list(self, family: bytes, method: str, wrap) -> list[bytes]:
+    async def _list(self, call: Call, family: bytes, method: str, wrap) -> list[Operation]:
         found, reply = [], pb.ListReply(more=True)
+        delimiter = self.rng.choice([b"", b"/", LAST_DELIMITER])
         while reply.more:
-            request = pb.ListRequest(prefix=family, start=reply.next, limit=self.rng.choice([0, 1, 2]))
+            limit = self.rng.choice([0, 1, 2])
+            request = pb.ListRequest(prefix=family, delimiter=delimiter, start=reply.next, limit=limit)
             reply = await self.send(method, wrap(request))
+            if 0 < limit < len(reply.keys):
+                raise WrongReply(f"a page of up to {limit} keys has {reply.keys}")
             found += reply.keys
-        return found
+        return listing_reads(call, family, delimiter, found)
+
+    async def list_history(self) -> None:
+        listing = HistoryListing(self._run, *self.draws.range(4))
+        request = pb.HistoryRequest(start=listing.start, end=listing.end, allow_gaps=True)
+        with self.calling("History", each_key("get", listing.start, listing.end), is_atomic=False):
+            async with aclosing(self.stream("History", request)) as replies:
+                async for reply in replies:
+                    listing.on_change(*messages.change_of(reply.change))
+            listing.on_end()
 
     async def count(self) -> None:
         start, end = self.draws.range()
@@ -257,20 +311,24 @@ class GrpcDoor(Door):
         # Until the reply has arrived, nobody knows where the page ends.
         with self.calling("DeleteRange", each_key("delete", start, end), is_atomic=False) as call:
             reply = await self._write("DeleteRange", request)
+            if 0 < request.limit < reply.deleted:
+                raise WrongReply(f"{request} has got {reply}")
             call.operations = each_key("delete", start, reply.next if reply.more else end, result=COUNTED)
             call.total, call.is_atomic = exactly(reply.deleted), True
 
     async def snapshot(self) -> None:
-        with self.calling("OpenSnapshot", [Operation("get", key) for key in KEYS]) as call:
-            token = (await self.send("OpenSnapshot", pb.OpenSnapshotRequest(start=START, end=END))).snapshot
+        start, end = (START, END) if self.rng.random() < 0.5 else self.draws.range()
+        with self.calling("OpenSnapshot", each_key("get", start, end)) as call:
+            token = (await self.send("OpenSnapshot", pb.OpenSnapshotRequest(start=start, end=end))).snapshot
             opened_at = self.history.now()
             await self.think()
-            call.operations = await self._read_snapshot(token, call)
+            read = self._read_snapshot if (start, end) == (START, END) else self._read_whole_snapshot
+            call.operations = await read(token, call, start, end)
             await self.send("CloseSnapshot", pb.CloseSnapshotRequest(snapshot=token))
         if call.outcome is DONE:
             call.ended = opened_at
 
-    async def _read_snapshot(self, token: str, call: Call) -> list[Operation]:
+    async def _read_snapshot(self, token: str, call: Call, start: bytes, end: bytes) -> list[Operation]:
         scan, keys = self._draw_scan(), self.draws.keys(6)
         page = await self.send("SnapshotScan", pb.SnapshotScanRequest(snapshot=token, **scan))
         reads = _page_reads(page, **scan)
@@ -278,15 +336,36 @@ class GrpcDoor(Door):
         for key, found in zip(keys, reply.values, strict=True):
             reads.append(Operation("get", key, result=messages.value_of(found)))
         if self.rng.random() < 0.5:
-            family = self.draws.family()
-            found = await self._list(
-                family, "SnapshotList", lambda request: pb.SnapshotListRequest(snapshot=token, list=request)
-            )
-            return reads + listed(call, family, found)
+            wrap = partial(_in_snapshot, token)
+            return reads + await self._list(call, self.draws.family(), "SnapshotList", wrap)
         start, end = self.draws.range()
         reply = await self.send("SnapshotCount", pb.SnapshotCountRequest(snapshot=token, start=start, end=end))
         call.total = exactly(reply.count)
         return reads + each_key("exists", start, reply.next if reply.more else end, result=COUNTED)
+
+    async def _read_whole_snapshot(self, token: str, call: Call, start: bytes, end: bytes) -> list[Operation]:
+        """kv.proto: "An empty bound is that of the snapshot"."""
+        scan = self._draw_scan() | {"start": b"", "end": b""}
+        reads, page = [], pb.ScanReply(more=True)
+        while page.more:
+            scan["end" if scan["reverse"] else "start"] = page.next
+            page = await self.send("SnapshotScan", pb.SnapshotScanRequest(snapshot=token, **scan))
+            reads += _page_reads(page, **scan | {"start": scan["start"] or start, "end": scan["end"] or end})
+        reply = await self.send("SnapshotCount", pb.SnapshotCountRequest(snapshot=token))
+        call.total = exactly(reply.count)
+        return reads + each_key("exists", start, reply.next if reply.more else end, result=COUNTED)
+
+
+def _in_snapshot(token: str, request: pb.ListRequest) -> pb.SnapshotListRequest:
+    return pb.SnapshotListRequest(snapshot=token, list=request)
+
+
+def listing_reads(
+    call: Call, family: bytes, delimiter: bytes, found: Sequence[bytes], limit: int | None = None
+) -> list[Operation]:
+    if delimiter != LAST_DELIMITER:
+        return listed(call, family, found)
+    return scanned(family, end_of(family), [(key, True) for key in found], limit, False, "exists")
 
 
 def _page_reads(
@@ -298,6 +377,8 @@ def _page_reads(
     if page.more:
         start, end = (page.next, end) if reverse else (start, page.next)
     if keys_only:
+        if any(item.value for item in page.items):
+            raise WrongReply(f"a page of keys has values: {page.items}")
         return scanned(start, end, [(item.key, True) for item in page.items], None, reverse, "exists")
     values = scanned(start, end, [(item.key, item.value) for item in page.items], None, reverse, "get")
     # kv.proto: a version is not set "below feature level 6", as in a group that has just started.

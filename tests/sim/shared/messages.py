@@ -8,20 +8,20 @@ from typing import Any
 
 from shardkv import shardkv_pb2 as pb
 from tests.sim.shared.history import Call
-from tests.sim.shared.model import Operation
+from tests.sim.shared.model import UNSEEN, Operation
 
 
 def milliseconds(ttl: float | None) -> int:
     return round(1000 * (ttl or 0))
 
 
-def request_of(operation: Operation) -> tuple[str, Any]:
+def request_of(operation: Operation, want_version: bool = True) -> tuple[str, Any]:
     """The method and the request of an operation on one key."""
     key, value, expected = operation.key, operation.argument, operation.expected
     ttl_ms = milliseconds(operation.ttl)
     match operation.kind:
         case "get":
-            return "Get", pb.GetRequest(key=key, want_version=True)
+            return "Get", pb.GetRequest(key=key, want_version=want_version)
         case "ttl":
             return "Ttl", pb.TtlRequest(key=key)
         case "put":
@@ -43,13 +43,14 @@ def request_of(operation: Operation) -> tuple[str, Any]:
     raise ValueError(f"the service has no operation {operation.kind!r}")
 
 
-def record_reply(call: Call, reply: Any) -> None:
+def record_reply(call: Call, request: Any, reply: Any) -> None:
     """Record the result of a call with one operation."""
     (operation,) = call.operations
     match operation.kind:
         case "get":
             operation.result = value_of(reply)
-            call.operations.append(Operation("version", operation.key, result=reply.version))
+            if request.want_version:
+                call.operations.append(Operation("version", operation.key, result=reply.version))
         case "ttl":
             seconds = reply.ttl_ms / 1000 if reply.HasField("ttl_ms") else inf
             operation.result = seconds if reply.found else None
@@ -69,8 +70,15 @@ def value_of(reply: pb.GetReply) -> bytes | None:
     return reply.value if reply.found else None
 
 
-def batch_request(operations: Sequence[Operation]) -> pb.BatchRequest:
-    return pb.BatchRequest(operations=[{each.kind: request_of(each)[1]} for each in operations])
+def change_of(item: pb.Item) -> tuple[bytes, bytes | None, int, object]:
+    """The key, the value, the version and the previous value in the event of a stream."""
+    previous = item.previous if item.HasField("previous") else None
+    value = None if item.absent else item.value
+    return item.key, value, item.version, previous if item.previous_known else UNSEEN
+
+
+def batch_request(operations: Sequence[Operation], want_versions: bool) -> pb.BatchRequest:
+    return pb.BatchRequest(operations=[{each.kind: request_of(each, want_versions)[1]} for each in operations])
 
 
 def txn_request(

@@ -9,6 +9,7 @@ which this model gives every reply.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from math import inf
@@ -43,6 +44,13 @@ class Not(NamedTuple):
     result: object
 
 
+class Satisfying(NamedTuple):
+    """A result of which the caller has learned only a part."""
+
+    description: str
+    holds: Callable[[object], bool]
+
+
 class Deadline(NamedTuple):
     """The bounds of a deadline. No caller sees the instant at which its TTL begins."""
 
@@ -60,7 +68,7 @@ class Key(NamedTuple):
 class Operation:
     kind: str
     key: bytes
-    argument: bytes | int | None = None  # The value to write, or the amount to add.
+    argument: bytes | int | Callable | None = None  # The value to write, the amount to add, or a function.
     ttl: float | None = None
     expected: bytes | int | None = None  # The value or the version that a conditional write needs.
     result: object = UNSEEN  # What the caller has learned.
@@ -96,6 +104,9 @@ def apply(operation: Operation, key: Key, during: Between, new_version: int) -> 
             if number is None:
                 return IMPOSSIBLE, key
             return number, Key(b"%d" % number, key.deadline if exists else deadline, new_version)
+        case "rewrite":  # Such as Redis's SETRANGE. The function returns the result and the new value.
+            result, value = argument(key.value)
+            return result, key if result is IMPOSSIBLE else Key(value, key.deadline, new_version)
         case "expire":
             return exists, key._replace(deadline=deadline) if exists else key
         case "delete":
@@ -122,6 +133,8 @@ def explains(result: object, seen: object) -> bool:
             return True
         case ((Special.UNSEEN | Special.COUNTED), _):
             return result is not IMPOSSIBLE  # The caller would have got an error.
+        case Satisfying(), _:
+            return seen.holds(result)
         case Not(Between(low, high)), Between():
             return result.low < low or high < result.high
         case Not(), _:

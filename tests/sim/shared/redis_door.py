@@ -3,25 +3,47 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from math import inf
 
 from tests.resp.raw_client import encode_commands
 from tests.sim.shared import redis_commands
 from tests.sim.shared.access import User
 from tests.sim.shared.checker import WrongReply
-from tests.sim.shared.door import ROUND_SECONDS, Door, Run, each_key, exactly, scanned
-from tests.sim.shared.draws import END, PREFIX, START, end_of
+from tests.sim.shared.door import ROUND_SECONDS, Door, Run, each_key, exactly
+from tests.sim.shared.draws import END, KEYS, PREFIX, START
 from tests.sim.shared.front_ends import SimRedisProxy, Socket
 from tests.sim.shared.grpc_door import ATTEMPTS, KEPT_WRITES, LOSS_RATE, LOSS_SECONDS
 from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, Outcome
 from tests.sim.shared.model import COUNTED, IMPOSSIBLE, Between, Operation
-from tests.sim.shared.redis_commands import CONDITIONAL, READS, TOTALS, UNCONDITIONAL, Command, name_of
+from tests.sim.shared.redis_commands import (
+    ALL_COMMANDS,
+    CONDITIONAL,
+    PUTS,
+    READS,
+    TOTALS,
+    UNCONDITIONAL,
+    WRITES,
+    Command,
+    name_of,
+)
 
 Words = Sequence[object]
 
 LOST = "-UNKNOWN the reply was lost"
 CONFLICT = "*-1"  # The reply of an EXEC whose watched keys have changed.
-NOT_A_COUNTER = ("-ERR value is not an integer", "-ERR increment or decrement would overflow")
+NOT_A_COUNTER = (
+    "-ERR value is not an integer",
+    "-ERR value is not a valid float",
+    "-ERR increment or decrement",
+)
+# The commands of a pipeline. The proxy batches consecutive reads, and consecutive writes of some kinds.
+PIPELINES = (ALL_COMMANDS, ALL_COMMANDS, ALL_COMMANDS, ("GET",), READS, PUTS, (*PUTS, "INCR", "PEXPIRE", "DEL"))
+# In these patterns, F stands for the name of a family.
+PATTERNS = (b"F*", b"F*", b"F*", b"F", b"F/?", b"F?", b"F/[^1]", b"*", b"*/1", b"[b-d]*", b"?/*2")
+OTHER_DATABASE = 7  # Nobody writes to this one.
 # The first words of the errors that faults can cause. Any other error fails the seed.
 OUTCOMES = {
     "-UNKNOWN": UNKNOWN,
@@ -29,7 +51,6 @@ OUTCOMES = {
     "-OOM": NO_EFFECT,
     "-EXECABORT": NO_EFFECT,
     "-NOPERM": DENIED,
-    CONFLICT: NO_EFFECT,
 }
 
 
@@ -48,8 +69,10 @@ async def read_reply(reader: asyncio.StreamReader) -> object:
         return int(rest)
     if kind == b"$":
         return None if rest == b"-1" else (await reader.readexactly(int(rest) + 2))[:-2]
-    if kind == b"*" and rest != b"-1":
-        return [await read_reply(reader) for _ in range(int(rest))]
+    if kind == b"_":
+        return None
+    if kind in (b"*", b"%") and rest != b"-1":
+        return [await read_reply(reader) for _ in range(int(rest) * (2 if kind == b"%" else 1))]
     return line.decode(errors="replace")
 
 
@@ -58,6 +81,7 @@ class RedisDoor(Door):
         super().__init__(run, name, user)
         self._proxies = proxies
         self._socket: Socket | None = None
+        self._protocol = self.rng.choice([2, 3])
         self._kept: list[tuple[list[Words], object]] = []  # Finished transactions with ids, and their replies.
 
     def actions(self):
@@ -70,7 +94,10 @@ class RedisDoor(Door):
             self.repeat_late: 0.5,
             self.watch: 4,
             self.watch_in_pipeline: 1,
-            self.copy: 1,
+            self.copy: 1.5,
+            self.multi_with_conditions: 1,
+            self.abandon: 1,
+            self.flush: 0.1,
             self.list_keys: 1,
             self.count: 0.3,
         }
@@ -78,10 +105,12 @@ class RedisDoor(Door):
     async def send(self, commands: Sequence[Words], may_lose: bool = False) -> list[object]:
         """Send a pipeline, and return its replies. After losing them, the client connects to any proxy."""
         if self._socket is None:
-            self._socket = self.rng.choice(self._proxies).connect()
-            if self.user.login is not None:
-                assert await self.send([("AUTH", self.user.name, self.user.login.token)]) == ["+OK"]
-        self._socket.send(encode_commands(commands))
+            await self._connect()
+        if self.rng.random() < 0.2:  # The case of commands and options does not matter.
+            commands = [[word.lower() if isinstance(word, str) else word for word in each] for each in commands]
+        data = encode_commands(commands)
+        cut = self.rng.choice([0, 0, self.rng.randrange(len(data))])
+        self._socket.send(data[:cut], data[cut:])
         if may_lose and self.rng.random() < LOSS_RATE:
             await asyncio.sleep(self.rng.choice(LOSS_SECONDS))
             self._socket.hang_up()
@@ -89,14 +118,33 @@ class RedisDoor(Door):
             return [LOST] * len(commands)
         return [await read_reply(self._socket.reader) for _ in commands]
 
+    async def _connect(self) -> None:
+        self._socket = self.rng.choice(self._proxies).connect()
+        if self.user.login is not None:
+            assert await self.send([("AUTH", self.user.name, self.user.login.token)]) == ["+OK"]
+        if self._protocol == 3:
+            await self._insist(("HELLO", 3))
+
+    async def _insist(self, words: Words) -> None:
+        """Send a command on the connection until it succeeds."""
+        while outcome_of(*await self.send([words])) is not DONE:
+            await asyncio.sleep(ROUND_SECONDS)
+
+    def end(self, call: Call, outcome: Outcome = DONE) -> None:
+        if outcome is DONE and not self.user.may_write:
+            # A write that finds nothing to do need not be denied. No call would explain a change.
+            call.operations = [each for each in call.operations if each.kind not in ("delete", "expire", "cas")]
+        super().end(call, outcome)
+
     def _draw(self, names: Sequence[str], keys: Sequence[bytes]) -> Command:
         return redis_commands.draw_command(self.rng.choice(names), keys, self.draws, self.rng)
 
     # ---- Commands
 
     async def pipeline(self) -> None:
-        keys, length = self.draws.keys(3), self.rng.choice([1, 1, 2, 5])
-        commands = [self._draw((*UNCONDITIONAL, *TOTALS, *CONDITIONAL), keys) for _ in range(length)]
+        keys, names = self.draws.keys(3), self.rng.choice(PIPELINES)
+        length = self.rng.choice([1, 1, 2, 5] if names is ALL_COMMANDS else [2, 4])
+        commands = [self._draw(names, keys) for _ in range(length)]
         await self._run_commands(commands, may_lose=length == 1)
 
     async def read_many(self) -> None:
@@ -124,19 +172,25 @@ class RedisDoor(Door):
 
     async def list_keys(self) -> None:
         """redis.md: `KEYS` works "page by page". Like `SCAN`, it promises no order."""
-        family, name = self.draws.family(), self.rng.choice(["KEYS", "SCAN"])
-        call = self.begin(name, each_key("exists", family, end_of(family)), is_atomic=False)
-        pattern = name_of(family) + b"*"
+        name = self.rng.choice(["KEYS", "SCAN"])
+        pattern = self.rng.choice(PATTERNS).replace(b"F", name_of(self.draws.family()))
+        prefix = PREFIX + re.match(rb"[^*?[]*", pattern)[0]  # The user must be allowed to read all of it.
+        keys = [key for key in KEYS if key.startswith(prefix)]
+        call = self.begin(f"{name} {pattern}", [Operation("exists", key) for key in keys], is_atomic=False)
         (reply,) = await self.send([(name, pattern)]) if name == "KEYS" else [await self._scan(pattern)]
         if outcome_of(reply) is DONE:
-            found = [(PREFIX + each, True) for each in sorted(reply)]
-            call.operations = scanned(family, end_of(family), found, None, False, "exists")
+            matches = [name_of(key) for key in keys if fnmatchcase(name_of(key), pattern.replace(b"^", b"!"))]
+            if sorted(reply) != [each for each in matches if each in reply]:
+                raise WrongReply(f"{self.name}: {call.name} has found {reply}")
+            for read in call.operations:
+                read.result = name_of(read.key) in reply if name_of(read.key) in matches else read.result
         self.end(call, outcome_of(reply))
 
     async def _scan(self, pattern: bytes) -> object:
+        options = self.rng.choice([(), ("COUNT", 2), ("TYPE", "string")])
         cursor, names = b"0", []
         while True:
-            (reply,) = await self.send([("SCAN", cursor, "MATCH", pattern)])
+            (reply,) = await self.send([("SCAN", cursor, "MATCH", pattern, *options)])
             if outcome_of(reply) is not DONE:
                 return reply
             cursor, names = reply[0], names + reply[1]
@@ -148,6 +202,34 @@ class RedisDoor(Door):
         (reply,) = await self.send([("DBSIZE",)])
         call.total = exactly(reply) if outcome_of(reply) is DONE else None
         self.end(call, outcome_of(reply))
+
+    async def flush(self) -> None:
+        call = self.begin("FLUSHDB", each_key("delete", START, END), is_atomic=False)
+        self.end(call, outcome_of(*await self.send([("FLUSHDB",)])))
+
+    async def abandon(self) -> None:
+        """Send commands that must have no effect, neither on the keys nor on the next transaction."""
+        keys = self.draws.keys(2)
+        queued = [("MULTI",), self._draw(WRITES, keys).words]
+        match self.rng.choice(["discard", "abort", "unwatch", "other database"]):
+            case "discard":
+                await self.send([("WATCH", *map(name_of, keys))])
+                await self._insist(queued[0])
+                await self.send(queued[1:])
+                await self._insist(("DISCARD",))
+            case "abort":
+                *_, reply = await self.send([*queued, ("GET",), ("EXEC",)])
+                assert outcome_of(reply) is NO_EFFECT, f"a transaction with an invalid command has got {reply}"
+            case "unwatch":
+                await self.send([("WATCH", *map(name_of, keys))])
+                await self._insist(("UNWATCH",))
+            case "other database":
+                await self._insist(("SELECT", OTHER_DATABASE))
+                (reply,) = await self.send([("DEL", *map(name_of, keys))])
+                assert outcome_of(reply) is not DONE or reply == 0, f"another database has {keys}"
+                await self._insist(("SELECT", 0))
+        await self.think()
+        await self.multi()
 
     # ---- Transactions
 
@@ -162,6 +244,7 @@ class RedisDoor(Door):
 
     def _end_exec(self, call: Call, commands: Sequence[Command], reply: object) -> None:
         if outcome_of(reply) is DONE:
+            assert reply is not None, f"{self.name}: EXEC has reported a conflict, but no key is watched"
             for command, own_reply in zip(commands, reply, strict=True):
                 command.record(own_reply, call)
         self.end(call, outcome_of(reply))
@@ -191,26 +274,43 @@ class RedisDoor(Door):
         else:
             self.end(call, UNKNOWN if was_unknown else outcome_of(reply))
 
+    async def multi_with_conditions(self) -> None:
+        """Only the replies show which conditions have held."""
+        keys = self.draws.keys(2)
+        if all(self.user.may(Operation("put", key)) for key in keys):
+            commands = [self._draw(self.rng.choice([CONDITIONAL, WRITES]), keys) for _ in range(3)]
+            call = self._begin_exec("MULTI with conditions", commands)
+            self._end_exec(call, commands, await self._commit([command.words for command in commands]))
+
     async def copy(self) -> None:
-        """Only a reply shows what was copied, so the transaction reads it, and is repeated until it has one."""
+        """Only a reply shows what was copied, so the transaction reads it first."""
         source, target = self.draws.key(), self.draws.key()
-        if source == target or not all(self.user.may(Operation("put", key)) for key in (source, target)):
+        name, *options = self.rng.choice(["RENAME", "RENAMENX", "COPY", "COPY REPLACE", "COPY DB 0"]).split()
+        may_write = all(self.user.may(Operation("put", key)) for key in (source, target))
+        if not may_write or (name == "COPY" and source == target):
             return
-        commands = [self._draw((name,), [source]) for name in ("SETNX", "GET", "PTTL")]
-        name = self.rng.choice(["RENAME", "RENAMENX", "COPY"])
-        words = _transaction(commands)
-        words[-1:-1] = [(name, name_of(source), name_of(target)), self._once()]
-        call = self._begin_exec(name, commands)
+        # A RENAME of an absent key would abort the transaction.
+        first = "TYPE" if name == "COPY" else "SETNX"
+        commands = [self._draw((each,), [source]) for each in (first, "GET", "PTTL")]
+        call = self._begin_exec(" ".join([name, *options]), commands)
+        copying = name, name_of(source), name_of(target), *options
+        *replies, is_copied = await self._commit([*(command.words for command in commands), copying])
+        _, value, ttl_ms = replies
+        if value is None or name == "RENAME" or options == ["REPLACE"]:
+            assert bool(is_copied) == (value is not None), f"{copying} of {value!r} has got {is_copied}"
+        else:
+            call.operations.append(Operation("exists", target, result=not is_copied))
+        if is_copied and source != target:
+            call.operations.append(Operation("put", target, value, None if ttl_ms < 0 else ttl_ms / 1000))
+            call.operations += [] if name == "COPY" else [Operation("delete", source)]
+        self._end_exec(call, commands, replies)
+
+    async def _commit(self, queued: Sequence[Words]) -> list[object]:
+        """Repeat a transaction with an id until it has its replies."""
+        words = [("MULTI",), *queued, self._once(), ("EXEC",)]
         while outcome_of(reply := (await self.send(words, may_lose=True))[-1]) is not DONE:
             await asyncio.sleep(ROUND_SECONDS)
-        _, value, ttl_ms, is_copied, _ = reply
-        if name != "RENAME":
-            call.operations.append(Operation("exists", target, result=not is_copied))
-        if is_copied:
-            call.operations.append(Operation("put", target, value, None if ttl_ms < 0 else ttl_ms / 1000))
-        if is_copied and name != "COPY":
-            call.operations.append(Operation("delete", source))
-        self._end_exec(call, commands, reply[: len(commands)])
+        return reply[:-1]
 
     def _once(self) -> Words:
         return "ECHO", f"once:{self.rng.getrandbits(64)}"
@@ -233,15 +333,49 @@ class RedisDoor(Door):
         if outcome_of(reply) is not DONE:
             return
         conditions = [self._unchanged(key) for key in keys]
+        if self.rng.random() < 0.5:  # A version shows neither a deletion nor a new TTL.
+            conditions += await self._read([self._draw(("PTTL",), [key]) for key in keys])
         await self.think()
-        for read in await self._run_commands([self._draw(READS, keys)]):
-            conditions += read.operations if read.outcome is DONE else ()
+        conditions += await self._read_again(keys)
+        if (
+            has_written := self.rng.random() < 0.2
+        ):  # A write to a watched key takes another path through the proxy.
+            await self._run_commands([self._draw(ALL_COMMANDS, keys)])
         await self.think()
         commands = self._draw_transaction([*keys, self.draws.key()][self.rng.choice([0, -1]) :])
         call = self._begin_exec("WATCH", commands, conditions)
         call.began = began  # The TTLs among the conditions were read since then.
         *_, reply = await self.send(_transaction(commands), may_lose=True)
-        self._end_exec(call, commands, reply)
+        if reply in (CONFLICT, None):
+            self.end(call, NO_EFFECT)
+            if not has_written:
+                self._check_conflict(keys, conditions, began)
+        else:
+            self._end_exec(call, commands, reply)
+
+    async def _read(self, commands: Sequence[Command]) -> list[Operation]:
+        calls = await self._run_commands(commands)
+        return [read for call in calls if call.outcome is DONE for read in call.operations]
+
+    async def _read_again(self, keys: Sequence[bytes]) -> list[Operation]:
+        """Read watched keys in one of the ways that must reveal a change, and return what they have."""
+        if self.rng.random() < 0.7:
+            return await self._read([self._draw(READS, keys) for _ in range(self.rng.choice([1, 1, 2]))])
+        name, key = self.rng.choice(["EXISTS", "KEYS"]), self.rng.choice(keys)
+        call = self.begin(name, [read := Operation("exists", key)])
+        (reply,) = await self.send([(name, name_of(key))])
+        read.result = bool(reply)
+        self.end(call, outcome_of(reply))
+        return [read] if call.outcome is DONE else []
+
+    def _check_conflict(self, keys: Sequence[bytes], conditions: Sequence[Operation], began: float) -> None:
+        """redis.md: "`EXEC` also fails if a watched key with a TTL has moved to another group"."""
+        without_ttl = {each.key for each in conditions if each.kind == "ttl" and each.result in (None, inf)}
+        writes = [call for call in self.history.calls if call.ended > began and call.outcome in (DONE, UNKNOWN)]
+        written = {each.key for call in writes if call.is_write for each in call.operations}
+        is_quiet = all(self.history.changes[key][-1].time < began and key not in written for key in keys)
+        if is_quiet and without_ttl.issuperset(keys):
+            raise WrongReply(f"{self.name}: EXEC has failed, but nobody has written {keys} since {began:.4f}")
 
     def _unchanged(self, key: bytes) -> Operation:
         return Operation("version", key, result=Between(0, self.history.changes[key][-1].version))
@@ -251,7 +385,7 @@ class RedisDoor(Door):
         key, commands = self.draws.key(), self._draw_transaction(self.draws.keys(2))
         call = self._begin_exec("WATCH in a pipeline", commands, [Operation("get", key)])
         watch_reply, *_, reply = await self.send([("WATCH", name_of(key)), *_transaction(commands)])
-        if outcome_of(watch_reply) is DONE:
+        if outcome_of(watch_reply) is DONE and reply not in (CONFLICT, None):
             self._end_exec(call, commands, reply)
         elif isinstance(reply, list):
             raise WrongReply(f"{self.name}: WATCH has failed with {watch_reply}, but its EXEC has committed")

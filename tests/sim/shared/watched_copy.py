@@ -7,7 +7,7 @@ from math import inf
 from shardkv import Change, Reset, Synced
 from tests.sim.loop import world_time
 from tests.sim.shared.checker import WrongReply
-from tests.sim.shared.draws import keys_in
+from tests.sim.shared.draws import FAMILIES, end_of, keys_in
 from tests.sim.shared.history import History
 from tests.sim.shared.model import UNSEEN, Between
 
@@ -17,6 +17,7 @@ class WatchedCopy:
 
     def __init__(self, history: History, name: str, start: bytes, end: bytes) -> None:
         self.start, self.end, self.token = start, end, None
+        self.is_of_family = start in FAMILIES and end == end_of(start)  # Then a prefix can name the range.
         self.is_synced = False  # Whether the last listing is known to be complete.
         self._history, self._name = history, name
         self._values: dict[bytes, bytes | None] = dict.fromkeys(keys_in(start, end))

@@ -21,7 +21,7 @@ from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.shared.access import GUEST, READER, check_permissions
 from tests.sim.shared.checker import WrongReply, check
 from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, History
-from tests.sim.shared.model import COUNTED, IMPOSSIBLE, Between, Not, Operation
+from tests.sim.shared.model import COUNTED, IMPOSSIBLE, Between, Not, Operation, Satisfying
 from tests.sim.shared.watched_copy import WatchedCopy
 
 SHARED = ROOT / "tests/sim/shared"
@@ -30,8 +30,6 @@ SHARED = ROOT / "tests/sim/shared"
 
 NO_KEYS = "It neither reads nor writes a key."
 LOCKS = "`workloads/locks.py` and `tests/cluster/` check locks, which the model has only for `require`."
-TIMESTAMPS = "It differs from a called command only by the proxy's clock, which is not simulated."
-DIFFERENTIAL = "The model lacks it, and `tests/resp/test_differential.py` compares it with Redis."
 NOT_CALLED = {
     "clerk": {
         **dict.fromkeys(["answered_by_group", "close", "from_env", "from_url", "limits"], NO_KEYS),
@@ -46,23 +44,12 @@ NOT_CALLED = {
     },
     "atomic": {"close": NO_KEYS},
     "snapshot": {"close": "The end of the block calls it."},
-    "mirror": {
-        **dict.fromkeys(["begin", "close"], NO_KEYS),
-        **dict.fromkeys(["get", "items", "keys", "values", "wait"], "It shows what `get_entry` shows."),
-    },
-    "gRPC": {
-        **dict.fromkeys(["Hold", "Renew", "Release"], LOCKS),
-        "Watch": "The route `/v1/watch` calls it.",
-        "History": "It streams the clerk's `history`.",
-    },
+    "mirror": dict.fromkeys(["begin", "close"], NO_KEYS),
+    "gRPC": dict.fromkeys(["Hold", "Renew", "Release"], LOCKS),
     "HTTP": {"/v1/openapi.json": NO_KEYS},
     "Redis": {
-        **dict.fromkeys(["EXPIREAT", "PEXPIREAT", "EXPIRETIME", "PEXPIRETIME"], TIMESTAMPS),
-        **dict.fromkeys(["GETRANGE", "SETRANGE", "INCRBYFLOAT"], DIFFERENTIAL),
-        "FLUSHDB": "It is the clerk's `delete_range` of a database.",
-        **dict.fromkeys(["EVAL", "EVALSHA", "SCRIPT"], "`tests/resp/test_packages.py` runs the scripts."),
-        **dict.fromkeys(["CLIENT", "COMMAND", "HELLO", "INFO", "PING", "QUIT", "RESET", "SELECT"], NO_KEYS),
-        **dict.fromkeys(["DISCARD", "TIME", "UNWATCH"], NO_KEYS),
+        **dict.fromkeys(["EVALSHA", "SCRIPT"], "They name the scripts that `EVAL` runs."),
+        **dict.fromkeys(["CLIENT", "COMMAND", "INFO", "PING", "QUIT", "RESET", "TIME"], NO_KEYS),
     },
 }
 # The class of each of the clerk's objects, and the names that the doors give those objects.
@@ -89,7 +76,9 @@ def operations_and_called(door):
         return methods, set(re.findall(rf"\b(?:{receivers})\.(\w+)", source))
     if door == "gRPC":
         methods = set(kv_pb2.DESCRIPTOR.services_by_name["KV"].methods_by_name)
-        return methods, set(re.findall(r"pb\.(\w+)Request\(", source_of("grpc_door.py", "messages.py")))
+        return methods, set(
+            re.findall(r"pb\.(\w+)Request\(", source_of("grpc_door.py", "messages.py", "observers.py"))
+        )
     if door == "HTTP":
         route = r'"(/v1/[a-z.]+)'
         server = "".join((ROOT / "shardkv/http" / name).read_text() for name in ("proxy.py", "keys.py"))
@@ -185,6 +174,7 @@ def write_skew(seen_by_second):
 
 
 INCR = Operation("incr", A, 1)
+REWRITE = Operation("rewrite", A, lambda value: (None, 2 * (value or b"")))
 # Each case has a right history, and a wrong one that differs from it as little as possible.
 CASES = {
     "a stale read": (one_put(call(0.9, 3, read(A, None))), one_put(call(2, 3, read(A, None)))),
@@ -200,6 +190,14 @@ CASES = {
     "a counter that is taken for text": (
         one_put(call(2, 3, Operation("incr", A, 2**63 - 1, result=IMPOSSIBLE))),
         one_put(call(2, 3, Operation("incr", A, 1, result=IMPOSSIBLE))),
+    ),
+    "a rewrite that loses the TTL": (
+        one_put(call(2, 3, REWRITE), call(4, 5, read(A, 8.0, "ttl")), ttl=9, later=[(2.5, b"11")]),
+        one_put(call(2, 3, REWRITE), call(4, 5, read(A, inf, "ttl")), ttl=9, later=[(2.5, b"11")]),
+    ),
+    "a wrong part of a value": (
+        one_put(call(2, 3, read(A, Satisfying("digits", bytes.isdigit)))),
+        one_put(call(2, 3, read(A, Satisfying("letters", bytes.isalpha)))),
     ),
     "two winners of one version": (swaps(2, None), swaps(2, 3)),
     "an expectation that fails although it holds": (
@@ -308,6 +306,7 @@ async def test_a_watch_must_deliver_each_change_after_its_listing_once(versions,
 @pytest.mark.costly
 def test_a_seed_has_replies_through_every_door():
     counts = shared_soak.run_seed(0)
-    doors = "a clerk", "a lone clerk", "a namespace", "a mirror", "gRPC", "HTTP", "Redis"
+    doors = "a clerk", "a lone clerk", "a namespace", "a typed namespace", "a mirror", "gRPC", "HTTP", "Redis"
     assert all(counts[f"calls through {door}"] for door in doors)
     assert counts["watched changes"] and counts["reads of a mirror"] and counts["late repetitions"]
+    assert counts["checks of running TTLs"]
