@@ -26,8 +26,10 @@ from tests.sim.shared.callers import Callers
 from tests.sim.shared.clerk_door import ClerkDoor
 from tests.sim.shared.door import Run
 from tests.sim.shared.draws import KEYS, LOCK, LONG_TTL, PREFIX, Draws
+from tests.sim.shared.front_ends import simulated_time_of_day
 from tests.sim.shared.history import DONE, History
 from tests.sim.shared.limits import small_limits
+from tests.sim.shared.running_ttls import check_running_ttls
 from tests.sim.shared.troubles import Troubles
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS
 from tests.sim.workloads.timeouts import checking_timeouts
@@ -143,6 +145,7 @@ async def _disturb(world: World, rng: Random, troubles: Troubles, callers: Calle
 async def _wait_for_expiry_and_watches(world: World, run: Run, callers: Callers) -> None:
     """Read all keys until none has a short TTL, and every watch has delivered every change."""
     auditor = ClerkDoor(run, "the auditor", ANONYMOUS, world.clerk())
+    await check_running_ttls(world, auditor)
     deadline = loop.world_time() + CATCH_UP_SECONDS
     while True:
         await auditor.read_entries(KEYS)
@@ -161,7 +164,7 @@ async def _wait_for_expiry_and_watches(world: World, run: Run, callers: Callers)
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
     history = History()
-    with loop.logging_disabled(), history.recording_changes(), small_limits(seed):
+    with loop.logging_disabled(), history.recording_changes(), small_limits(seed), simulated_time_of_day():
         counts = loop.run(scenario(seed, history, steps), limit=LIMIT_SECONDS, seed=seed)
     checker.check(history, KEYS, [LOCK])
     return counts + history.counts

@@ -15,9 +15,11 @@ from tests.sim.shared.front_ends import Channel, SimHttpProxy, SimRedisProxy
 from tests.sim.shared.grpc_door import KEPT_WRITES, GrpcDoor
 from tests.sim.shared.http_door import HttpDoor
 from tests.sim.shared.logins import clerk_for
-from tests.sim.shared.observers import Inspector, MirrorDoor, watch_over_http, watch_with_clerk
+from tests.sim.shared.observers import Inspector, MirrorDoor, watch_through_front_ends, watch_with_clerk
 from tests.sim.shared.redis_door import RedisDoor
+from tests.sim.shared.tenants import GrpcTenant, HttpTenant, RedisTenant
 from tests.sim.shared.transaction_door import TransactionDoor
+from tests.sim.shared.typed_door import TypedDoor
 from tests.sim.shared.watched_copy import WatchedCopy
 from tests.sim.workloads.lone_clerks import LoneClerk
 from tests.sim.world import World
@@ -52,6 +54,8 @@ class Callers:
         clerk, host = self._clerk(user, kind=LoneClerk)
         host.context.run(clerk.use_direct_path, Random(run.rng.random()), SIGNAL_RATE)
         self._call(TransactionDoor(run, "a lone clerk", user, clerk).call_until_over(), host)
+        clerk, host = self._clerk(self._owner)
+        self._call(TypedDoor(run, "a typed namespace", self._owner, clerk).call_until_over(), host)
 
     def _start_grpc_and_http(self) -> None:
         run, channel = self._run, Channel(self._world, self._run.rng)
@@ -59,11 +63,18 @@ class Callers:
             self._repeaters += GrpcDoor(run, "gRPC", user, channel), HttpDoor(run, "HTTP", user, self._http)
         for door in self._repeaters:
             self._call(door.call_until_over())
+        self._start_tenant(GrpcTenant, channel)
+        self._start_tenant(HttpTenant, self._http)
 
     def _start_redis(self) -> None:
         proxies = [SimRedisProxy(self._world, f"redis-{number}:1", prefix="") for number in (1, 2)]
         for user in self._owner, self._owner, self._any_user():
             self._call(RedisDoor(self._run, "Redis", user, proxies).call_until_over())
+        self._start_tenant(RedisTenant, proxies)
+
+    def _start_tenant(self, kind: type, front_end: object) -> None:
+        if self._has_users and self._run.rng.random() < 0.5:
+            self._call(kind(self._run, self._world.entrance.access, front_end).call_until_over())
 
     def _start_observers(self) -> None:
         run = self._run
@@ -75,8 +86,10 @@ class Callers:
         self._watch(watch_with_clerk(run, whole, clerk, b""), host)
         self._watch(watch_with_clerk(run, part, clerk, PREFIX), host)
         family = run.draws.family()
-        copy = self._copy("an HTTP watch", family, end_of(family))
-        self._watch(watch_over_http(run, copy, self._owner, self._http))
+        grpc, http = self._repeaters[:2]  # These are the owner's doors.
+        for bounds in (family, end_of(family)), run.draws.range():
+            copy = self._copy("a watch of the front ends", *bounds)
+            self._watch(watch_through_front_ends(run, copy, clerk, grpc, http), host)
 
     def _any_user(self) -> User:
         return self._run.rng.choice([GUEST, GUEST, READER]) if self._has_users else ANONYMOUS
