@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from urllib.parse import quote, urlencode
@@ -28,9 +28,11 @@ from tests.sim.shared.past_changes import HistoryListing
 from tests.sim.shared.watched_copy import WatchedCopy
 
 RESUME_RATE = 0.04  # After this share of its events, a watch is closed, and resumed from its token.
-FRONT_END_RESUME_RATE = 0.15
+FRONT_END_RESUME_RATE = 0.1  # This is higher, because those watches take turns at several doors.
 HEARTBEAT_MS = 100
 RESUME_SECONDS = (0.0, 0.3, 2.0)
+FRONT_END_RESUME_SECONDS = (0.0, 0.0, 0.05, 0.5)
+CATCH_UP_PAUSE_SECONDS = 0.05  # Once the callers have stopped, a watch resumes after this time.
 MAX_AGES = (0.2, 0.3, 0.6)
 LOOK_SECONDS = 0.05  # The interval at which a mirror is read.
 
@@ -42,7 +44,7 @@ class Watcher:
         self._run, self._copy = run, copy
         self._needs_all = False  # Whether the current watch must fail rather than list the keys again.
 
-    async def watch(self, *ways: Callable[[], Awaitable[None]]) -> None:
+    async def watch(self, ways: Sequence[Callable[[], Awaitable[None]]], pauses: Sequence[float]) -> None:
         """Resume the watch for ever, each time in one of these ways."""
         run = self._run
         while True:
@@ -58,7 +60,7 @@ class Watcher:
                     )
             except FAILURES:
                 pass  # api.md: "The clerk's timeout covers only the servers' first reply."
-            await asyncio.sleep(run.rng.choice(RESUME_SECONDS))
+            await asyncio.sleep(CATCH_UP_PAUSE_SECONDS if run.is_over else run.rng.choice(pauses))
 
     async def follow_clerk(
         self, clerk: AsyncShardClerk, prefix: bytes = b"", until_synced: bool = False
@@ -134,7 +136,7 @@ class Watcher:
 
 async def watch_with_clerk(run: Run, copy: WatchedCopy, clerk: AsyncShardClerk, prefix: bytes) -> None:
     watcher = Watcher(run, copy)
-    await watcher.watch(partial(watcher.follow_clerk, clerk, prefix))
+    await watcher.watch([partial(watcher.follow_clerk, clerk, prefix)], RESUME_SECONDS)
 
 
 async def watch_through_front_ends(
@@ -144,7 +146,8 @@ async def watch_through_front_ends(
     watcher = Watcher(run, copy)
     ways = [partial(watcher.follow_service, door) for door in (grpc, grpc, http)]
     ways += [partial(watcher.follow_route, http)] * 3 if copy.is_of_family else []
-    await watcher.watch(*ways, partial(watcher.follow_clerk, clerk, until_synced=True))
+    ways.append(partial(watcher.follow_clerk, clerk, until_synced=True))
+    await watcher.watch(ways, FRONT_END_RESUME_SECONDS)
 
 
 class Inspector(ClerkDoor):
