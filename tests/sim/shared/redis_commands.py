@@ -20,8 +20,21 @@ from tests.sim.shared.model import COUNTED, IMPOSSIBLE, UNSEEN, Between, Not, Op
 
 STRING_READS = ("GET", "GET", "GET", "MGET", "MGET", "STRLEN", "GETRANGE", "TYPE")
 READS = (*STRING_READS, "TTL", "PTTL", "PTTL", "EXPIRETIME", "PEXPIRETIME")
-PUTS = ("SET", "SET", "SETEX", "PSETEX", "SETNX")
-WRITES = (*PUTS, "SET", "SET", "MSET", "MSET", "APPEND", "GETSET", "GETDEL", "GETEX", "GETEX", "SETRANGE")
+PUTS = ("SET", "SET NX", "SET NX", "SETEX", "PSETEX", "SETNX")
+WRITES = (
+    *PUTS,
+    "SET",
+    "SET",
+    "SET",
+    "MSET",
+    "MSET",
+    "APPEND",
+    "GETSET",
+    "GETDEL",
+    "GETEX",
+    "GETEX",
+    "SETRANGE",
+)
 COUNTERS = ("INCR", "DECR", "INCRBY", "DECRBY", "INCRBYFLOAT")
 EXPIRIES = {"EXPIRE": "EX", "PEXPIRE": "PX", "EXPIREAT": "EXAT", "PEXPIREAT": "PXAT"}  # Each has its unit.
 UNCONDITIONAL = (*READS, *WRITES, *COUNTERS, *EXPIRIES)
@@ -147,6 +160,9 @@ def _write(name: str, key: bytes, keys: Sequence[bytes], draws: Draws, rng: Rand
     match name:
         case "SET":
             return _set(draws.operation(("put", "put", "put keeping the ttl", "cas"), key), draws, rng)
+        case "SET NX":  # This is how programs take a lock, so it prefers a key that is absent.
+            absent = [each for each in keys if draws.expectation("get", each).result is None]
+            return _set(Operation("cas", rng.choice(absent or keys), value, draws.ttl()), draws, rng)
         case "SETEX" | "PSETEX":
             number, ttl = _draw_time("EX" if name == "SETEX" else "PX", draws, rng)
             return Command((*words, number, value), [Operation("put", key, value, ttl)], _no_results)

@@ -40,7 +40,7 @@ NOT_A_COUNTER = (
     "-ERR increment or decrement",
 )
 # The commands of a pipeline. The proxy batches consecutive reads, and consecutive writes of some kinds.
-PIPELINES = (ALL_COMMANDS, ALL_COMMANDS, ALL_COMMANDS, ("GET",), READS, PUTS, (*PUTS, "INCR", "PEXPIRE", "DEL"))
+PIPELINES = (*[ALL_COMMANDS] * 4, ("GET",), READS, PUTS, PUTS, (*PUTS, "INCR", "PEXPIRE", "DEL"))
 # In these patterns, F stands for the name of a family.
 PATTERNS = (b"F*", b"F*", b"F*", b"F", b"F/?", b"F?", b"F/[^1]", b"*", b"*/1", b"[b-d]*", b"?/*2")
 OTHER_DATABASE = 7  # Nobody writes to this one.
@@ -86,7 +86,7 @@ class RedisDoor(Door):
 
     def actions(self):
         return {
-            self.pipeline: 8,
+            self.pipeline: 11,
             self.read_many: 3,
             self.write_many: 2.5,
             self.multi: 2,
