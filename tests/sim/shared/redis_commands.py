@@ -160,9 +160,8 @@ def _write(name: str, key: bytes, keys: Sequence[bytes], draws: Draws, rng: Rand
     match name:
         case "SET":
             return _set(draws.operation(("put", "put", "put keeping the ttl", "cas"), key), draws, rng)
-        case "SET NX":  # This is how programs take a lock, so it prefers a key that is absent.
-            absent = [each for each in keys if draws.expectation("get", each).result is None]
-            return _set(Operation("cas", rng.choice(absent or keys), value, draws.ttl()), draws, rng)
+        case "SET NX":  # This is how programs take a lock.
+            return _set(Operation("cas", key, value, draws.ttl()), draws, rng)
         case "SETEX" | "PSETEX":
             number, ttl = _draw_time("EX" if name == "SETEX" else "PX", draws, rng)
             return Command((*words, number, value), [Operation("put", key, value, ttl)], _no_results)

@@ -40,7 +40,7 @@ NOT_A_COUNTER = (
     "-ERR increment or decrement",
 )
 # The commands of a pipeline. The proxy batches consecutive reads, and consecutive writes of some kinds.
-PIPELINES = (*[ALL_COMMANDS] * 4, ("GET",), READS, PUTS, PUTS, (*PUTS, "INCR", "PEXPIRE", "DEL"))
+PIPELINES = (*[ALL_COMMANDS] * 4, ("GET",), READS, PUTS, (*PUTS, "INCR", "PEXPIRE", "DEL"))
 # In these patterns, F stands for the name of a family.
 PATTERNS = (b"F*", b"F*", b"F*", b"F", b"F/?", b"F?", b"F/[^1]", b"*", b"*/1", b"[b-d]*", b"?/*2")
 OTHER_DATABASE = 7  # Nobody writes to this one.
@@ -86,7 +86,8 @@ class RedisDoor(Door):
 
     def actions(self):
         return {
-            self.pipeline: 11,
+            self.pipeline: 10,
+            self.batch: 3,
             self.read_many: 3,
             self.write_many: 2.5,
             self.multi: 2,
@@ -146,6 +147,16 @@ class RedisDoor(Door):
         length = self.rng.choice([1, 1, 2, 5] if names is ALL_COMMANDS else [2, 4])
         commands = [self._draw(names, keys) for _ in range(length)]
         await self._run_commands(commands, may_lose=length == 1)
+
+    async def batch(self) -> None:
+        """The proxy commits such a pipeline as one transaction, if all its conditions hold."""
+        commands = []
+        for key in self.draws.keys(5):
+            is_absent = self.draws.expectation("get", key).result is None
+            commands.append(
+                self._draw(("SET NX", "SET NX", "SETNX") if is_absent else ("SETEX", "PSETEX"), [key])
+            )
+        await self._run_commands(commands)
 
     async def read_many(self) -> None:
         for _ in range(3):

@@ -16,6 +16,7 @@ SHORT_TTL = 0.1
 LATE_SECONDS = 2.0  # guarantees.md: "keys expire at most 2 s late".
 POLL_SECONDS = 0.5
 TOLERANCE_SECONDS = 0.05
+SLOWEST_CLOCK = 0.9  # guarantees.md: the "clocks differ in speed by at most 10%".
 KEEPING_WRITES = ("append", "incr", "put keeping the ttl")
 
 
@@ -43,7 +44,7 @@ async def _check_countdown(door: ClerkDoor, key: bytes) -> str:
     await asyncio.sleep(POLL_SECONDS)
     await door.write(door.draws.operation(KEEPING_WRITES, key))
     read, ttl = await _read_ttl(door, key)
-    if put.outcome is DONE and ttl > LONG_TTL - (read.began - put.ended) + TOLERANCE_SECONDS:
+    if put.outcome is DONE and ttl > LONG_TTL - SLOWEST_CLOCK * (read.began - put.ended) + TOLERANCE_SECONDS:
         return f"a TTL has not fallen:\n{describe(put)}\n{describe(read)}"
     return ""
 
@@ -55,7 +56,7 @@ async def _check_expiry(door: ClerkDoor, key: bytes) -> str:
         read, ttl = await _read_ttl(door, key)
         if ttl is None:
             break
-        if read.began > put.ended + SHORT_TTL + LATE_SECONDS:
+        if SLOWEST_CLOCK * (read.began - put.ended) > SHORT_TTL + LATE_SECONDS:
             return f"a key expires too late:\n{describe(put)}\n{describe(read)}"
     return ""
 
