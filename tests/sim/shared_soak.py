@@ -167,6 +167,10 @@ def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
     with loop.logging_disabled(), history.recording_changes(), small_limits(seed), simulated_time_of_day():
         counts = loop.run(scenario(seed, history, steps), limit=LIMIT_SECONDS, seed=seed)
     checker.check(history, KEYS, [LOCK])
+    has_clock_step = counts["downtimes"] or counts["clock_jump"]
+    assert has_clock_step or not history.counts["forgotten transactions"], (
+        "`settle` has expired within the hour"
+    )
     return counts + history.counts
 
 

@@ -132,8 +132,11 @@ class RedisDoor(Door):
             await asyncio.sleep(ROUND_SECONDS)
 
     def end(self, call: Call, outcome: Outcome = DONE) -> None:
+        """redis.md: "A read-only user's write can succeed if it finds nothing to change".
+
+        If it has changed something, no call explains that.
+        """
         if outcome is DONE and not self.user.may_write:
-            # A write that finds nothing to do need not be denied. No call would explain a change.
             call.operations = [each for each in call.operations if each.kind not in ("delete", "expire", "cas")]
         super().end(call, outcome)
 
@@ -359,6 +362,7 @@ class RedisDoor(Door):
         *_, reply = await self.send(_transaction(commands), may_lose=True)
         if reply in (CONFLICT, None):
             self.end(call, NO_EFFECT)
+            # redis.md: "It can fail after the connection's own write to a watched key has failed."
             if not has_written:
                 self._check_conflict(keys, conditions, began)
         else:

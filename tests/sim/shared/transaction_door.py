@@ -50,7 +50,8 @@ class TransactionDoor(ClerkDoor):
     async def _settle(self, error: errors.OutcomeUnknown) -> Outcome:
         """transactions.md: "If it times out too, settle either error again"."""
         for _ in range(SETTLE_ATTEMPTS):
-            if isinstance(error, errors.SessionExpired):  # A step of the clocks has ended the hour.
+            # transactions.md: "A forward step of a group's clock counts toward that hour."
+            if isinstance(error, errors.SessionExpired):
                 self.history.counts["forgotten transactions"] += 1
                 break
             try:
