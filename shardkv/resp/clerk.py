@@ -24,7 +24,7 @@ from shardkv.client.errors import (
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, InSeveralGroups, Operation, Waiter
 from shardkv.client.requests import Request, check_key, check_value
-from shardkv.client.snapshots.calls import SnapshotsUnsupported
+from shardkv.client.snapshots.calls import NO_SNAPSHOT
 from shardkv.client.snapshots.handle import ranges_of_keys
 from shardkv.client.txn.api import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
@@ -323,7 +323,7 @@ class ProxyClerk(LoginClerk):
         else:
             try:
                 found = await self._get_from_snapshot(keys, deadline)
-            except SnapshotsUnsupported:
+            except NO_SNAPSHOT:
                 return await self._get_in_transaction(gets)
         return [
             to_reply(Status.NOT_FOUND if found[key] is None else Status.OK, found[key] or b"")

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client.errors import OutcomeUnknown
+from shardkv.client.errors import Busy, OutcomeUnknown, OutOfSpace, SnapshotExpired
 from shardkv.client.snapshots.calls import SnapshotsUnsupported
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import SMALL_BYTES, ReadBudget
@@ -173,6 +173,20 @@ async def test_a_read_whose_validation_gets_no_reply_is_not_an_unknown_write(wor
         failed, written = await client.pipeline([["MGET", "a", "z"], ["SET", "b", 1]])
     assert str(failed).startswith("-UNAVAILABLE")
     assert written == "+OK"
+
+
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_a_read_that_loses_or_gets_no_snapshot_uses_a_transaction(world):
+    await spread(world)
+    client = SimulatedProxy(world).connect()
+    await client("MSET", "a", 1, "z", 2)
+    for error in SnapshotExpired("a restart"), Busy("too many"), OutOfSpace("a full disk"):
+        with (
+            mock.patch.object(ProxyClerk, "validate_reads", return_value=False),
+            mock.patch.object(ProxyClerk, "_get_from_snapshot", side_effect=error),
+        ):
+            assert await client("MGET", "a", "z") == [b"1", b"2"]
+            assert await client("EXISTS", "a", "b", "z") == 2
 
 
 @in_world(shards=1, controllers=1, replicas=1)
