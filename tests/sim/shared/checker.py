@@ -10,16 +10,16 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
 from tests.sim.shared.history import DONE, UNKNOWN, Call, History
 from tests.sim.shared.key_search import KeySearch, Placement
 from tests.sim.shared.model import UNSEEN, Operation
+from tests.sim.shared.shortest import needed_for_failure, only_observes, shortest_cycle
 
-SHOWN_CHANGES = 3  # A failure shows this many changes of its key before the dead end, and as many after it.
-SHOWN_CALLS = 12
+SHOWN_LINES = 12  # A failure at one key has at most this many lines of each kind.
 
 Placements = dict[Call | None, list[Placement]]
 
@@ -43,7 +43,7 @@ def check(history: History, keys: Iterable[bytes], locks: Collection[bytes] = ()
         for key in unchecked:
             search = KeySearch(operations[key], history.changes[key], required, key in locks)
             if (found := search.placements()) is None:
-                raise WrongReply(_describe_dead_end(history, key, search, operations[key]))
+                raise WrongReply(_describe_dead_end(history, key, operations[key], required, key in locks))
             placements[key] = found
         # A transaction with an unknown outcome that has changed one key must have taken effect at all of them.
         authors = {author for key in unchecked for author in _sole_authors(placements[key]).values()}
@@ -82,22 +82,25 @@ def _check_totals(history: History, placements: dict[bytes, Placements]) -> None
 
 
 def _check_order(history: History, placements: dict[bytes, Placements], required: set[Call]) -> None:
-    graph = TopologicalSorter[Hashable]()
+    successors = defaultdict[Hashable, dict[Hashable, bytes | None]](
+        dict
+    )  # Each edge has the key that gives it.
     ends = sorted(call.ended for call in required)
     # Real time is a chain with a node for each end of a call, which saves an edge for each pair of calls.
     for earlier, later in pairwise(dict.fromkeys(ends)):
-        graph.add(later, earlier)
+        successors[earlier][later] = None
     for key, found in placements.items():
         for earlier, later in _edges(key, found, len(history.changes[key]), required, ends):
             if earlier != later:
-                graph.add(later, earlier)
+                successors[earlier][later] = None if _is_time(earlier) or _is_time(later) else key
     try:
-        graph.prepare()
+        TopologicalSorter(successors).prepare()  # It takes them for predecessors, which gives the same cycles.
     except CycleError as error:
-        cycle = [node for node in error.args[1][1:] if isinstance(node, Call | tuple)]
-        lines = [describe(node) if isinstance(node, Call) else _describe_part(*node) for node in cycle]
-        text = "\n".join(["each of these must precede the next, and the last the first:", *lines])
-        raise WrongReply(text) from None
+        raise WrongReply(_describe_cycle(successors, error.args[1])) from None
+
+
+def _is_time(node: Hashable) -> bool:
+    return not isinstance(node, Call | tuple)
 
 
 def _edges(
@@ -126,9 +129,9 @@ def _edges(
 # ---- Descriptions
 
 
-def describe(call: Call, key: bytes | None = None) -> str:
-    """One line for a call. With `key`, it has only the operations on that key."""
-    operations = [_describe_operation(each) for each in call.operations if key in (None, each.key)]
+def describe(call: Call, *keys: bytes) -> str:
+    """One line for a call. With `keys`, it has only the operations on those."""
+    operations = [_describe_operation(each) for each in call.operations if not keys or each.key in keys]
     total = "" if call.total is None else f", in all {call.total.start}"
     head = f"{call.began:9.4f} – {call.ended:9.4f}  {call.caller}: {call.name}, {call.outcome.value}"
     return f"{head}: {'; '.join(operations)}{total}"
@@ -145,22 +148,59 @@ def _describe_part(key: bytes, part: Call | int) -> str:
     return describe(part, key) if isinstance(part, Call) else f"{'':23}change {part} of {key!r}"
 
 
-def _describe_dead_end(history: History, key: bytes, search: KeySearch, searched: Collection[Call]) -> str:
-    """Show the calls around the place at which the longest order ends."""
+def _describe_cycle(
+    successors: Mapping[Hashable, Mapping[Hashable, bytes | None]], found: list[Hashable]
+) -> str:
+    """Show the shortest cycle that meets the found one, with only the operations that order its calls."""
+    starts = [node for node in found if not _is_time(node)]
+    cycle = shortest_cycle(successors, starts, is_counted=lambda node: not _is_time(node))
+    lines = ["each of these must precede the next, and the last the first:"]
+    for earlier, node, later in zip([cycle[-1], *cycle[:-1]], cycle, [*cycle[1:], cycle[0]], strict=True):
+        if isinstance(node, Call):
+            lines.append(describe(node, *filter(None, (successors[earlier][node], successors[node][later]))))
+        elif isinstance(node, tuple):
+            lines.append(_describe_part(*node))
+    return "\n".join(lines)
+
+
+def _describe_dead_end(
+    history: History, key: bytes, operations: Mapping[Call, list[Operation]], required: set[Call], is_lock: bool
+) -> str:
+    """Show the reads without which there would be an order, and the writes from them to the dead end."""
+    changes = history.changes[key]
+    reads = [call for call in operations if only_observes(operations[call])]
+    writes = [call for call in operations if not only_observes(operations[call])]
+
+    def search_with(some_reads: list[Call]) -> KeySearch:
+        return KeySearch({call: operations[call] for call in writes + some_reads}, changes, required, is_lock)
+
+    needed_reads = needed_for_failure(reads, lambda some: search_with(some).placements() is None)
+    search = search_with(needed_reads)
+    search.placements()
     (position, state), next_calls = search.dead_end()
-    changes = history.changes[key][max(0, position - SHOWN_CHANGES + 1) : position + SHOWN_CHANGES + 1]
-    following = history.changes[key][position + 1 : position + 2]
-    stuck_at = min([call.ended for call in next_calls] + [change.time for change in following])
-    on_key = [call for call in history.calls if any(each.key == key for each in call.operations)]
-    earlier = [call for call in on_key if call.began <= stuck_at and call not in next_calls]
-    relevant = [call for call in earlier if call.is_write or call in searched]
+    stuck = [call for call in next_calls if call in required]
+    first = min([position] + [history.position_at(key, call.began) for call in stuck + needed_reads])
+    shown_changes = [change for change in changes[first : position + 2] if change.version]
+
+    # A write without a place may be the one that has taken effect although it must not, or in a wrong way.
+    stuck_at = min([call.ended for call in stuck] or [changes[min(position + 1, len(changes) - 1)].time])
+    relevant = search.placed_from(first) | set(needed_reads)
+    for call in history.calls:
+        is_in_window = changes[first].time <= call.began <= stuck_at
+        on_key = [each for each in call.operations if each.key == key]
+        if is_in_window and not only_observes(on_key):
+            relevant.add(call)
+    others = [call for call in history.calls if call in relevant and call not in stuck]
     return "\n".join(
         [
             f"no order of the calls on {key!r} goes beyond {state!s:.200}. The next calls would be",
-            *(describe(call, key) for call in next_calls[-SHOWN_CALLS:]),
-            "The calls before them are",
-            *(describe(call, key) for call in relevant[-SHOWN_CALLS:]),
+            *(describe(call, key) for call in stuck[:SHOWN_LINES]),
+            "The other calls that matter are",
+            *(describe(call, key) for call in others[-SHOWN_LINES:]),
             "The replicas have applied",
-            *(f"{change.time:9.4f}  version {change.version}: {change.value!r:.24}" for change in changes),
+            *(
+                f"{at:9.4f}  version {version}: {value!r:.24}"
+                for version, value, at in shown_changes[-SHOWN_LINES:]
+            ),
         ]
     )

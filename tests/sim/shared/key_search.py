@@ -82,6 +82,11 @@ class KeySearch:
         node = max(self._arrivals, key=lambda node: (node.placed & self._required).bit_count() + node.state[0])
         return node.state, list(self._next_calls(node.placed))
 
+    def placed_from(self, position: int) -> set[Call | None]:
+        """The calls that leave the key at this position or a later one, in the beginning of any order."""
+        placements = (placement for arrivals in self._arrivals.values() for _, placement in arrivals)
+        return {placement.call for placement in placements if placement.after >= position}
+
     def _explore(self) -> None:
         first = Node(0, State(0, Key()))
         self._arrivals, unexplored = {first: []}, [first]
