@@ -11,6 +11,8 @@ from collections import Counter
 from functools import partial
 from random import Random
 
+from shardkv.raft.protocol.ready import Options
+from shardkv.raft.replica import LEASE_SECONDS
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
@@ -18,7 +20,7 @@ from tests.sim.cluster.entrance import Entrance
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.faults.limits import draw_migration_options
 from tests.sim.faults.slow_parts import vary_read_speeds
-from tests.sim.processes import Settings
+from tests.sim.processes import Process, Settings
 from tests.sim.seeds import run_command
 from tests.sim.shared import checker
 from tests.sim.shared.access import ANONYMOUS, access_control
@@ -35,21 +37,45 @@ from tests.sim.world import World
 
 STEPS = 36
 STEP_SECONDS = 0.25
+CALLS_PER_STEP = 25  # A seed whose faults let fewer calls succeed takes up to twice as many steps.
 # A seed draws the share of its steps that begin a fault, and that which begin an episode of strikes.
 FAULT_SHARES = (0.02, 0.06, 0.2)
-EPISODE_SHARES = (0.03, 0.1, 1.0)
+EPISODE_SHARES = (0.03, 0.2, 1.0)
 AIMED_SHARE = 0.08  # This share begins a fault of `shared/troubles.py`.
 ACCESS_CONTROL_SHARE = 0.3  # This share of the seeds has users.
 RETAINING_SHARE = 0.7  # This share has a change log.
+DRIFT = 0.045  # Then two clocks differ in speed by up to the 10% that leases and locks allow.
 CATCH_UP_SECONDS = 30.0  # In a healthy cluster, short TTLs end and all watches catch up within this time.
 
 
+class SlowClocksWorld(World):
+    """The replicas' clocks drift apart, but none is faster than the one by which the model counts TTLs."""
+
+    def _add(self, gid: int, replica: int, peers: dict[int, str]) -> Process:
+        process = super()._add(gid, replica, peers)
+        process.rate -= self.settings.drift
+        return process
+
+
 def settings_of(seed: int, rng: Random) -> Settings:
+    """Most seeds have few replicas, which saves CPU, and lose no messages, which leaves time for more calls."""
+    replicas = rng.choices([1, 3, 5], [6, 3, 1])[0]
+    lease_seconds = rng.choice([0.0, LEASE_SECONDS])
+    has_corruption = replicas > 1 and rng.random() < 0.5
     return Settings(
-        controllers=1,
-        replicas=rng.choice([1, 1, 3]),
+        controllers=rng.choice([1, 1, 1, 1, 3]),
+        replicas=replicas,
         shards=1,
-        network_faults=NetworkFaults(repeat=rng.choice([0, 0.05]), long_delay=rng.choice([0, 0.1])),
+        network_faults=NetworkFaults(
+            loss=rng.choice([0, 0, 0, 0, 0, 0.001, 0.01]),
+            repeat=rng.choice([0, 0.05]),
+            long_delay=rng.choice([0, 0.1]),
+            flip=0.01 if has_corruption else 0.0,
+        ),
+        core=Options(lease_seconds=lease_seconds, earlier_lease_seconds=lease_seconds),
+        drift=rng.choice([0.0, 0.0, DRIFT]),
+        corruption=has_corruption,
+        hanging_disks=True,
         compact_bytes=rng.choice([20_000, 1 << 20]),
         migration=draw_migration_options(rng),
         process_death=0.5,
@@ -61,7 +87,7 @@ def settings_of(seed: int, rng: Random) -> Settings:
 @checking_timeouts()
 async def scenario(seed: int, history: History, steps: int) -> Counter[str]:
     rng = Random(seed)
-    world = World(seed, settings_of(seed, rng))
+    world = SlowClocksWorld(seed, settings_of(seed, rng))
     try:
         return await _scenario(world, Run(rng, history, Draws(rng, history)), steps)
     finally:
@@ -76,10 +102,12 @@ async def _scenario(world: World, run: Run, steps: int) -> Counter[str]:
     if rng.random() < RETAINING_SHARE:
         await _retain_changes(world)
         run.has_all_logs = True
-    callers, troubles = Callers(world, run, has_users), Troubles(world, rng)
+    troubles = Troubles(world, rng)
+    callers = Callers(world, run, has_users, troubles)
     troubles.on_logs_lost = partial(setattr, run, "has_all_logs", False)
+    await troubles.spread_keys()
     callers.start()
-    await _disturb(world, rng, troubles, callers, steps)
+    await _disturb(world, run, troubles, callers, steps)
     await troubles.stop()
 
     async with asyncio.timeout(SETTLE_SECONDS):
@@ -91,6 +119,7 @@ async def _scenario(world: World, run: Run, steps: int) -> Counter[str]:
     await callers.stop_watching()
     await world.converge(SETTLE_SECONDS)
     world.compare_replicas()
+    world.check_leftovers()
     await world.close()
     return troubles.counts + world.twins.counts
 
@@ -118,14 +147,17 @@ async def _retain_changes(world: World) -> None:
             await asyncio.sleep(0.01)
 
 
-async def _disturb(world: World, rng: Random, troubles: Troubles, callers: Callers, steps: int) -> None:
-    disks = rng.choice(["fast", "fast", "varying", "slow"])
+async def _disturb(world: World, run: Run, troubles: Troubles, callers: Callers, steps: int) -> None:
+    rng = run.rng
+    disks = rng.choice(["fast", "fast", "varying", "slow", "slow"])
     if disks == "slow":
         troubles.slow_down_disks()
     slow_reads = asyncio.create_task(vary_read_speeds(world, rng)) if disks == "varying" else None
     fault_share, episode_share = rng.choice(FAULT_SHARES), rng.choice(EPISODE_SHARES)
-    downtime_step = rng.randrange(3 * steps)  # So a third of the seeds has a downtime.
-    for step in range(steps):
+    downtime_step = rng.randrange(3 * steps)  # So at least a third of the seeds has a downtime.
+    for step in range(2 * steps):
+        if step >= steps and run.history.counts["calls: done"] >= steps * CALLS_PER_STEP:
+            break
         await asyncio.sleep(STEP_SECONDS)
         if rng.random() < episode_share:
             troubles.begin_episode()

@@ -11,7 +11,7 @@ from random import Random
 from shardkv.state.ownership import ShardDescriptor, State
 from shardkv.state.txn.participant import PREPARED, Participant
 from shardkv.wire.kv import frames
-from shardkv.wire.kv.transactions import PREPARES
+from shardkv.wire.kv.transactions import PREPARES, ResolveAction, unpack_resolve
 from tests.sim.environment.network import CallMessage
 from tests.sim.processes import Process
 from tests.sim.world import World
@@ -58,6 +58,7 @@ class Hold:
 
     name: str  # The state that stays open.
     begins_with: tuple[str, ...] = ()  # One of these strikes leads to that state, unless the clients do.
+    opening_seconds = 0.6  # An episode waits this long for the state to open.
     gathering_seconds = 0.0  # Once the state is open, the strikes wait this long for more clients to enter it.
     step_rate = 0.5  # The probability of a step after each strike.
     loss = 0.1  # The probability that a step breaks a message's connection instead of delivering it.
@@ -114,6 +115,67 @@ class Decisions(Hold):
 
     def is_open(self) -> bool:
         return bool(self.place.prepared())
+
+
+class OwnCommit(Hold):
+    """A transaction commits everywhere but in the key's shard, however that is split or moved.
+
+    Few participants have keys that a split can divide. So this waits for the commit of one, and then moves the
+    episode's place to the last key that it writes. The held commit names the left half of a split, so it can be
+    released only if the place is in the right one.
+    """
+
+    name = "a partly committed transaction"
+    opening_seconds, step_rate = 2.0, 1.0
+
+    def __init__(self, place: Place, rng: Random) -> None:
+        super().__init__(place, rng)
+        self._is_aimed = False
+
+    def matches(self, message: CallMessage) -> bool:
+        commits = _commits_in(message)
+        if not self._is_aimed and (keys := self._keys_of_divisible_participants(commits)):
+            self.place.key, self._is_aimed = self.rng.choice(keys), True
+        if not self._is_aimed:
+            return False
+        if _is_recovery(message):
+            return self.place.is_served_at(message.caller)
+        shards = {section.shard for section in commits}
+        return any(each.shard in shards and at.address == message.server for at, each in self.place.copies())
+
+    def _keys_of_divisible_participants(self, commits: list[frames.Section]) -> list[bytes]:
+        return [
+            max(participant.writes)
+            for section in commits
+            for participant in Place(self.place.world, section.keys[0]).prepared()
+            if participant.session == section.session and participant.writes
+            if min((*participant.writes, *participant.reads)) < max(participant.writes)
+        ]
+
+    def is_open(self) -> bool:
+        return self._is_aimed and bool(self.place.prepared())
+
+    def step(self) -> None:
+        """Release only the messages that no longer concern the key's shard."""
+        held, self._held = self._held, []
+        for message in held:
+            if not self.take(message):
+                self.place.world.network.context.copy().run(message.deliver)
+
+    def end(self) -> None:
+        super().step()
+
+
+def _commits_in(message: CallMessage) -> list[frames.Section]:
+    """The sections of a clerk's request that commit a prepared participant."""
+    if frames.SETTLE not in _kinds_in(message):
+        return []
+    return [
+        section
+        for section in frames.unpack_sections(message.request)
+        for kind, argument in zip(section.kinds, section.values, strict=True)
+        if kind == frames.SETTLE and unpack_resolve(argument)[0] == ResolveAction.COMMIT
+    ]
 
 
 class OtherVotes(Hold):
@@ -226,7 +288,7 @@ class SessionCopy(Hold):
             disk.faults.extra_sync_seconds = 0.0
 
 
-# Each kind of hold has its usual weight.
+# Each kind of hold has its usual weight. Only the soak `shared` adds `OwnCommit`.
 HOLDS: dict[type[Hold], float] = {
     Decisions: 4.0,
     OtherVotes: 4.0,

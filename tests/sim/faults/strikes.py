@@ -47,8 +47,7 @@ STRIKES_PER_EPISODE = (2, 5)
 OPPOSITE_RATE = 0.6  # This share of the changes of the map is followed by its opposite.
 DIVIDE_RATE = 0.6  # The probability that a prepared participant attracts the episode's first split.
 STALL_RATE = 0.4  # The probability that a frozen shard attracts a strike after which its target gives up.
-OPEN_SECONDS = 0.6  # An episode waits this long for its state to open.
-WAIT_SECONDS = 1.0  # It waits this long for each change of the map.
+WAIT_SECONDS = 1.0  # An episode waits this long for each change of the map.
 PAUSES_SECONDS = (0.03, 0.1, 0.4)
 LONG_WAIT_SECONDS = 4.0  # This outlasts the timeouts of a migration, and the sessions of some seeds.
 REUNITE_RATE = 0.8  # After this share of the episodes, the splits among the target keys are undone.
@@ -69,6 +68,7 @@ def short_session_pages(seed: int) -> Iterator[None]:
 
 class StrikingFaults(Faults):
     holds, strikes = HOLDS, STRIKES
+    strikes_per_episode = STRIKES_PER_EPISODE
 
     def __init__(
         self,
@@ -153,7 +153,7 @@ class StrikingFaults(Faults):
             if not await self._opens(hold) and not hold.begins_with:
                 await self._strike("move", place)  # Perhaps one group has all keys of the transactions.
                 await self._opens(hold)
-        for _ in range(rng.randint(*STRIKES_PER_EPISODE)):
+        for _ in range(rng.randint(*self.strikes_per_episode)):
             strike = self._draw_strike(strike, place)
             open_states = [hold.name for hold in holds if hold.is_open()]
             if await self._strike(strike, place):
@@ -177,7 +177,7 @@ class StrikingFaults(Faults):
 
     async def _opens(self, hold: Hold) -> bool:
         """Wait for the hold's state, and return whether it exists."""
-        deadline = world_time() + OPEN_SECONDS
+        deadline = world_time() + hold.opening_seconds
         while not hold.is_open():
             if world_time() > deadline:
                 return False

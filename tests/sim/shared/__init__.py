@@ -6,12 +6,14 @@ records its calls as operations of that model.
     model.py              what each operation returns, and what it leaves behind
     history.py            the recorded calls, and the changes of each key
     checker.py            judges a history by the model, with `key_search.py` for each key
+    shortest.py           shortens a wrong history
     draws.py              the keys, and random operations on them
     access.py             the users, and the check of their permissions
 
     door.py               what all callers have in common
     clerk_door.py         a clerk or a namespace, outside transactions
     transaction_door.py   its transactions and snapshots
+    lone_door.py          a clerk on the direct path
     grpc_door.py          gRPC, with `messages.py`
     http_door.py          HTTP
     redis_door.py         Redis, with `redis_commands.py`

@@ -15,11 +15,12 @@ from tests.sim.shared.front_ends import Channel, SimHttpProxy, SimRedisProxy
 from tests.sim.shared.grpc_door import KEPT_WRITES, GrpcDoor
 from tests.sim.shared.http_door import HttpDoor
 from tests.sim.shared.logins import clerk_for
+from tests.sim.shared.lone_door import LoneDoor, TroubledLoneClerk
 from tests.sim.shared.observers import Inspector, MirrorDoor, watch_over_http, watch_with_clerk
 from tests.sim.shared.redis_door import RedisDoor
 from tests.sim.shared.transaction_door import TransactionDoor
+from tests.sim.shared.troubles import Troubles
 from tests.sim.shared.watched_copy import WatchedCopy
-from tests.sim.workloads.lone_clerks import LoneClerk
 from tests.sim.world import World
 
 CLERK_TIMEOUTS = (0.3, 1.0, 1.0, 4.0)
@@ -27,8 +28,9 @@ SIGNAL_RATE = 0.02
 
 
 class Callers:
-    def __init__(self, world: World, run: Run, has_users: bool) -> None:
+    def __init__(self, world: World, run: Run, has_users: bool, troubles: Troubles) -> None:
         self._world, self._run, self._has_users = world, run, has_users
+        self._troubles = troubles
         self._owner = OWNER if has_users else ANONYMOUS  # This user may do everything.
         self.copies: list[WatchedCopy] = []
         self._http = [SimHttpProxy(world, f"http-{number}:1") for number in (1, 2)]
@@ -48,10 +50,11 @@ class Callers:
             for user in self._owner, self._any_user():
                 clerk, host = self._clerk(user)
                 self._call(TransactionDoor(run, name, user, clerk, prefix).call_until_over(), host)
-        user = self._any_user()
-        clerk, host = self._clerk(user, kind=LoneClerk)
-        host.context.run(clerk.use_direct_path, Random(run.rng.random()), SIGNAL_RATE)
-        self._call(TransactionDoor(run, "a lone clerk", user, clerk).call_until_over(), host)
+        for door, user in (TransactionDoor, self._any_user()), (LoneDoor, self._owner):
+            clerk, host = self._clerk(user, kind=TroubledLoneClerk)
+            clerk.troubles = self._troubles
+            host.context.run(clerk.use_direct_path, Random(run.rng.random()), SIGNAL_RATE)
+            self._call(door(run, "a lone clerk", user, clerk).call_until_over(), host)
 
     def _start_grpc_and_http(self) -> None:
         run, channel = self._run, Channel(self._world, self._run.rng)

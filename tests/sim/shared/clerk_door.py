@@ -14,7 +14,7 @@ from tests.sim.shared.access import User
 from tests.sim.shared.checker import WrongReply
 from tests.sim.shared.door import Door, Run, each_key, exactly, listed, scanned
 from tests.sim.shared.draws import KEYS, end_of
-from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, Outcome
+from tests.sim.shared.history import DENIED, NO_EFFECT, UNKNOWN, Call, Outcome
 from tests.sim.shared.model import COUNTED, IMPOSSIBLE, READS, UNSEEN, Between, Not, Operation
 from tests.sim.shared.watched_copy import WatchedCopy
 
@@ -189,10 +189,12 @@ class ClerkDoor(Door):
             outcomes = error.outcomes
         for call, write, outcome in zip(calls, writes, outcomes, strict=True):
             if isinstance(outcome, IMPOSSIBLE_WRITES):
-                write.result = IMPOSSIBLE
-            elif write.kind != "append" and not isinstance(outcome, Exception):
-                write.result = outcome
-            self.end(call, outcome_of(outcome) if isinstance(outcome, FAILURES) else DONE)
+                outcome = IMPOSSIBLE
+            if isinstance(outcome, Exception):
+                self.end(call, outcome_of(outcome))
+            else:
+                write.result = UNSEEN if write.kind == "append" and outcome is not IMPOSSIBLE else outcome
+                self.end(call)
 
     def _add_to_batch(self, batch, write: Operation) -> None:
         key, argument, ttl = self.inner(write.key), write.argument, write.ttl

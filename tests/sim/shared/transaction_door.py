@@ -9,10 +9,10 @@ from itertools import takewhile
 
 from shardkv.client import errors
 from tests.sim.shared.clerk_door import FAILURES, IMPOSSIBLE_WRITES, WRITES, ClerkDoor, entry_reads, outcome_of
-from tests.sim.shared.door import each_key, exactly, failed_expectation, listed
+from tests.sim.shared.door import ROUND_SECONDS, each_key, exactly, failed_expectation, listed
 from tests.sim.shared.draws import END, KEYS, LOCK, START, end_of
 from tests.sim.shared.history import DONE, NO_EFFECT, UNKNOWN, Call, Outcome
-from tests.sim.shared.model import COUNTED, DISCARDED, READS, Operation
+from tests.sim.shared.model import COUNTED, DISCARDED, IMPOSSIBLE, READS, Operation
 
 BLIND_WRITES = ("put", "put", "put keeping the ttl", "append", "delete", "incr", "expire")
 SETTLE_ATTEMPTS = 3
@@ -24,6 +24,7 @@ class TransactionDoor(ClerkDoor):
         return super().actions() | {
             self.atomic: 4,
             self.atomic_in_pipeline: 1,
+            self.write_wide: 2,
             self.pipeline_behind_reader: 3,
             self.transaction: 4,
             self.transact: 2,
@@ -41,7 +42,12 @@ class TransactionDoor(ClerkDoor):
         except errors.OutcomeUnknown as error:
             self.end(call, await self._settle(error) if self.rng.random() < 0.8 else UNKNOWN)
         except IMPOSSIBLE_WRITES:
-            self.end(call, NO_EFFECT)
+            if name == "atomic" and (incr := _sole_increment(call.operations)) is not None:
+                incr.result = IMPOSSIBLE
+                call.operations, call.after = [incr], ()
+                self.end(call)
+            else:
+                self.end(call, NO_EFFECT)
         except FAILURES as error:
             self.end(call, outcome_of(error))
         else:
@@ -114,6 +120,18 @@ class TransactionDoor(ClerkDoor):
             atomic.expect_absent(key)
         else:
             atomic.expect(key, expectation.result)
+
+    async def write_wide(self) -> None:
+        """Write the keys of the wide reads at once, at times that fall into the pauses of those reads."""
+        for _ in range(2):
+            await asyncio.sleep(self.rng.uniform(0, ROUND_SECONDS / 4))
+            puts = [Operation("put", key, self.draws.value()) for key in self.draws.wide_keys]
+            async with self.committing("wide atomic", puts) as call:
+                self.follow_earlier_writes(call, holds_back_later=False)
+                atomic = self.clerk.atomic()
+                for put in puts:
+                    self._buffer(atomic, put)
+                assert await atomic.commit(), "a transaction without expectations has not committed"
 
     async def atomic_in_pipeline(self) -> None:
         await asyncio.gather(*map(self.write, self.draws.operations(WRITES, 3)), self.atomic())
@@ -275,6 +293,14 @@ def _add_buffered_write(operations: list[Operation], write: Operation) -> None:
             if replaced.kind == "incr":
                 replaced.result = DISCARDED
     operations.append(write)
+
+
+def _sole_increment(operations: Sequence[Operation]) -> Operation | None:
+    """The increment that must have failed on a stored value, if there is no other explanation for the error."""
+    increments = [each for each in operations if each.kind == "incr"]
+    assert increments, f"a transaction without an increment has found no counter: {operations}"
+    first_write = next(each for each in operations if each.key == increments[0].key and each.kind not in READS)
+    return first_write if increments == [first_write] else None
 
 
 def _holding(lock) -> Operation:

@@ -13,7 +13,7 @@ from typing import Any
 from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, ShardKVError
 from shardkv.client.operations import WRITE_TRAFFIC
-from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result
+from shardkv.client.transport.direct import NOT_SENT, Attempt, DirectPath, Reply, Result, Route
 from shardkv.client.transport.options import DirectOptions
 from shardkv.wire.calls import Dialer, Unreachable
 from tests.sim.workloads.mixed import Workload
@@ -110,7 +110,7 @@ class LoneClerk(AsyncShardClerk):
             if self._signals.random() < self._signal_rate:
                 await route.stream.call(route.method, attempt.frame, 0.0)
                 raise Signal  # The frame is on its way.
-            reply = await route.stream.call(route.method, attempt.frame, seconds)
+            reply = await self._send_directly(route, attempt, seconds)
             self._maybe_signal()
             if (result := self.direct.finish(attempt, route, reply)) is not None:
                 self.counts["results on the direct path"] += 1
@@ -119,6 +119,11 @@ class LoneClerk(AsyncShardClerk):
         waiter: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
         self.direct.transfer_to_core(attempt, reply, waiter)
         return await waiter
+
+    async def _send_directly(
+        self, route: Route[SimStream], attempt: Attempt[SimStream], seconds: float
+    ) -> Reply:
+        return await route.stream.call(route.method, attempt.frame, seconds)
 
     def _maybe_signal(self) -> None:
         if self._signals.random() < self._signal_rate:
