@@ -18,6 +18,7 @@ from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
 from tests.sim.cluster.entrance import Entrance
 from tests.sim.environment.network import NetworkFaults
+from tests.sim.faults.holds import Place
 from tests.sim.faults.limits import draw_migration_options
 from tests.sim.faults.slow_parts import vary_read_speeds
 from tests.sim.processes import Process, Settings
@@ -88,10 +89,16 @@ def settings_of(seed: int, rng: Random) -> Settings:
 async def scenario(seed: int, history: History, steps: int) -> Counter[str]:
     rng = Random(seed)
     world = SlowClocksWorld(seed, settings_of(seed, rng))
+    draws = Draws(rng, history, partial(_group_of, world))
     try:
-        return await _scenario(world, Run(rng, history, Draws(rng, history)), steps)
+        return await _scenario(world, Run(rng, history, draws), steps)
     finally:
         world.check_failures()  # A failure inside a replica is the better explanation.
+
+
+def _group_of(world: World, key: bytes) -> int:
+    """The group whose leader serves the key, or 0."""
+    return next((leader.gid for leader, descriptor in Place(world, key).copies() if descriptor.serves), 0)
 
 
 async def _scenario(world: World, run: Run, steps: int) -> Counter[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import count
 from random import Random
 
@@ -21,6 +22,7 @@ LONG_TTL = 10_000.0  # Multiples of this outlast a run, and show which write has
 HOT_KEYS, HOT_SHARE = 4, 0.6  # This share of all draws goes to a few keys.
 HOT_SECONDS = 1.0  # Then other keys become hot.
 WIDE_KEYS = 7  # A replica reads this many keys in two steps.
+ONE_GROUP_SHARE = 0.6  # This share of the wide keys is from one group, so that one frame can read them all.
 RESTORED_SHARE = 0.2  # This share of the writes gives its key the same value again, or a recent one.
 LARGE_VALUE_BYTES = 300  # A transaction compares such a value by its hash.
 
@@ -34,8 +36,8 @@ def end_of(prefix: bytes) -> bytes:
 
 
 class Draws:
-    def __init__(self, rng: Random, history: History) -> None:
-        self._rng, self._history = rng, history
+    def __init__(self, rng: Random, history: History, group_of: Callable[[bytes], int] = lambda key: 0) -> None:
+        self._rng, self._history, self._group_of = rng, history, group_of
         self._numbers = count(1)
         self._hot: list[bytes] = []
         self._hot_until = 0.0
@@ -44,9 +46,16 @@ class Draws:
     def key(self) -> bytes:
         if world_time() >= self._hot_until:
             self._hot, self._hot_until = self._rng.sample(KEYS, HOT_KEYS), world_time() + HOT_SECONDS
-            first = self._rng.randrange(len(KEYS) - WIDE_KEYS + 1)
-            self.wide_keys = KEYS[first : first + WIDE_KEYS]
+            self.wide_keys = self._draw_wide_keys()
         return self._rng.choice(self._hot if self._rng.random() < HOT_SHARE else KEYS)
+
+    def _draw_wide_keys(self) -> list[bytes]:
+        gid = self._group_of(self._rng.choice(KEYS))
+        keys = [key for key in KEYS if self._group_of(key) == gid]
+        if len(keys) < WIDE_KEYS or self._rng.random() >= ONE_GROUP_SHARE:
+            keys = KEYS
+        first = self._rng.randrange(len(keys) - WIDE_KEYS + 1)
+        return keys[first : first + WIDE_KEYS]
 
     def keys(self, most: int) -> list[bytes]:
         """At least one key, and none twice."""

@@ -18,7 +18,9 @@ from shardkv.server.reads import budget
 from tests.sim.faults.limits import small_constants
 from tests.sim.faults.strikes import short_session_pages
 
-SHRUNK_SHARE = 0.4
+# A seed draws the share of the limits that it shrinks. Small limits also hide paths: a read never fits into one
+# frame if any of three limits is small. With one share for all seeds, few would have the real limits together.
+SHRUNK_SHARES = (0.0, 0.2, 0.7)
 # A module with one of its limits, and the small values that a seed may give it.
 LIMITS = {
     ("shardkv.client.requests", "SCAN_PAGE_PAIRS"): (2, 3),
@@ -42,9 +44,10 @@ FRAME_OPERATIONS = (4, 8)  # A clerk begins with a quarter of this, which must n
 @contextmanager
 def small_limits(seed: int) -> Iterator[None]:
     rng = Random(f"limits of callers {seed}")
+    shrunk_share = rng.choice(SHRUNK_SHARES)
     with short_session_pages(seed), small_constants(seed), ExitStack() as patches:
         for (module, name), values in LIMITS.items():
-            if rng.random() < SHRUNK_SHARE:
+            if rng.random() < shrunk_share:
                 _shrink(patches, module, name, rng.choice(values))
         # The defaults of this class were copied from the limits when it was defined.
         pairs = budget.SLICE_PAIRS
@@ -52,7 +55,7 @@ def small_limits(seed: int) -> Iterator[None]:
             budget.Budget, reply_pairs=budget.REPLY_PAIRS, slice_pairs=pairs, next_slice_pairs=pairs
         )
         patches.enter_context(mock.patch("shardkv.server.reads.operations.Budget", small))
-        if rng.random() < SHRUNK_SHARE:
+        if rng.random() < shrunk_share:
             dispatcher = import_module("shardkv.client.transport.dispatcher")
             options = replace(dispatcher.BATCHER_OPTIONS, max_frame_operations=rng.choice(FRAME_OPERATIONS))
             patches.enter_context(mock.patch.object(dispatcher, "BATCHER_OPTIONS", options))
