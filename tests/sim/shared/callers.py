@@ -16,7 +16,13 @@ from tests.sim.shared.grpc_door import KEPT_WRITES, GrpcDoor
 from tests.sim.shared.http_door import HttpDoor
 from tests.sim.shared.logins import clerk_for
 from tests.sim.shared.lone_door import LoneDoor, TroubledLoneClerk
-from tests.sim.shared.observers import Inspector, MirrorDoor, watch_through_front_ends, watch_with_clerk
+from tests.sim.shared.observers import (
+    Inspector,
+    MirrorDoor,
+    watch_steadily,
+    watch_through_front_ends,
+    watch_with_clerk,
+)
 from tests.sim.shared.redis_door import RedisDoor
 from tests.sim.shared.tenants import GrpcTenant, HttpTenant, RedisTenant
 from tests.sim.shared.transaction_door import TransactionDoor
@@ -88,6 +94,7 @@ class Callers:
         whole, part = self._copy("a watch", START, END), self._copy("a namespace's watch", *run.draws.range())
         self._watch(watch_with_clerk(run, whole, clerk, b""), host)
         self._watch(watch_with_clerk(run, part, clerk, PREFIX), host)
+        self._watch(watch_steadily(run, self._copy("a steady watch", START, END), clerk), host)
         family = run.draws.family()
         grpc, http = self._repeaters[:2]  # These are the owner's doors.
         for bounds in (family, end_of(family)), run.draws.range():

@@ -35,13 +35,14 @@ FRONT_END_RESUME_SECONDS = (0.0, 0.0, 0.05, 0.5)
 CATCH_UP_PAUSE_SECONDS = 0.05  # Once the callers have stopped, a watch resumes after this time.
 MAX_AGES = (0.2, 0.3, 0.6)
 LOOK_SECONDS = 0.05  # The interval at which a mirror is read.
+VIEWS_RATE = 0.2  # This share of those reads also compares the mirror's other views.
 
 
 class Watcher:
     """A program that keeps a copy of a range, and often resumes its watch from the last token."""
 
-    def __init__(self, run: Run, copy: WatchedCopy) -> None:
-        self._run, self._copy = run, copy
+    def __init__(self, run: Run, copy: WatchedCopy, resume_rate: float = RESUME_RATE) -> None:
+        self._run, self._copy, self._resume_rate = run, copy, resume_rate
         self._needs_all = False  # Whether the current watch must fail rather than list the keys again.
 
     async def watch(self, ways: Sequence[Callable[[], Awaitable[None]]], pauses: Sequence[float]) -> None:
@@ -81,7 +82,7 @@ class Watcher:
                 else:
                     copy.on_synced()
                 copy.token = event.token
-                if self._run.rng.random() < RESUME_RATE or (until_synced and copy.is_synced):
+                if self._run.rng.random() < self._resume_rate or (until_synced and copy.is_synced):
                     return
 
     async def follow_service(self, door: GrpcDoor) -> None:
@@ -137,6 +138,12 @@ class Watcher:
 async def watch_with_clerk(run: Run, copy: WatchedCopy, clerk: AsyncShardClerk, prefix: bytes) -> None:
     watcher = Watcher(run, copy)
     await watcher.watch([partial(watcher.follow_clerk, clerk, prefix)], RESUME_SECONDS)
+
+
+async def watch_steadily(run: Run, copy: WatchedCopy, clerk: AsyncShardClerk) -> None:
+    """This watch never pauses. One that has fallen behind may get a `Reset`, which hides a missed change."""
+    watcher = Watcher(run, copy, resume_rate=0.0)
+    await watcher.watch([partial(watcher.follow_clerk, clerk)], [CATCH_UP_PAUSE_SECONDS])
 
 
 async def watch_through_front_ends(
@@ -197,6 +204,8 @@ class MirrorDoor(ClerkDoor):
                 position = self.history.position_of(write.key, write.result)
             if write.result:
                 self._positions[write.key] = max(self._positions[write.key], position)
+        with suppress(errors.Stale):  # The watch may not have delivered this write yet.
+            self._compare_views(self._look())
 
     async def wait_for_change(self) -> None:
         mirror, key = self._mirror, self.inner(self.draws.key())
@@ -209,14 +218,18 @@ class MirrorDoor(ClerkDoor):
     async def _look_until_over(self) -> None:
         while not self._run.is_over:
             try:
-                self._look()
+                pairs = self._look()
+                if self.rng.random() < VIEWS_RATE:
+                    self._compare_views(pairs)
                 self.history.counts["reads of a mirror"] += 1
             except errors.Stale:
                 self.history.counts["reads of a stale mirror"] += 1
             await asyncio.sleep(LOOK_SECONDS)
 
-    def _look(self) -> None:
-        """watches.md: "A delayed reply can add up to a third" to `max_age`.
+    def _look(self) -> list[tuple[bytes, bytes]]:
+        """Check the mirror's entries, and return its pairs.
+
+        watches.md: "A delayed reply can add up to a third" to `max_age`.
 
         api.md: "The version that it shows for a key does not fall."
         """
@@ -236,8 +249,7 @@ class MirrorDoor(ClerkDoor):
                 raise WrongReply(f"{text}, but it must show one of {changes[first:]}")
             self._positions[key] = position
             pairs += [] if entry is None else [(self.inner(key), entry.value)]
-        if self.rng.random() < 0.2:
-            self._compare_views(pairs)
+        return pairs
 
     def _compare_views(self, pairs: list[tuple[bytes, bytes]]) -> None:
         """All ways to read a mirror must show the pairs that `get_entry` has just shown."""
