@@ -14,7 +14,7 @@ from shardkv.wire.security.secrets import Secrets, Verifier
 from tests.sim.shared.checker import WrongReply, describe
 from tests.sim.shared.draws import FAMILIES, LOCK, PREFIX
 from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call
-from tests.sim.shared.model import READS, Operation
+from tests.sim.shared.model import IMPOSSIBLE, READS, Operation
 
 REDIS_PROXY_KEYS = PREFIX + b"\0"
 
@@ -29,7 +29,9 @@ class User(NamedTuple):
         return Login(self.name, f"token-of-{self.name}") if self.name else None
 
     def may(self, operation: Operation) -> bool:
-        return operation.key.startswith(self.prefixes) and (self.may_write or operation.kind in READS)
+        # A write that the stored value makes impossible has only read that value.
+        only_reads = operation.kind in READS or operation.result is IMPOSSIBLE
+        return operation.key.startswith(self.prefixes) and (self.may_write or only_reads)
 
 
 ANONYMOUS = User("")  # Access control is off.
