@@ -100,6 +100,10 @@ def departures():
         yield scene
         scene.seen = replace(scene.seen, departed={2: retention_reason(2, {1: other, 2: own}, 5, 9)})
         yield scene
+    scene = cluster(2, 2, 2, groups=2 * [(1, 2, 3)])
+    del scene.config.groups[2]
+    scene.lose_majority(2, 1.0)
+    yield scene
 
 
 def lines_of_the_planner():
