@@ -8,8 +8,10 @@ keys are all permitted.
 from __future__ import annotations
 
 from contextlib import aclosing
+from math import inf
 
 from shardkv import shardkv_pb2 as pb
+from tests.sim.loop import world_time
 from tests.sim.shared.access import GUEST, Users
 from tests.sim.shared.checker import WrongReply
 from tests.sim.shared.door import Door, Run
@@ -56,13 +58,16 @@ class GrpcTenant(Tenant, GrpcDoor):
             return await super().lose_permission()
         family = self._families()[-1]
         request = pb.WatchRequest(start=family, end=end_of(family), heartbeat_ms=100)
+        lost_at = inf
         try:
             async with aclosing(self.stream("Watch", request)) as replies:
                 async for reply in replies:
-                    if family not in self.user.prefixes:
+                    # Replies arrive at once. Those of that instant may have been sent before the change.
+                    if world_time() > lost_at:
                         raise WrongReply(f"{self.user} still watches {family!r}, and has got {reply}")
-                    if reply.WhichOneof("what") is None:  # After a heartbeat, no reply is under way.
+                    if reply.WhichOneof("what") is None and lost_at == inf:
                         self._lose(family)
+                        lost_at = world_time()
         except Failed as failure:
             self.history.counts["watches that were denied"] += failure.reason == "denied"
 
