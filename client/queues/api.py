@@ -198,6 +198,7 @@ class AsyncQueue(Generic[ValueT]):
 
         With `expires`, the job is deleted that many seconds after this call, even if it is running or buried.
         A retry or a burial extends that by the length of the attempt, and `put_back` removes the limit.
+        `expires` must exceed `delay`.
 
         `within` is a transaction, an atomic builder or a batch, or a namespace's view of one. The job is then
         one of its writes, and exists only once that is committed.
