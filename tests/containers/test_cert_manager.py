@@ -1,5 +1,6 @@
 """The manifests for cert-manager request what the pods need, and the pods use what it issues."""
 
+import operator
 import shutil
 from pathlib import Path
 
@@ -78,6 +79,13 @@ def test_a_cluster_is_founded_and_gets_a_new_ca_with_cert_manager(tmp_path):
     def wait_until_trusted(*names):
         wait_for_servers(lambda each: sorted(each.get("authorities", {}).values()) == list(names))
 
+    def reloads_of_nodes():
+        """`status` shows only the replicas' CAs. A node's own process checks its files at other times."""
+        logs = [
+            reader.type(f"kubectl exec shardkv-{n} -- cat /var/lib/shardkv/data/audit.log") for n in range(3)
+        ]
+        return [log.count("read the TLS files") for log in logs]
+
     create_key, found = blocks("Create the cluster")
     (create_secrets,) = blocks("Use cert-manager")
     _issue, apply, *start = found.splitlines()
@@ -96,8 +104,10 @@ def test_a_cluster_is_founded_and_gets_a_new_ca_with_cert_manager(tmp_path):
         reader.type("kv put key value")
         before = reader.containers_of_nodes()
 
+        earlier_reloads = reloads_of_nodes()
         trust(OURS, NEXT)
         wait_until_trusted("CN=next", "CN=ours")
+        reader.wait_for(lambda: all(map(operator.gt, reloads_of_nodes(), earlier_reloads)))
         old_ids = {each["id"] for each in servers()}
         cert_manager.issue_all(reader, NEXT, COMPANY)
         wait_for_servers(lambda each: bool(each) and each["id"] not in old_ids)
