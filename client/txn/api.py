@@ -840,7 +840,8 @@ class AsyncTransaction(AsyncTransactionBase):
             if self._has_yielded:
                 raise TransactionConflict("other transactions were ahead of it: nothing was done")
         if self._reservation is not None and self._reservation.has_turn:
-            await self._clerk._at_reservations(partial(self._reservation.begin_commit, body))
+            timeout = self._clerk._remaining(deadline)
+            await self._clerk._at_reservations(partial(self._reservation.begin_commit, body, timeout))
 
     async def _wait_to_rerun(self, lost_at: bytes) -> bool:
         """After a conflict, wait for a turn for the next attempt. Return whether it has come."""

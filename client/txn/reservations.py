@@ -248,11 +248,15 @@ class Reservation:
         """
         await asyncio.sleep(self._client.rng.uniform(*BACKOFF_SECONDS))
 
-    async def begin_commit(self, body: Body) -> None:
-        """Call this just before the body is committed in the turn."""
+    async def begin_commit(self, body: Body, timeout: float = inf) -> None:
+        """Call this just before the body is committed in the turn.
+
+        Like `wait`, it takes at most half of `timeout`. A guard that stays closed ends with the turn.
+        """
         self.body = body
         self._commit_began = self._loop.time()
-        await self.open_guard(body)
+        deadline = self._commit_began + timeout / 2
+        await _await_until(deadline, self.open_guard(body))
         busy_keys = [key for _, key, _ in body.writes if key in self._client.unfinished_writes]
         self.may_overtake = self._has_lost_in_turn and all(map(self._has_only_later_writes, busy_keys))
         if busy_keys and not self.may_overtake:
@@ -261,7 +265,7 @@ class Reservation:
                 if other._is_for_commit and not other.has_turn and other._writes_any(self._writes):
                     other.leave()
             if self._is_guarded:  # A JOIN ends the guard, which would hold back that write.
-                await self._request(Action.JOIN, self._parts())
+                await _await_until(deadline, self._request(Action.JOIN, self._parts()))
 
     def _has_only_later_writes(self, key: bytes) -> bool:
         """Whether all writes to the key that were called before the transaction are known to have finished."""
@@ -442,6 +446,13 @@ class Reservation:
             return Outcome.DROPPED
         client.router.on_call_failed(gid, result.address, result.leader, client.rng)
         return None
+
+
+async def _await_until(deadline: float, request: Awaitable[object]) -> None:
+    """Stop waiting for a request's replies at this time of the event loop."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(None if deadline == inf else deadline):
+            await request
 
 
 async def call_on_loop(function: Callable[[], None]) -> None:

@@ -188,7 +188,7 @@ class Transaction:
 
     async def _begin_commit(self, body: Body) -> None:
         if self.reservation is not None and self.reservation.has_turn:
-            await self.reservation.begin_commit(body)
+            await self.reservation.begin_commit(body, self.call.remaining)
 
     def _attempt_identity(self, number: int, is_register: bool = False) -> WriteIdentity | None:
         """Return the identity for an attempt's commit or register. Every replica derives the same one."""

@@ -254,6 +254,17 @@ async def test_a_commit_ends_its_guard_for_an_earlier_write_of_its_clerk(guard, 
     assert queues.actions() == actions
 
 
+@in_virtual_time
+async def test_a_silent_leader_delays_a_commit_by_at_most_half_of_its_timeout():
+    queues = Queues()
+    queues.unfinished_writes[b"a"] = Operation(PUT, b"a", b"", 0.0, DETACHED)
+    reservation = await queues.reserve(ONE_KEY, guard=True)
+    queues.replies[1], began = [LOST], now()
+    await reservation.begin_commit(ONE_KEY, timeout=0.1)
+    assert now() - began == pytest.approx(0.05)
+    assert queues.actions() == "GUARD COMMIT JOIN"
+
+
 @pytest.mark.parametrize(
     ("guard", "key", "overtakes"), [(True, b"a", True), (True, b"b", False), (False, b"a", False)]
 )
