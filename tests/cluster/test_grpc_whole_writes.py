@@ -16,6 +16,7 @@ from shardkv.gateway import clerks
 from shardkv.gateway.errors import CallFailed, ErrorCode
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.gateway.service import KVService
+from shardkv.gateway.transactions import Transaction
 from shardkv.http.clerk import HttpClerk
 from shardkv.raft.errors import Busy
 from shardkv.shardctrler.access.accounts import Accounts
@@ -194,6 +195,11 @@ def test_a_transaction_is_not_applied_again_with_another_kind_of_login(
         assert await failure(call(not has_token_first)) == ("DEADLINE_EXCEEDED", UNKNOWN)
         assert (await call(has_token_first)).done
         assert await world.clerk().multi_get([HERE, THERE]) == {HERE: b"1", THERE: b"1"}
+
+        PRINCIPAL.set(Principal("ann", login))  # Without a certificate, a gRPC caller has only one login.
+        with mock.patch.object(Transaction, "_agree") as agree:
+            assert (await service.Txn(request(2, HERE, THERE), Context())).done
+        assert not agree.called
 
     scenario()
 

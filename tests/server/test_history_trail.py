@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from shardkv import ChangesLost, DeadlineExceeded
 from shardkv.client.change_history import plan as history_plan
 from shardkv.client.change_history import survey as history_survey
+from shardkv.client.change_history.pager import _is_cut_short
 from shardkv.client.errors import OutOfSpace
 from shardkv.state import commands
 from shardkv.wire.kv.log_summary import LogSummary
@@ -269,3 +271,11 @@ async def test_a_listing_ends_if_a_recovery_loses_its_last_entries(world):
         assert len([change async for change in lenient]) < 29
         with pytest.raises(ChangesLost, match="lost changes during the listing"):
             _ = [change async for change in strict]
+
+
+@pytest.mark.parametrize(
+    ("upto", "through", "is_cut_short"), [(4, 9, True), (5, 9, True), (6, 9, False), (5, 5, False)]
+)
+def test_a_log_is_cut_short_if_an_unfinished_page_makes_no_progress(upto, through, is_cut_short):
+    request, page = SimpleNamespace(after=5, through=through), SimpleNamespace(upto=upto)
+    assert _is_cut_short(request, page) == is_cut_short

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv import Change, ChangesLost, Reset
 from shardkv.state import commands
+from shardkv.state.change_log_reader import ChangeLogReader
 from shardkv.state.ownership import State
 from tests.server.retained_changes import restart_without_buffers, synced_token
 from tests.server.retained_transactions import begin, move, three_groups
@@ -58,3 +60,15 @@ def test_a_watch_does_not_skip_the_time_for_which_its_keys_were_elsewhere(is_fro
                 await events.next(30)
 
     scenario()
+
+
+@pytest.mark.parametrize(("through", "last"), [(9, 0), (10, 10), (39, 10), (40, 40)])
+def test_only_an_earlier_migration_of_the_watched_keys_counts_as_their_arrival(through, last):
+    arrivals = [
+        SimpleNamespace(index=10, source=2, start=b"a", end=b"c"),
+        SimpleNamespace(index=20, source=0, start=b"a", end=b"c"),  # This shard was created empty.
+        SimpleNamespace(index=30, source=2, start=b"c", end=b""),
+        SimpleNamespace(index=40, source=3, start=b"", end=b"c"),
+    ]
+    reader = ChangeLogReader(None, SimpleNamespace(arrivals=arrivals))
+    assert reader.last_arrival([(b"b", b"c")], through) == last

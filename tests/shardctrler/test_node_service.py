@@ -2,12 +2,14 @@
 
 import asyncio
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerClient, ControllerUnavailable
 from shardkv.shardctrler.nodes.client import node_admin
+from shardkv.shardctrler.nodes.executor import Executor
 from shardkv.shardctrler.nodes.options import OPTIONS
 from shardkv.shardctrler.nodes.planner import PAUSED
 from shardkv.shardctrler.nodes.state import checksum_of
@@ -197,3 +199,14 @@ def test_a_command_stays_with_a_new_leader_that_waits_for_the_nodes(reason, stay
 
     run(command())
     assert len(set(called)) == (1 if stays else 3)
+
+
+def test_only_a_departed_group_without_a_claim_is_excused_from_learning_the_map():
+    machine = SimpleNamespace(
+        known_groups=dict.fromkeys([1, 2, 3, 4]),
+        config=SimpleNamespace(num=9, groups={1: None}),
+        claims=lambda: [SimpleNamespace(gid=2)],
+    )
+    polled = {gid: pb.GroupReport(config_num=5) for gid in (1, 2, 3)}
+    Executor._excuse_forgotten_groups(SimpleNamespace(_machine=machine), polled | {4: None})
+    assert [report.config_num for report in polled.values()] == [5, 5, 9]

@@ -203,3 +203,24 @@ def test_small_files_are_synced_before_the_install_but_not_before_the_reply_to_t
             pair.receiver.install(source.meta, sink)
 
     run(tmp_path, scenario)
+
+
+def test_an_abort_ends_the_syncs_of_small_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(pair: Pair) -> None:
+        synced: list[int] = []
+
+        def sync_and_abort(descriptor: int) -> None:
+            synced.append(descriptor)
+            sink.abort()
+
+        with closing(await pair.sender.open_snapshot()) as source:
+            sink = pair.receiver.open_sink(source.meta)
+            await sink.write(await source.read(0, source.size))
+            monkeypatch.setattr(checkpoint, "sync_file", sync_and_abort)
+            with pytest.raises(ValueError, match="aborted"):
+                await sink.finish()
+            assert len(synced) == 1
+        monkeypatch.undo()
+        await pair.transfer()
+
+    run(tmp_path, scenario)
