@@ -71,7 +71,8 @@ class Watcher:
         bounds = {"start": copy.start.removeprefix(prefix), "end": copy.end.removeprefix(prefix)}
         if copy.is_of_family:
             bounds = {"prefix": bounds["start"]}
-        options = {"after": copy.token, "synced": True, "previous": True, "reset": not self._needs_all}
+        # A front end's token is empty until its first event.
+        options = {"after": copy.token or None, "synced": True, "previous": True, "reset": not self._needs_all}
         async with clerk.watch(**bounds, **options) as watch:
             async for event in watch:
                 if isinstance(event, Change):
