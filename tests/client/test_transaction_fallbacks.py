@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import PermissionDenied, TransactionConflict
+from shardkv.client.errors import Busy, PermissionDenied, TransactionConflict
 from shardkv.client.txn import buffer
 from shardkv.wire.calls import Code, reject
 from tests.client.one_clerk import LENIENT, against_one_group
@@ -58,6 +58,16 @@ async def test_a_readers_atomic_read_takes_the_values_of_its_snapshot_instead_of
     clerk, writer = world.clerk(), world.clerk()
     deny_writes(world, clerk, lambda: writer.incr(HERE))  # Each attempt to commit is too late.
     assert await clerk.read_atomic([HERE, HERE + b"2"]) == {HERE: b"1", HERE + b"2": None}
+
+
+@mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)
+@with_two_groups
+async def test_a_readers_atomic_read_has_a_conflict_instead_of_a_denial_if_it_gets_no_snapshot(world):
+    clerk, writer = world.clerk(), world.clerk()
+    deny_writes(world, clerk, lambda: writer.incr(HERE))
+    no_snapshot = mock.patch.object(clerk, "_take_snapshot", side_effect=Busy("too many snapshots"))
+    with no_snapshot, pytest.raises(TransactionConflict, match="no snapshot"):
+        await clerk.read_atomic([HERE, HERE + b"2"])
 
 
 @with_two_groups
