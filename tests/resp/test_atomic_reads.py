@@ -9,10 +9,12 @@ import pytest
 
 from shardkv.client.errors import Busy, OutcomeUnknown, OutOfSpace, SnapshotExpired
 from shardkv.client.snapshots.calls import SnapshotsUnsupported
+from shardkv.client.txn import buffer
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import SMALL_BYTES, ReadBudget
 from shardkv.server.reads.budget import Budget
 from shardkv.server.reads.reader import Reader
+from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import SLICE_BYTES, SLICE_PAIRS
 from tests.helpers.cases import cases
@@ -199,3 +201,24 @@ async def test_exists_fails_if_the_reads_of_others_leave_no_memory_to_validate_i
         assert await client("EXISTS", "b", "z") == 2
         assert await client("EXISTS", "a", "b") == 2  # One frame needs no validation.
     assert await client("EXISTS", "a", "z") == 2
+
+
+@mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)  # Reads alone never validate anything.
+@older_release(Feature.BARRIERS.level - 1)
+@in_world(shards=1, controllers=1, replicas=1)
+async def test_a_reader_that_gets_no_snapshot_is_denied_only_if_it_may_not_read(world):
+    await spread(world)
+    client = SimulatedProxy(world).connect()
+    call, denied, denied_after_commit = world.network.call, {"kv.write"}, set()
+
+    async def call_as_reader(source, address, method, payload, timeout):
+        if method not in denied or not source.startswith("proxy"):
+            return await call(source, address, method, payload, timeout)
+        denied.update(denied_after_commit)
+        return reject(Code.DENIED, "this user may not do that")
+
+    world.network.call = call_as_reader
+    for command in "MGET", "EXISTS":
+        assert str(await client(command, "a", "z")).startswith("-UNAVAILABLE")
+    denied_after_commit.add("kv.read")
+    assert str(await client("MGET", "a", "z")).startswith("-NOAUTH")
