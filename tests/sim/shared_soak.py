@@ -32,6 +32,7 @@ from tests.sim.shared.draws import KEYS, LOCK, LONG_TTL, PREFIX, Draws
 from tests.sim.shared.front_ends import simulated_time_of_day
 from tests.sim.shared.history import DONE, History
 from tests.sim.shared.limits import small_limits
+from tests.sim.shared.restart_slack import allow_slack, recording_early_proposals
 from tests.sim.shared.running_ttls import check_running_ttls
 from tests.sim.shared.troubles import Troubles
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS
@@ -203,8 +204,15 @@ async def _wait_for_expiry_and_watches(world: World, run: Run, callers: Callers)
 def run_seed(seed: int, steps: int = STEPS) -> Counter[str]:
     """Run one seed, and return the counts of what it did and checked. Raises AssertionError."""
     history = History()
-    with loop.logging_disabled(), history.recording_changes(), small_limits(seed), simulated_time_of_day():
+    with (
+        loop.logging_disabled(),
+        history.recording_changes(),
+        recording_early_proposals() as early_proposals,
+        small_limits(seed),
+        simulated_time_of_day(),
+    ):
         counts = loop.run(scenario(seed, history, steps), limit=LIMIT_SECONDS, seed=seed)
+    allow_slack(history, early_proposals)
     checker.check(history, KEYS, [LOCK])
     has_clock_step = counts["downtimes"] or counts["clock_jump"]
     assert has_clock_step or not history.counts["forgotten transactions"], (

@@ -7,6 +7,7 @@ records its calls as operations of that model.
     history.py            the recorded calls, and the changes of each key
     checker.py            judges a history by the model, with `key_search.py` for each key
     shortest.py           shortens a wrong history
+    restart_slack.py      the writes whose TTLs may be longer
     draws.py              the keys, and random operations on them
     access.py             the users, and the check of their permissions
 

@@ -72,6 +72,7 @@ class Operation:
     ttl: float | None = None
     expected: bytes | int | None = None  # The value or the version that a conditional write needs.
     result: object = UNSEEN  # What the caller has learned.
+    slack: float = 0.0  # The TTL may be this much longer. See `restart_slack.py`.
 
 
 def apply(operation: Operation, key: Key, during: Between, new_version: int) -> tuple[object, Key]:
@@ -79,7 +80,8 @@ def apply(operation: Operation, key: Key, during: Between, new_version: int) -> 
     argument, expected = operation.argument, operation.expected
     exists = key.value is not None
     version = key.version if exists else 0
-    deadline = None if operation.ttl is None else Deadline(during.low + operation.ttl, operation.ttl)
+    ttl = operation.ttl
+    deadline = None if ttl is None else Deadline(during.low + ttl, ttl + operation.slack)
     deleted = Key(None, None, new_version) if exists else key
     match operation.kind:
         case "get":
