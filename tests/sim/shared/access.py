@@ -72,6 +72,9 @@ def _account_of(user: User) -> Account:
 
 def check_permissions(call: Call, user: User) -> None:
     """Raises WrongReply. It also removes from the call what its user cannot have done."""
+    if call.name == "MSETNX" and call.outcome is DONE and not call.is_write:
+        # One group may find an existing key before another denies its part. That key must be a permitted one.
+        call.operations = [each for each in call.operations if user.may(each)] or call.operations
     allowed = [operation for operation in call.operations if user.may(operation)]
     is_allowed = len(allowed) == len(call.operations)
     if call.outcome is DENIED and not user.may_write and _needs_commit(call):

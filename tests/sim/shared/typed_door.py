@@ -161,12 +161,17 @@ class TypedDoor(ClerkDoor):
             async with self.clerk.watch(synced=True) as watch:
                 while not isinstance(event := await watch.next(self.root.timeout), Synced):
                     if isinstance(event, Reset):
-                        copy.on_reset(
-                            max(start, self._outer(event.start)), self._outer(event.end) if event.end else end
-                        )
+                        self._reset(copy, event)
                     else:
                         copy.on_change(self._outer(event.key), self._stored(event), event.version)
             copy.on_synced()
+
+    def _reset(self, copy: WatchedCopy, event: Reset) -> None:
+        """A program compares the bounds as text. They may be rounded, so their bytes would mean other keys."""
+        for key in keys_in(copy.start, copy.end):
+            name = self.inner(key)
+            if event.start <= name and (not event.end or name < event.end):
+                copy.on_reset(key, key + b"\0")
 
     def _stored(self, event: Change) -> bytes | None:
         """The value that an event has decoded."""
