@@ -154,7 +154,8 @@ def test_a_proxy_is_unready_from_a_revocation_until_the_renewal(site, kind):
         assert b"shardkv_proxy_ready 1.0" in metrics and b"shardkv_certificate_expiry_time_seconds" in metrics
         site.admin("revoke", str(site.pki / f"{kind}.pem"))
         until(lambda: proxy.monitor("GET", "/ready").status == 503)
-        assert proxy.monitor("GET", "/health").status == 200 and "revoked" in proxy.log.read_text()
+        assert proxy.monitor("GET", "/health").status == 200
+        until(lambda: "revoked" in proxy.log.read_text())  # Another thread writes the log.
         certify(site.pki, f"--{kind}", "--host", "127.0.0.1", "--host", "api.example.com")
         until(lambda: proxy.monitor("GET", "/ready").status == 200)
 
