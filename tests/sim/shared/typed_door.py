@@ -157,13 +157,16 @@ class TypedDoor(ClerkDoor):
         """A listing must have only keys of the namespace, each with a value that it has had."""
         start, end = self._enter()
         with self.calling("watch", each_key("get", start, end), is_atomic=False):
-            copy = WatchedCopy(self.history, f"the listing of {self.name}", start, end)
+            # The last key is not UTF-8. api.md: "A `Reset` may then not cover them."
+            copy = WatchedCopy(self.history, f"the listing of {self.name}", start, self.prefix + b"\xff")
             async with self.clerk.watch(synced=True) as watch:
                 while not isinstance(event := await watch.next(self.root.timeout), Synced):
                     if isinstance(event, Reset):
                         self._reset(copy, event)
-                    else:
-                        copy.on_change(self._outer(event.key), self._stored(event), event.version)
+                        continue
+                    key, stored = self._outer(event.key), self._stored(event)
+                    if key != copy.end:
+                        copy.on_change(key, stored, event.version)
             copy.on_synced()
 
     def _reset(self, copy: WatchedCopy, event: Reset) -> None:
