@@ -21,6 +21,7 @@ The others span several packages:
     cluster/      whole clusters, and the gRPC API
     compat/       earlier releases and their data
     aging/        what grows with the age of a cluster, and not with its data
+    limits/       both sides of each limit that the manual states
     majority/     every command and call while a part of the cluster is unavailable
     neighbours/   healthy calls beside those that wait or are slowed, on the same clerk, proxy or channel
     ownership/    an exhaustive search over the moves and recoveries of a small cluster
