@@ -12,6 +12,7 @@ from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.server.group import GroupServer
 from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.server import ControllerServer
+from shardkv.wire.kv.frames import Limits
 from tests.sim.checks.durability import DurabilityChecker
 from tests.sim.environment.disk import SimDisk
 from tests.sim.environment.network import NetworkFaults, SimTransport
@@ -72,6 +73,7 @@ class Settings:
     aging: AgingOptions = field(default_factory=AgingOptions)
     chunk_bytes: int = 4096  # The size of a snapshot chunk.
     migration: MigrationOptions = field(default_factory=MigrationOptions)
+    limits: Limits = field(default_factory=Limits)  # The groups' limits for keys, values and frames.
     drift: float = 0.0  # Clocks run up to this much too fast or too slow.
     session_ttl_ms: int = DEFAULT_TTL_MS
     # The probability that a crash keeps the page cache. Otherwise power is lost too.

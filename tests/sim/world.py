@@ -258,6 +258,7 @@ class World(Inspection):
             process.configured,
             self.settings.shards,
             FREE_BYTES[Space.LOW] + 1,
+            limits=self.settings.limits,
             migration=self.settings.migration,
             raft=self.replica_options,
             auto=self.settings.auto,
