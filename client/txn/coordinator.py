@@ -388,15 +388,18 @@ class Coordinator:
                 unreachable.setdefault(gid, key)
         for gid, key in unreachable.items():
             state.reason = f"group {gid} does not answer"
-            # The probe changes nothing, but its reply needs a quorum, as a vote does.
-            probe = Attempt(PartSession(self._rng.randbytes(16)), ((key, b""),), clocks.highest_ms)
-            query = pack_resolve(ResolveAction.QUERY_UNDECIDED, probe.issued_ms)
-            _, future = self._send(probe, probe.participants.first, key, SETTLE, query, deadline)
-            with suppress(ShardKVError):  # A rejection is a reply too, and the prepare will get the same one.
-                await future
+            await self._probe(key, deadline)
             if gid in clocks.unreachable and self._loop.time() >= deadline:
                 raise DeadlineExceeded(f"the transaction was not done before the timeout: {state.reason}")
             state.reason = NO_REPLY_REASON
+
+    async def _probe(self, key: bytes, deadline: float) -> None:
+        """Send a query that changes nothing to the shard of `key`. Its reply needs a quorum, as a vote does."""
+        probe = Attempt(PartSession(self._rng.randbytes(16)), ((key, b""),), self._owner.clocks.highest_ms)
+        query = pack_resolve(ResolveAction.QUERY_UNDECIDED, probe.issued_ms)
+        _, future = self._send(probe, probe.participants.first, key, SETTLE, query, deadline)
+        with suppress(ShardKVError):  # A rejection is a reply too, and the prepare will get the same one.
+            await future
 
     async def _commit_idempotent(
         self, transaction: IdempotentTransaction, deadline: float, state: CommitState
@@ -430,6 +433,10 @@ class Coordinator:
                     continue
             elif status is not ParticipantStatus.SPREAD and status is not ParticipantStatus.OVER:
                 break
+            else:
+                # Another group may serve one of the part's further shards. Only a request to that shard brings
+                # the redirect, and no abort is sent here.
+                await asyncio.gather(*[self._probe(start, deadline) for start, _ in parts[0].spans[1:]])
             self._router.refresh()
             await asyncio.sleep(with_jitter(delay, self._rng))
             delay = next_delay(delay, OPTIONS.conflict_backoff_seconds)
@@ -562,8 +569,10 @@ class Coordinator:
         # There are too many shards, so the shards of each group share their parts.
         by_group = defaultdict[Gid, list[Body]](list)
         for shard_start, body in bodies.items():
-            shard, _ = self._router.lookup(shard_start or FIRST_KEY)
-            by_group[shard.gid].append(body)
+            # During a migration the map names the target, while the source still serves the shard. If the
+            # router does not know that yet, the attempt is aborted, and the shard's abort brings the redirect.
+            _, serving_gid = self._router.lookup(shard_start or FIRST_KEY)
+            by_group[serving_gid].append(body)
         pieces = []
         for group_bodies in by_group.values():
             pieces += split_to_fit(merge_bodies(group_bodies), max_bytes)
