@@ -9,45 +9,25 @@ grown by more than that, both by this percentile and by the median of the rounds
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from bench.command import Command, positive, revision
-from bench.pairs import code_of, percentile_20
+from bench.pairs import cluster_of, code_of, percentile_20, run
 from bench.scale import cpu_seconds
 
 LOADS = (("tasks", 1, 1_500), ("tasks", 1000, 60_000), ("threads", 64, 15_000))
-SHARDKV = ("-m", "shardkv.cli.main")
 PROGRAM = Path(__file__).with_name("clerk_load.py")
-TIMEOUT_SECONDS = 120.0  # A timeout that is longer than any load takes.
-
-
-def run(code: Path, *arguments: str) -> str:
-    """Run `python ARGUMENTS` with the code in `code`. Raises CalledProcessError."""
-    done = subprocess.run(
-        [sys.executable, *arguments],
-        env=os.environ | {"PYTHONPATH": str(code)},
-        cwd=code,
-        stdout=subprocess.PIPE,
-        text=True,
-        check=True,
-        timeout=TIMEOUT_SECONDS,
-    )
-    return done.stdout
 
 
 class Side:
     """One revision's code, and a cluster that runs it with one group of three replicas."""
 
-    def __init__(self, code: Path, data: Path) -> None:
+    def __init__(self, code: Path, manifest: dict[str, Any]) -> None:
         self.code = code
-        manifest = json.loads((data / "cluster.json").read_text())
         self.controllers = ",".join(manifest["controllers"])
         self.replicas = [each["pid"] for each in manifest["processes"] if each["role"] == "group"]
 
@@ -63,14 +43,8 @@ class Side:
 @contextmanager
 def side(revision: str | None) -> Iterator[Side]:
     """Start a cluster of a revision, and remove it at the end."""
-    with code_of(revision) as code, tempfile.TemporaryDirectory(prefix="shardkv-clerks-") as directory:
-        data = Path(directory) / "data"
-        size = ("--groups", "1", "--replicas", "3", "--controllers", "1", "--port", "0")
-        try:
-            run(code, *SHARDKV, "up", "--data", str(data), "--detach", *size)
-            yield Side(code, data)
-        finally:
-            run(code, *SHARDKV, "down", "--data", str(data))
+    with code_of(revision) as code, cluster_of(code) as manifest:
+        yield Side(code, manifest)
 
 
 def main() -> None:

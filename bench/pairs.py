@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from bench.command import Command, positive, revision, some_of
 
@@ -102,35 +103,41 @@ def run(code: Path, *arguments: str) -> str:
 
 
 @contextmanager
-def side_of(code: Path, retained: str | None = None) -> Iterator[subprocess.Popen[str]]:
-    """A fresh cluster with one group of three, and the process that loads it (`pair_load.py`)."""
+def cluster_of(code: Path, *more_options: str) -> Iterator[dict[str, Any]]:
+    """A fresh cluster with one group of three, which runs the code in `code`. Yields its cluster.json."""
     with tempfile.TemporaryDirectory(prefix="shardkv-pairs-") as directory:
         data = Path(directory) / "data"
         options = ["--groups", "1", "--replicas", "3", "--controllers", "1", "--port", "0", "--shards", SHARDS]
         if "--auto" in run(code, *SHARDKV, "up", "--help"):  # Release 0.1 has no automatic balancing.
             options += ["--auto", "off"]
         try:
-            run(code, *SHARDKV, "up", "--data", str(data), "--detach", *options)
-            manifest = json.loads((data / "cluster.json").read_text())
-            replicas = [each["pid"] for each in manifest["processes"] if each["role"] == "group"]
-            if retained is not None:
-                controllers = ",".join(manifest["controllers"])
-                run(code, *SHARDKV, "admin", "retain", "--for=24h", "--controllers", controllers, retained)
-            load = subprocess.Popen(
-                [sys.executable, *LOAD, json.dumps([manifest["controllers"], replicas])],
-                cwd=code,
-                env=environment(code),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                text=True,
-            )
-            try:
-                yield load
-            finally:
-                load.kill()
-                load.communicate()
+            run(code, *SHARDKV, "up", "--data", str(data), "--detach", *options, *more_options)
+            yield json.loads((data / "cluster.json").read_text())
         finally:
             run(code, *SHARDKV, "down", "--data", str(data))
+
+
+@contextmanager
+def side_of(code: Path, retained: str | None = None) -> Iterator[subprocess.Popen[str]]:
+    """A fresh cluster, and the process that loads it (`pair_load.py`)."""
+    with cluster_of(code) as manifest:
+        replicas = [each["pid"] for each in manifest["processes"] if each["role"] == "group"]
+        if retained is not None:
+            controllers = ",".join(manifest["controllers"])
+            run(code, *SHARDKV, "admin", "retain", "--for=24h", "--controllers", controllers, retained)
+        load = subprocess.Popen(
+            [sys.executable, *LOAD, json.dumps([manifest["controllers"], replicas])],
+            cwd=code,
+            env=environment(code),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        try:
+            yield load
+        finally:
+            load.kill()
+            load.communicate()
 
 
 def measure(side: subprocess.Popen[str], load: Load) -> Figures:
