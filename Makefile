@@ -281,11 +281,14 @@ bench-pairs: venv
 	$(BIN)/python -m bench.pairs $(BEFORE)
 
 LAST_RELEASE ?= $(shell $(BIN)/python -m tests.compat.releases)
-## Fail if an operation needs over 15% more CPU than in the last release.
-# It checks both the servers and the clerk. Only the recipe expands LAST_RELEASE, so the environment exists by then.
+## Fail if the working tree is slower than the last release, or collapses.
+# An operation may need up to 15% more CPU, at the servers and at the clerk. An application's pattern must keep half
+# of its rate, and half of its peak under more callers. Only the recipe expands LAST_RELEASE, so the environment
+# exists by then.
 bench-guard: venv
 	$(BIN)/python -m bench.pairs $(LAST_RELEASE) --guard 15
 	$(BIN)/python -m bench.clerks $(LAST_RELEASE) --guard 15
+	$(BIN)/python -m bench.patterns $(LAST_RELEASE) . --guard
 
 ## Measure millions of keys, restarts, YCSB, a large map and an idle cluster.
 # It takes about 15 minutes.

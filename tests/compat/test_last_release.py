@@ -29,4 +29,5 @@ def test_the_guard_compares_with_the_last_release_unless_another_commit_is_chose
     # The variables of a `make` that runs this test must not reach this one.
     shown = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True, timeout=60)
     commit = chosen or COMMITS[last_release()]
-    assert re.findall(r"-m bench\.(\w+) (\S+)", shown) == [("pairs", commit), ("clerks", commit)]
+    benchmarks = re.findall(r"-m bench\.(\w+) (\S+)", shown)
+    assert benchmarks == [("pairs", commit), ("clerks", commit), ("patterns", commit)]
