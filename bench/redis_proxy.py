@@ -19,7 +19,7 @@ from bench.live import LiveCluster, free_port_base
 
 KEYS = 100_000
 KEY = "key:__rand_int__"  # `redis-benchmark` replaces the suffix with a random number of 12 digits.
-COMMANDS = {"SET": ["SET", KEY, "v" * 256], "GET": ["GET", KEY], "INCR": ["INCR", f"{KEY}:count"]}
+COMMANDS = {"SET": ["SET", KEY, "v" * 256], "GET": ["GET", KEY]}
 DEPTHS = (1, 16)
 WARM_UP_REQUESTS = 3200
 

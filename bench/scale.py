@@ -9,7 +9,7 @@
     idle      the cost of an idle cluster
     watchers  1,000 clerks that watch the same keys, idle and with many changes: server CPU and event latency
     locks     server CPU for 10,000 locks of 100 clerks, and for 1,000 renewals a second by clerks with a lock
-              each (like 10,000 with a TTL of 30 s); then how fast one lock passes among 100 waiting clerks
+              each (like 10,000 with a TTL of 30 s)
     expiry    the idle cost of one key with a TTL; the latency of puts while a million keys expire at once
     spread    gets from the leader and from any replica, with each replica's CPU limited (needs cgroups, root)
     twenty    `millions` with 20 million keys; it needs 40 GB of disk, and runs only if named
@@ -316,22 +316,6 @@ async def _lock(
             ]
             report(f"{held:,} locks of {clerks} clerks: {', '.join(shares)} of a core for the replicas")
             is_over.set()
-
-        if each == 1:
-            return
-
-        async def take_turns(clerk: AsyncShardClerk) -> None:
-            async with clerk.lock("one"):
-                pass
-
-        before, began = [*map(cpu_seconds, pids)], time.monotonic()
-        await asyncio.gather(*map(take_turns, fleet))
-        took = time.monotonic() - began
-        used = sum(cpu_seconds(pid) - earlier for pid, earlier in zip(pids, before, strict=True))
-        report(
-            f"{clerks} clerks took one lock in turn: {took / clerks * 1000:.0f} ms and "
-            f"{used / clerks * 1000:.1f} ms of CPU a turn"
-        )
 
 
 def expiry(keys: int = 1_000_000, seconds: float = 30.0) -> None:

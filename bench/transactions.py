@@ -1,8 +1,7 @@
 """Measures the cost of transactions, and of etcd's in the same run: `python -m bench.transactions`.
 
 A transaction compares two values of 256 B and writes two. With one group, all four keys lie there, as in etcd;
-with two groups, half of them lie in each. Conflicts are counted while callers read and write one of 100,000
-keys, drawn from a Zipf distribution.
+with two groups, half of them lie in each.
 """
 
 from __future__ import annotations
@@ -22,15 +21,14 @@ from bench.command import Command, absolute_path, seconds
 from bench.live import KEEP_KEYS, LiveCluster
 from bench.vs_etcd.cluster import GO, GO_CODE
 from bench.vs_etcd.stores import Etcd
-from shardkv.client import AsyncShardClerk, AsyncTransaction
-from shardkv.load.workload import WORKLOADS, OperationGenerator, Workload, bench_key
+from shardkv.client import AsyncShardClerk
+from shardkv.load.workload import bench_key
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.util.text import plural
 
 KEYS, VALUE_BYTES = 20_000, 256
 LONE_ROUNDS = 500
-HOT_KEYS, HOT_CALLERS, HOT_COMMITS = 100_000, 64, 10_000
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
@@ -82,28 +80,6 @@ def measure_shardkv(live: LiveCluster, workload: str, callers: int, seconds: flo
     return {name: figures[name] for name in ("ops_per_s", "p50_ms", "p99_ms")} | {
         "server_cpu_us": round(cpu_us, 1)
     }
-
-
-async def conflict_rate(controllers: list[str]) -> float:
-    """The fraction of attempts that conflicted with another transaction."""
-    source = OperationGenerator(
-        Workload(WORKLOADS["a"][0], "zipfian", HOT_KEYS, VALUE_BYTES, name="hot"), 0, 1, Random(1)
-    )
-    left, runs = iter(range(HOT_COMMITS)), 0
-
-    async def count_up(tx: AsyncTransaction, key: bytes) -> None:
-        nonlocal runs
-        runs += 1
-        tx[key] = str(int(await tx.get(key, b"0")) + 1)
-
-    async with AsyncShardClerk(controllers) as clerk:
-
-        async def call() -> None:
-            for _ in left:
-                await clerk.transact(count_up, source.draw_key())
-
-        await asyncio.gather(*(call() for _ in range(HOT_CALLERS)))
-    return 1 - HOT_COMMITS / runs
 
 
 async def a_key_of_each_group(live: LiveCluster) -> list[bytes]:
@@ -174,9 +150,7 @@ def main() -> None:
             for workload, callers in loads:
                 name = f"{plural(groups, 'group')}, {workload}, {callers:,} callers"
                 found[name] = measure_shardkv(live, workload, callers, options.seconds)
-            if groups == 1:
-                found["conflicts"] = round(asyncio.run(conflict_rate(live.controllers)), 4)
-            else:
+            if groups == 2:
                 for sleep_seconds in (0.0, 0.01):
                     found[f"alone, {sleep_seconds * 1000:.0f} ms apart"] = asyncio.run(
                         single_caller_latencies(live, sleep_seconds)
