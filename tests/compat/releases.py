@@ -32,6 +32,7 @@ COMMITS = {
     "0.13": "70cce959",
     "0.14": "2b66a464",
     "0.15": "e72f703f",
+    "0.16": "106e0a49",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 

@@ -22,7 +22,7 @@ from tests.helpers.refusals import assert_refused
 
 pytestmark = pytest.mark.processes
 
-# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.15.
+# The commits are 0.2, a later version whose groups have feature level 1, and 0.5 to 0.16.
 COMMITS = (
     "0bab198",
     "5ca526b",
@@ -37,6 +37,7 @@ COMMITS = (
     "70cce959",
     "2b66a464",
     "e72f703f",
+    "106e0a49",
 )
 
 
