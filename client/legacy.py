@@ -32,6 +32,10 @@ class LegacyOptions:
 
     # After a server has rejected TTLs under 1 s, a batcher rounds them up for this long.
     round_up_ttls_seconds: float = 10.0
+    # Servers up to 0.16, and groups below level 13, reject a frame in which an expire follows another write to
+    # its key. A batcher then sends such writes one after the other for this long, before it tries again.
+    # The time is short, because a leader that has just restarted may not know its level yet.
+    order_expires_seconds: float = 1.0
     # Without lock queues, a waiter polls at this interval even if its watch reports nothing.
     poll_seconds: float = 10.0
     # A clerk may keep reacquiring the same lock for this long before it yields.

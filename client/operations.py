@@ -32,8 +32,7 @@ from shardkv.wire.calls import Rejection
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
     ABANDON,
-    EXPIRE,
-    RENEW,
+    DEADLINE_KINDS,
     SETTLE,
     TRANSACT,
     TRANSACT_FULL,
@@ -49,8 +48,6 @@ MAX_UNACKED = 4096
 MAX_SMALL_CALL_OPERATIONS = 64
 # No shard has this id. Its session is used only for its session id, which read frames carry.
 NO_SHARD = 0
-# These writes change only a key's deadline, so they pass some of the locks that postpone other writes.
-_DEADLINE_KINDS = frozenset((EXPIRE, RENEW))
 
 
 class Waiter(Protocol):
@@ -90,6 +87,7 @@ class Operation:
         "key",
         "kind",
         "lane_bits",
+        "needs_later_frame",
         "outcome_unknown",
         "predecessor",
         "reason",
@@ -130,6 +128,7 @@ class Operation:
         self.frame = 0  # The number of the last frame that contained the operation.
         self.predecessor: Operation | None = None  # For a write, the clerk's previous write to the same key.
         self.successor: Operation | None = None  # The next write to the same key, if it is parked on this one.
+        self.needs_later_frame = False  # For a parked write, whether it may not share its predecessor's frame.
         # The number of consecutive failed attempts, which determines the backoff.
         self.failures = 0
         self.reason: str | Rejection = ""  # The reason why the last attempt failed.
@@ -147,32 +146,39 @@ class Operation:
         """Return the clerk's previous write to `key`, which is one of the keys that this operation writes."""
         return self.predecessor
 
-    def may_send_or_park(self, frame: int = -1) -> bool:
+    def may_send_or_park(self, frame: int = -1, is_ordered: bool = False) -> bool:
         """Return whether a write may be sent in this frame: its predecessor is finished or ahead of it there.
 
-        Otherwise this parks the write on its predecessor, until that has finished.
+        Otherwise this parks the write on its predecessor, until that has finished. `is_ordered` means that the
+        frame may have `frames.ORDERED_VERSION`.
         """
         predecessor = self.unfinished_predecessor()
-        return predecessor is None or self._may_follow(predecessor, frame)
+        return predecessor is None or self._may_follow(predecessor, frame, is_ordered)
 
-    def _may_follow(self, predecessor: Operation, frame: int) -> bool:
+    def _may_follow(self, predecessor: Operation, frame: int, is_ordered: bool) -> bool:
+        self.needs_later_frame = not predecessor.holds_back(self, is_ordered)
         if (
             predecessor.frame == frame
             and predecessor.shard == self.shard
             and predecessor.session is self.session
-            and predecessor.holds_back(self)
+            and not self.needs_later_frame
         ):
             return True
         predecessor.park(self)
         return False
 
-    def holds_back(self, successor: Operation) -> bool:
+    def holds_back(self, successor: Operation, is_ordered: bool = False) -> bool:
         """Return whether `successor` cannot take effect before this write, if it follows it in one section.
 
         A section is applied in order. But a server may postpone a write, and then it must postpone the
-        successor too.
+        successor too. For some kinds of successor, it does so only in a frame of `frames.ORDERED_VERSION`.
         """
-        return successor.kind not in _DEADLINE_KINDS or successor.kind == self.kind
+        return is_ordered or successor.kind not in DEADLINE_KINDS or successor.kind == self.kind
+
+    def needs_ordered_frame(self) -> bool:
+        """Return whether this write could overtake one in its frame, unless that has `ORDERED_VERSION`."""
+        predecessor = self.predecessor
+        return predecessor is not None and predecessor.frame == self.frame and not predecessor.holds_back(self)
 
     def park(self, operation: Operation) -> None:
         """Park a later write until this one has finished."""
@@ -193,7 +199,7 @@ class Operation:
         successor, self.successor = self.successor, None
         while successor is not None:
             unparked.append(successor)
-            if successor.successor is not None and not successor.holds_back(successor.successor):
+            if successor.successor is not None and successor.successor.needs_later_frame:
                 break  # Unparking the remainder for each frame would take quadratic time.
             successor.successor, successor = None, successor.successor
         return unparked
@@ -395,11 +401,11 @@ class TransactionOperation(Operation):
     def predecessor_at(self, key: bytes) -> Operation | None:
         return self.predecessor if self._predecessors is None else self._predecessors.get(key)
 
-    def may_send_or_park(self, frame: int = -1) -> bool:
+    def may_send_or_park(self, frame: int = -1, is_ordered: bool = False) -> bool:
         if (self.predecessor is None and not self._predecessors) or self.lane_bits & GUARDED_LANE:
             return True
-        predecessors = map(self._unfinished_predecessor_at, sorted(self.written))
-        return all(predecessor is None or self._may_follow(predecessor, frame) for predecessor in predecessors)
+        predecessors = filter(None, map(self._unfinished_predecessor_at, sorted(self.written)))
+        return all(self._may_follow(predecessor, frame, is_ordered) for predecessor in predecessors)
 
     def _unfinished_predecessor_at(self, key: bytes) -> Operation | None:
         """Return the last unfinished write to `key` before this one, and drop the links to finished ones."""
@@ -412,9 +418,9 @@ class TransactionOperation(Operation):
         # This must leave `predecessor` set, which shows that there may be one at any of the keys.
         return next(filter(None, map(self._unfinished_predecessor_at, sorted(self.written))), None)
 
-    def holds_back(self, successor: Operation) -> bool:
+    def holds_back(self, successor: Operation, is_ordered: bool = False) -> bool:
         # An abandoned transaction may start over (`restart`), and its request names only the primary key.
-        return self.kind != ABANDON and super().holds_back(successor)
+        return self.kind != ABANDON and super().holds_back(successor, is_ordered)
 
     def park(self, operation: Operation) -> None:
         self._followers.append(operation)

@@ -191,6 +191,7 @@ class Reason(Enum):
     TOO_MANY_CONNECTIONS = auto()  # The user's quota of connections is used up.
     NO_SHORT_TTLS = auto()  # The group runs a version that cannot read frames with TTLs under one second.
     NO_VERSIONS = auto()  # The group runs a version that cannot read frames with conditions on versions.
+    NO_ORDERED_EXPIRES = auto()  # The group cannot keep an expire behind an earlier write of its frame.
     WRONG_LOGIN = auto()  # The user does not exist, or the token is wrong.
     USERS_NOT_LOADED = auto()  # The server has just started, and cannot check logins yet.
     NOT_CONFIRMED = auto()  # The controllers have not confirmed the group to this replica, so it serves nobody.
@@ -214,6 +215,7 @@ _REASONS = (
     (Code.BAD_REQUEST, "a group has no call ", Reason.UNKNOWN_METHOD),
     (Code.BAD_REQUEST, "malformed request: the frame has version 5,", Reason.NO_SHORT_TTLS),
     (Code.BAD_REQUEST, "malformed request: the frame has version 6,", Reason.NO_VERSIONS),
+    (Code.BAD_REQUEST, "malformed request: the frame has version 7,", Reason.NO_ORDERED_EXPIRES),
 )
 _USER_QUOTA = re.compile(r"user \S+ has used up its quota")
 # A rejected login has its phrase at the end of the text, because a failed handshake puts its context first.

@@ -230,6 +230,7 @@ class Batcher:
                 latest_deadline = max(operation.deadline for operation in queue)
                 min_deadline = min(min_deadline, latest_deadline)
         frame = next(_frame_numbers)
+        is_ordered = self._clock() >= self._replies.unordered_until
         size = 0
         while queue and len(batch) < max_operations and size < max_bytes:  # Hot path: runs per operation.
             operation = queue.popleft()
@@ -243,7 +244,7 @@ class Batcher:
                 # key are waiting for it.
                 self._shed(operation, latency, now)
                 continue
-            if operation.predecessor is not None and not operation.may_send_or_park(frame):
+            if operation.predecessor is not None and not operation.may_send_or_park(frame, is_ordered):
                 continue
             operation.frame = frame
             operation.sent = True
@@ -324,7 +325,10 @@ class Batcher:
         # The frame gets the lowest version that can express its operations, so that older servers can read it.
         kinds = bytes(map(kind_of, operations))
         version = frame_version(kinds, map(value_of, operations))
-        if version == frames.TTL_VERSION and any(map(has_short_ttl, kinds, map(value_of, operations))):
+        has_deadline_write = version >= frames.TTL_VERSION and not frames.DEADLINE_KINDS.isdisjoint(kinds)
+        if has_deadline_write and any(map(Operation.needs_ordered_frame, operations)):
+            version = frames.ORDERED_VERSION
+        elif version == frames.TTL_VERSION and any(map(has_short_ttl, kinds, map(value_of, operations))):
             version = frames.SHORT_TTL_VERSION
         frame = frames.pack_frame(
             self._kind,

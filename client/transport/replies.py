@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain, filterfalse
+from math import inf
 from operator import attrgetter
 from random import Random
 from typing import Protocol
@@ -28,6 +29,7 @@ from shardkv.client.errors import (
     error_for_status,
     with_reason,
 )
+from shardkv.client.legacy import OPTIONS as LEGACY_OPTIONS
 from shardkv.client.legacy import TtlRounding, has_condition
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import GroupClocks, Operation, TransactionOperation, WaitCause
@@ -155,6 +157,8 @@ class ReplyHandler:
         self._slot_hold_seconds = 0.0
         self.last_served_at = 0.0  # When a reply last had the result of an operation.
         self.ttl_rounding = TtlRounding()
+        # Until then, the batcher sends no frame of `ORDERED_VERSION`, because the group has rejected one.
+        self.unordered_until = -inf
         self.rejects_conditions = False  # Whether the last frame with conditions on versions met an old server.
         self.is_closed = False
 
@@ -302,6 +306,9 @@ class ReplyHandler:
             case Code.BAD_REQUEST if rejection.reason is Reason.NO_SHORT_TTLS:
                 self.ttl_rounding.on_rejected(self._clock())
                 self.retry(operations, f"{address} does not support TTLs under 1 s", immediately=True)
+            case Code.BAD_REQUEST if rejection.reason is Reason.NO_ORDERED_EXPIRES:
+                self.unordered_until = self._clock() + LEGACY_OPTIONS.order_expires_seconds
+                self.retry(operations, f"{address}: {text}", immediately=True)
             case Code.BAD_REQUEST if rejection.reason is Reason.NO_VERSIONS:
                 self._on_conditions_rejected(operations, address)
             case Code.BAD_REQUEST:

@@ -39,6 +39,7 @@ from shardkv.wire.kv.frames import (
     ABANDON,
     APPEND,
     CAS_OP,
+    DEADLINE_KINDS,
     DELETE,
     DELETE_RANGE,
     ENTRIES,
@@ -87,6 +88,7 @@ class FrameWriter:
     __slots__ = (
         "_batch",
         "_expiry",
+        "_is_ordered",
         "_is_stopped",
         "_locks",
         "_max_kind",
@@ -94,6 +96,7 @@ class FrameWriter:
         "charged_bytes",
         "has_misrouted",
         "max_value",
+        "postponed_keys",
         "range_deleted",
     )
 
@@ -109,7 +112,9 @@ class FrameWriter:
         self._batch, self.max_value, self._transactions = batch, max_value, transactions
         self._expiry, self._locks = expiry, locks
         self._max_kind = MAX_KIND_BY_VERSION[version]
+        self._is_ordered = version >= frames.ORDERED_VERSION
         self._is_stopped = False
+        self.postponed_keys: set[bytes] = set()  # A lock has postponed the current section's writes to these.
         # Whether a write of this frame now belongs to another shard, and will be retried there.
         self.has_misrouted = False
         self.charged_bytes = 0  # Bytes charged to the frame's work budget so far.
@@ -134,7 +139,7 @@ class FrameWriter:
         `key` is locked.
         """
         # These change only the deadline, so a shared lock on the value does not block them.
-        if kind in (EXPIRE, RENEW):
+        if kind in DEADLINE_KINDS:
             is_locked = self._expiry.level >= Feature.EXACT_DEADLINES.level and lock_table.locks_deadline(key)
             return descriptor if lock_table.allows_read([key]) and not is_locked else None
         if kind != DELETE_RANGE:
@@ -143,6 +148,13 @@ class FrameWriter:
         if first_locked is None:
             return descriptor
         return replace(descriptor, end=first_locked) if first_locked > key else None
+
+    def would_overtake(self, kind: int, key: bytes) -> bool:
+        """Whether a write must wait for an earlier one of its section, even if no lock stops it.
+
+        Writes of other kinds need no such check, because they meet the same lock as the earlier one.
+        """
+        return self._is_ordered and key in self.postponed_keys and kind in DEADLINE_KINDS
 
     @property
     def must_stop(self) -> bool:

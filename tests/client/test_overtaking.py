@@ -15,7 +15,9 @@ from shardkv.server.writes.admission import Admission
 from shardkv.shardctrler import planner
 from shardkv.state import commands
 from shardkv.state.txn.lock_table import deadline_range
+from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv import frames, transactions, ttl
+from shardkv.wire.kv.features import LEVEL
 from shardkv.wire.kv.frames import ABANDON, DELETE_RANGE, EXPIRE, PUT, Limits, Status, Trait
 from shardkv.wire.kv.snapshots import Action
 from shardkv.wire.kv.transactions import TWO_PHASE_KINDS, Body, fingerprint_of_pairs
@@ -75,11 +77,15 @@ LOCKS = {
 }
 
 
-def chains(*kinds_by_position):
-    """Yield each sequence of these kinds that a clerk may put into one section."""
+VERSIONS = [frames.KEY_VERSIONS_VERSION, frames.ORDERED_VERSION]
+
+
+def chains(*kinds_by_position, version=frames.ORDERED_VERSION):
+    """Yield each sequence of these kinds that a clerk may put into one section of a frame of this version."""
+    is_ordered = version == frames.ORDERED_VERSION
     for kinds in product(*kinds_by_position):
         writes = [Operation(kind, KEY, b"", 0.0, DETACHED) for kind in kinds]
-        if all(earlier.holds_back(later) for earlier, later in pairwise(writes)):
+        if all(earlier.holds_back(later, is_ordered) for earlier, later in pairwise(writes)):
             yield kinds
 
 
@@ -98,25 +104,50 @@ def assert_in_order(kinds, statuses):
     assert postponed == sorted(postponed), (kinds, statuses)
 
 
-def check_under_lock(lock, kinds_of_chains):
+def check_under_lock(lock, version, *kinds_by_position):
     group = DrivenMachine()
     LOCKS[lock](group)
     seen = set()
-    for number, kinds in enumerate(kinds_of_chains):
-        statuses = group.write(*writes_of(kinds), acked_below=number * len(kinds))
+    for number, kinds in enumerate(chains(*kinds_by_position, version=version)):
+        section = group.section(*writes_of(kinds), acked_below=number * len(kinds))
+        statuses = group.send(section, version=version)
         assert_in_order(kinds, statuses)
         seen.update(statuses)
     assert Status.LOCKED in seen
 
 
+@pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("lock", LOCKS)
-def test_a_lock_that_postpones_a_write_postpones_the_next(lock):
-    check_under_lock(lock, chains(KINDS, KINDS))
+def test_a_lock_that_postpones_a_write_postpones_the_next(lock, version):
+    check_under_lock(lock, version, KINDS, KINDS)
 
 
+@pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("lock", LOCKS)
-def test_a_write_in_between_lets_no_write_overtake(lock):
-    check_under_lock(lock, chains(KINDS, [ABANDON, DELETE_RANGE, EXPIRE, frames.TRANSACT_FULL], KINDS))
+def test_a_write_in_between_lets_no_write_overtake(lock, version):
+    check_under_lock(lock, version, KINDS, [ABANDON, DELETE_RANGE, EXPIRE, frames.TRANSACT_FULL], KINDS)
+
+
+def group_with_a_shared_lock():
+    group = DrivenMachine()
+    LOCKS["shared lock"](group)
+    return group
+
+
+def test_an_expire_in_a_frame_of_an_earlier_version_keeps_its_effect():
+    group = group_with_a_shared_lock()
+    section = group.section(*writes_of([PUT, EXPIRE]))
+    assert group.send(section, version=frames.KEY_VERSIONS_VERSION) == [Status.LOCKED, Status.NOT_FOUND]
+
+
+def test_a_postponed_write_holds_back_neither_another_key_nor_another_caller_nor_an_abandon_request():
+    group = group_with_a_shared_lock()
+    first = group.section(*writes_of([PUT, EXPIRE, ABANDON]), (EXPIRE, OTHER_KEY, ARGUMENTS[EXPIRE]))
+    second = group.section(*writes_of([EXPIRE]), session=b"another caller's")
+    assert [list(reply.statuses) for reply in group.replies(first, second)] == [
+        [Status.LOCKED, Status.LOCKED, Status.ABANDONED, Status.NOT_FOUND],
+        [Status.NOT_FOUND],
+    ]
 
 
 def test_the_end_of_the_window_of_a_session_postpones_the_next_write():
@@ -158,16 +189,61 @@ def kinds_by_frame(group):
     return [[kind for kind, *_ in operations(frame)] for frame in group.frames]
 
 
-@against_one_group
-async def test_an_expire_shares_a_frame_only_with_an_earlier_expire(group, clerk):
-    group._log(commands.raise_level(1))
-    group.frames.clear()
+def versions_of(sent):
+    return [frames.read_header(frame).version for frame in sent]
+
+
+def reject_ordered_frames(group):
+    """Let the group reply like a server of 0.16. Return the list of the frames that it rejects."""
+    call, rejected = group.call, []
+
+    async def call_old_server(address, method, payload, timeout):
+        if method == "kv.write" and versions_of([payload]) == [frames.ORDERED_VERSION]:
+            rejected.append(payload)
+            text = "malformed request: the frame has version 7, but this server reads 2 to 6"
+            return reject(Code.BAD_REQUEST, text)
+        return await call(address, method, payload, timeout)
+
+    group.call = call_old_server
+    return rejected
+
+
+def mixed_calls(clerk):
     calls = [clerk.put("k", "1"), clerk.expire("k", 5), clerk.expire("k", None), clerk.put("k", "2")]
-    await asyncio.gather(*calls, clerk.expire("k", 5), clerk.expire("other", 5))
-    assert kinds_by_frame(group) == [[PUT, EXPIRE], [EXPIRE, EXPIRE, PUT], [EXPIRE]]
+    return asyncio.gather(*calls, clerk.expire("k", 5), clerk.expire("other", 5))
 
 
-def test_a_long_chain_with_expires_takes_linear_time(monkeypatch):
+@against_one_group
+async def test_an_expire_shares_the_frame_of_an_earlier_write(group, clerk):
+    group._log(commands.raise_level(LEVEL))
+    group.frames.clear()
+    await mixed_calls(clerk)
+    assert kinds_by_frame(group) == [[PUT, EXPIRE, EXPIRE, PUT, EXPIRE, EXPIRE]]
+    assert versions_of(group.frames) == [frames.ORDERED_VERSION]
+
+
+@against_one_group
+async def test_a_frame_in_which_no_write_could_overtake_keeps_a_version_that_older_servers_read(group, clerk):
+    group._log(commands.raise_level(LEVEL))
+    group.frames.clear()
+    await asyncio.gather(clerk.expire("k", 5), clerk.expire("k", 6), clerk.put("k", "1"), clerk.expire("j", 5))
+    assert versions_of(group.frames) == [frames.TTL_VERSION]
+
+
+@against_one_group
+async def test_at_an_older_group_an_expire_shares_a_frame_only_with_an_earlier_expire(group, clerk):
+    group._log(commands.raise_level(1))
+    rejected = reject_ordered_frames(group)
+    for pause, rejections in (0, 1), (0.9, 1), (0.2, 2):  # The clerk tries again after a second.
+        await asyncio.sleep(pause)
+        group.frames.clear()
+        await mixed_calls(clerk)
+        assert kinds_by_frame(group) == [[PUT, EXPIRE], [EXPIRE, EXPIRE, PUT], [EXPIRE]]
+        assert len(rejected) == rejections
+
+
+@pytest.mark.parametrize("is_old_group", [False, True])
+def test_a_long_chain_with_expires_takes_linear_time(monkeypatch, is_old_group):
     checks = []
     may_follow = Operation._may_follow
     monkeypatch.setattr(Operation, "_may_follow", lambda *args: checks.append(1) or may_follow(*args))
@@ -175,12 +251,15 @@ def test_a_long_chain_with_expires_takes_linear_time(monkeypatch):
     @against_one_group
     async def scenario(group, clerk):
         group._log(commands.raise_level(1))
+        if is_old_group:
+            reject_ordered_frames(group)
         pairs = [(clerk.incr("k"), clerk.expire("k", 5)) for _ in range(100)]
         results = await asyncio.gather(*(call for pair in pairs for call in pair))
         assert results[::2] == list(range(1, 101))
 
     scenario()
-    assert len(checks) < 400
+    checks_of_rejected_frame = 200 if is_old_group else 0
+    assert len(checks) < 400 + checks_of_rejected_frame
 
 
 def test_a_write_waits_for_a_transaction_that_starts_over_in_two_groups():

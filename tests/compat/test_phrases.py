@@ -117,6 +117,12 @@ RELEASED_REJECTIONS = [
         Reason.NO_SHORT_TTLS,
         0.0,
     ),
+    (
+        Code.BAD_REQUEST,
+        "malformed request: the frame has version 7, but this server reads 2 to 6",
+        Reason.NO_ORDERED_EXPIRES,
+        0.0,
+    ),
 ]
 
 

@@ -68,6 +68,10 @@ with ShardClerk(sys.argv[1].split(","), timeout=30.0) as clerk:
     clerk.expire(high, 1)
     assert next(each for each in changes if isinstance(each, Change) and each.value is None).key == high
     changes.close()
+    with clerk.batch() as batch:  # A group below level 13 rejects the first frame of this.
+        batch.incr(high)
+        batch.expire(high, 500)
+    assert clerk.get(high) == b"1" and 400 < clerk.ttl(high) <= 500 + late
 """
 
 

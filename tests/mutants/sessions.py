@@ -177,7 +177,7 @@ def a_cancelled_write_is_sent_later(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Operation, "may_send_or_park", lambda self, frame=-1: True)
+    patch.setattr(Operation, "may_send_or_park", lambda self, frame=-1, is_ordered=False: True)
 
 
 def writes_are_ordered_only_within_a_lane(patch: pytest.MonkeyPatch) -> None:

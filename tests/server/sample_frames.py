@@ -16,4 +16,4 @@ def frame_of(kind: int, operations: list[tuple[int, bytes, bytes]], issued_ms: i
     kinds, keys, values = zip(*operations, strict=True)
     seqs = range(1, len(keys) + 1) if kind == frames.WRITE else ()
     section = frames.pack_section(1, frames.NO_SESSION, 0, bytes(kinds), seqs, keys, values)
-    return frames.pack_frame(kind, 0, issued_ms, [section], version=frames.VERSION)
+    return frames.pack_frame(kind, 0, issued_ms, [section], version=frames.KEY_VERSIONS_VERSION)

@@ -284,8 +284,8 @@ def test_a_frame_has_the_lowest_sufficient_version() -> None:
     old = command((INCR, b"k", frames.pack_delta(1)), (PUT, b"l", b"1"), version=2)
     assert statuses(group.arrive(old)) == [Status.BAD_OPERATION, Status.OK]
     assert group.value(b"k") is None
-    for version in (0, 1, 7):
-        with pytest.raises(MalformedFrame, match="this server reads 2 to 6"):
+    for version in (0, 1, 8):
+        with pytest.raises(MalformedFrame, match="this server reads 2 to 7"):
             frames.read_header(command((PUT, b"k", b""), version=version))
     for version in (2, 3, 4, 5):
         owned = with_user_sessions(command((PUT, b"k", b""), version=version), "ada")

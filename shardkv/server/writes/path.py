@@ -134,6 +134,13 @@ class WritePath(Service):
     async def _admit(self, frame: bytes, header: FrameHeader) -> bytes:
         """Propose the operations of a well-formed frame that admission control accepts, as one entry."""
         obstacles = self._obstacles(header.version, len(frame), header.remaining_ms)
+        if obstacles & NEW_VERSION and header.version == frames.ORDERED_VERSION:
+            # No lower version can express this order. The clerk reads the start of the text, which older
+            # servers send too, and then orders the writes itself.
+            raise MalformedFrame(
+                f"the frame has version {header.version}, but the group is below feature level "
+                f"{Feature.ORDERED_EXPIRES.level}"
+            )
         if obstacles & INEXACT_TTLS:
             frame = round_up_frame(frame)
             header = frames.check_frame(frame, frames.WRITE, self._limits)
