@@ -781,7 +781,7 @@ class WatchManager:
                         subscription.failed_replicas.add(address)
                         if subscription.failed_replicas.issuperset(addresses):
                             self._on_changes_lost(subscription, gid)
-                    elif update.segments:
+                    elif update.segments and not update.proof_age_ms:
                         self._replace_segment(subscription, update, stamp)
                     elif update.cursor is not None:
                         self._advance_cursor(subscription, update, stamp)
@@ -817,8 +817,9 @@ class WatchManager:
             if subscription in polled:
                 polled[subscription] = polled.pop(subscription)
         else:
-            subscription.confirmed_at = stamp.served_at
-            subscription.due_at = self._loop.time() + watch.confirm_seconds
+            proof_age = update.proof_age_ms / 1000
+            subscription.confirmed_at = stamp.served_at - proof_age
+            subscription.due_at = self._loop.time() - proof_age + watch.confirm_seconds
         if not update.changes:
             watch.on_quiet_update()
 

@@ -9,6 +9,11 @@ A clerk takes a *plain* update, which has a cursor and no new segments, as a con
 No replica can prove the second condition alone. A follower or a learner may lag although it makes progress, and
 a leader may be deposed, or slow to apply. To deliver changes without a confirmation, an update names its own
 segment as a new one, which clerks of every release understand.
+
+If a barrier takes long, as at a follower far from its leader, waiting for it would delay changes, and would end
+many idle polls at once. Such a replica passes its barriers in the background, and sends *backdated* updates.
+They confirm the watch as of the start of the last barrier that it has passed, and state how long ago that was.
+Clerks before 0.17 take them for unconfirmed ones, and poll again without a wait, which takes a barrier.
 """
 
 from __future__ import annotations
@@ -16,7 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
-from math import floor, log2
+from math import ceil, floor, inf, log2
 
 from shardkv.raft.errors import RaftError
 from shardkv.raft.monitoring.stall import STALL_SECONDS
@@ -25,11 +30,16 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Ownership, State
 from shardkv.wire.kv.key_ranges import KeyRanges
 from shardkv.wire.kv.watches import WatchSegment, WatchUpdate
+from shardkv.wire.util import platform
+from shardkv.wire.util.tasks import cancel
 
 # A follower gives up its barrier after `STALL_SECONDS`. The leader is a watcher's last resort, so it takes most
 # of the 5 s by which a clerk lets a reply be late.
 LEADER_BARRIER_SECONDS = 4.0
 EARLY_END_FRACTION = 1 / 16  # An idle poll may end early by this share of its wait, to share a barrier.
+MAX_STEP_SECONDS = 1 / 32  # The polls that end within one step reply at once, and delay all other calls.
+SLOW_BARRIER_SECONDS = 0.05  # After a barrier that has taken longer, replies are backdated.
+AGE_STEP_MS = 50  # A proof's age is rounded up to a multiple of this, so that polls can share a reply.
 # A watcher that is not confirmed polls again without a wait. So a poll of frozen keys is held at least this
 # long, and longer if such polls would otherwise exceed the rate. The hold also delays the confirmation of the
 # poll's other segments.
@@ -47,6 +57,7 @@ def aligned_deadline(now: float, seconds: float) -> float:
     if not seconds:
         return now
     step = 2.0 ** floor(log2(seconds * EARLY_END_FRACTION))  # Polls with similar waits get the same step.
+    step = min(step, MAX_STEP_SECONDS)
     return (now + seconds) // step * step
 
 
@@ -58,17 +69,43 @@ class Confirmations:
         self._served = self._frozen = KeyRanges.of([])
         # The state from which those two were computed. Only a step or a snapshot changes them.
         self._computed_for: tuple[Ownership, int] | None = None
+        self._proved_at = -inf  # The `boot_time` at which the last successful barrier began.
+        self._is_barrier_slow = False  # Whether the last barrier has succeeded, but slowly.
+        self._renewal: asyncio.Task[bool] | None = None  # It passes a barrier in the background.
+
+    def stop(self) -> None:
+        cancel(self._renewal)
 
     async def catch_up(self) -> bool:
         """Apply all writes that were acknowledged before this call. Returns False if that fails or is slow."""
         if self._replica.is_stalled:
             return False
+        began = platform.boot_time()
         try:
             async with asyncio.timeout(LEADER_BARRIER_SECONDS if self._replica.is_leader else STALL_SECONDS):
                 await self._replica.read_barrier()
         except (RaftError, TimeoutError):
+            self._is_barrier_slow = False  # The next polls try it themselves, and leave if it fails.
             return False
+        self._proved_at = began
+        self._is_barrier_slow = platform.boot_time() - began > SLOW_BARRIER_SECONDS
         return True
+
+    def backdating_ms(self, max_age_seconds: float) -> int:
+        """By how much a reply is to be backdated, or 0 if it must wait for a barrier. Renews the proof."""
+        age_seconds = platform.boot_time() - self._proved_at
+        if not self._is_barrier_slow or age_seconds > max_age_seconds:
+            return 0
+        if self._renewal is None or self._renewal.done():
+            self._renewal = asyncio.create_task(self.catch_up())
+        return AGE_STEP_MS * ceil(1000 * age_seconds / AGE_STEP_MS)
+
+    def backdated(self, segment: WatchSegment, update: WatchUpdate, age_ms: int) -> WatchUpdate:
+        """An update with the same changes that confirms the segment as of that long ago, if it may."""
+        unconfirmed = self.checked(segment, update, is_current=False)
+        if is_plain(self.checked(segment, update, is_current=True)):
+            return replace(unconfirmed, proof_age_ms=age_ms)
+        return unconfirmed
 
     def is_any_frozen(self, segments: Sequence[WatchSegment]) -> bool:
         self._update_ranges()

@@ -27,10 +27,12 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
+from math import inf
 
 from shardkv.raft.errors import Busy
+from shardkv.raft.monitoring.stall import STALL_SECONDS
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.replica import Replica
 from shardkv.server._confirmations import Confirmations, aligned_deadline, is_plain
@@ -74,6 +76,11 @@ class SharedReply:
     segments: tuple[WatchSegment, ...]
     updates: Sequence[WatchUpdate] = ()  # What `encoded` contains.
     is_current: bool = False  # Whether it was built right after a read barrier. Such a reply is not shared.
+    backdated: dict[int, bytes] = field(default_factory=dict)  # Its backdated encodings, by their age in ms.
+
+    @property
+    def needs_proof(self) -> bool:
+        return not self.is_current and any(map(is_plain, self.updates))
 
 
 @dataclass(slots=True, eq=False)
@@ -145,6 +152,7 @@ class WatchService(Service):
 
     async def stop(self) -> None:
         cancel(self._timer, self._queue_timer)
+        self._confirmations.stop()
         for waiting in self.polls.values():
             waiting.wake(False)
 
@@ -172,6 +180,10 @@ class WatchService(Service):
             is_due = reply.is_final or (is_new and is_its_turn)
             if is_due or clock() >= deadline:
                 if queued_at is None:
+                    # At its deadline, a watcher needs a proof that lasts it for a good part of another wait.
+                    max_age = inf if clock() < deadline else min(wait_seconds / 2, STALL_SECONDS)
+                    if backdated := self._backdate(segments, reply, max_age):
+                        return backdated
                     return await self._confirm(watcher, segments, reply, wants_previous, len(payload))
                 # A queued watcher has no `max_age`, and so needs no proof.
                 if is_new and not is_due:  # It is not its turn, so withhold the deletion, and keep its cursors.
@@ -187,6 +199,16 @@ class WatchService(Service):
             if not may_wait:
                 deadline = 0.0  # The next iteration replies.
 
+    def _backdate(self, segments: Sequence[WatchSegment], reply: SharedReply, max_age: float) -> bytes | None:
+        """The backdated form of a reply that is due, if a barrier would be slow and the last one is recent."""
+        age_ms = self._confirmations.backdating_ms(max_age) if reply.needs_proof else 0
+        if age_ms and age_ms not in reply.backdated:
+            pairs = zip(segments, reply.updates, strict=True)
+            updates = [self._confirmations.backdated(segment, update, age_ms) for segment, update in pairs]
+            reply.backdated[age_ms] = ok_reply(pack_updates(updates))
+            self._replies_bytes += len(reply.encoded)
+        return reply.backdated.get(age_ms)
+
     async def _confirm(
         self,
         watcher: bytes,
@@ -197,7 +219,7 @@ class WatchService(Service):
     ) -> bytes:
         """Turn a reply that is due into one that confirms only what this replica can prove."""
         is_current = reply.is_current
-        if not is_current and any(map(is_plain, reply.updates)):
+        if reply.needs_proof:
             is_current = await self._confirmations.catch_up()
             if is_current:
                 reply = await self._reply(segments, with_previous, size)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from math import ceil
 from unittest import mock
 
 import pytest
@@ -153,7 +154,7 @@ def test_a_listing_takes_one_barrier_and_a_waiter_for_a_lock_none():
 def test_idle_polls_end_together_and_only_a_little_early(seconds):
     starts = [1000 + seconds * step / 1000 for step in range(1000)]
     deadlines = [aligned_deadline(start, seconds) for start in starts]
-    assert len(set(deadlines)) <= 33
+    assert len(set(deadlines)) <= 32 * ceil(seconds) + 1
     assert all(
         15 / 16 <= (end - start) / seconds <= 1.0001 for start, end in zip(starts, deadlines, strict=True)
     )

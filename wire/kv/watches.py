@@ -83,6 +83,8 @@ class WatchUpdate:
     is_denied: bool = False
     versions: Sequence[int] = ()  # The version of each change, or 0 if it has none. Empty from older servers.
     previous: Sequence[bytes] = ()  # The packed previous value of each change, if the poll requested them.
+    # If this is not 0, `segments` has only the polled one, which is confirmed as of this long before the reply.
+    proof_age_ms: int = 0
 
 
 class Packer:
@@ -239,11 +241,14 @@ def pack_updates(updates: Sequence[WatchUpdate]) -> bytes:
     packer.numbers.append(len(updates))
     for update in updates:
         packer.update(update)
-    # Versions and previous values follow all updates, where older clerks ignore them.
-    if any(update.versions or update.previous for update in updates):
+    # Versions, previous values and the proofs' ages follow all updates, where older clerks ignore them.
+    ages = [update.proof_age_ms for update in updates]
+    if any(ages) or any(update.versions or update.previous for update in updates):
         for update in updates:
             packer.numbers += (len(update.versions), len(update.previous), *update.versions)
             packer.strings += update.previous
+    if any(ages):
+        packer.numbers += ages
     return packer.packed()
 
 
@@ -263,7 +268,10 @@ def unpack_updates(data: bytes) -> list[WatchUpdate]:
             versions = unpacker.numbers(version_count)
             previous = unpacker.strings(previous_count)
             updates[position] = replace(update, versions=versions, previous=previous)
-    return updates
+    if unpacker.is_exhausted:
+        return updates
+    ages = unpacker.numbers(count)
+    return [replace(update, proof_age_ms=age) for update, age in zip(updates, ages, strict=True)]
 
 
 def pack_token(cluster: str, span: Span, segments: Sequence[WatchSegment]) -> bytes:
