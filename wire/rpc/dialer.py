@@ -31,6 +31,7 @@ from shardkv.wire.calls import (
     reject,
 )
 from shardkv.wire.rpc import abandoned_replicas
+from shardkv.wire.rpc._message_size import reject_large_request
 from shardkv.wire.rpc._optional_members import CallbackDialer as CallbackDialer
 from shardkv.wire.rpc._optional_members import RttLookup as RttLookup
 from shardkv.wire.rpc._optional_members import WithdrawingDialer as WithdrawingDialer
@@ -48,6 +49,7 @@ from shardkv.wire.rpc.stream import (
     BACKGROUND_PING_SECONDS,
     CALL,
     HAS_CONNECTION_QUOTA,
+    MAX_PAYLOAD_BYTES,
     MAX_QUEUED_BYTES,
     MESSAGE,
     PING,
@@ -445,8 +447,12 @@ class Connection:
         stream = self._open()
         self._last_call_number += 1
         number = self._last_call_number
-        if stream is None or stream.queued_bytes >= MAX_QUEUED_BYTES:
-            if stream is None:
+        is_too_large = len(payload) > MAX_PAYLOAD_BYTES
+        if is_too_large or stream is None or stream.queued_bytes >= MAX_QUEUED_BYTES:
+            reply: bytes | Unreachable
+            if is_too_large:
+                reply = reject_large_request(method, payload)
+            elif stream is None:
                 reply = self._reply_without_stream()
             else:
                 reply = Unreachable(f"{self.address}: the send queue is full", was_sent=False)

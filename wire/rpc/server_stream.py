@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from shardkv.wire.calls import LONG_POLLS, METHODS, BatchHandler, Code, Handler, busy_text, reject
+from shardkv.wire.rpc._message_size import sendable_reply
 from shardkv.wire.rpc.acceptor import OVER_QUOTA, Inbound
 from shardkv.wire.rpc.fairness import CONNECTION, OWNER
 from shardkv.wire.rpc.handshake import Authenticator, Channel, Greeting
@@ -472,6 +473,7 @@ class ServerStream(Stream):
 
     def _on_batch_reply(self, number: int, method: str, size: int, reply: bytes) -> None:
         if self._transport is not None:
+            reply = sendable_reply(method, reply)
             if method not in self._fast_paths:  # A caller with a fast path has no quota.
                 self._authorizer.charge_reply(self.caller, len(reply))
             self._reply(number, reply)
@@ -521,7 +523,7 @@ class ServerStream(Stream):
         OWNER.set(self._inbound.owner)
         CONNECTION.set(self._held)
         try:
-            reply = await self._handler(method, payload)
+            reply = sendable_reply(method, await self._handler(method, payload))
         except Exception:
             # A handler has a bug, because handlers reply to bad input themselves. The caller times out.
             log.exception("%s failed", method)

@@ -11,7 +11,8 @@ little by little. It keeps arriving if its sender dies, as it does from a socket
 stream of their own, which the link's other messages overtake at half of the bandwidth.
 
 A call fails as one through `wire/rpc/dialer.py` does when its connection breaks: soon after the serving process
-dies, or after some seconds of silence if the request or the reply was lost.
+dies, or after some seconds of silence if the request or the reply was lost. The size of a message is
+limited as on a real stream.
 """
 
 from __future__ import annotations
@@ -30,11 +31,13 @@ from shardkv.raft.bypass import Bypasses
 from shardkv.raft.protocol.messages import Envelope
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
 from shardkv.wire.calls import CertificateRejected, ConnectionBroken, Handler, ReplyCallback, Unreachable
+from shardkv.wire.rpc._message_size import reject_large_request, sendable_reply
 from shardkv.wire.rpc.dialer import CONNECT_SECONDS
 from shardkv.wire.rpc.fairness import CONNECTION
 from shardkv.wire.rpc.resolver import NO_REPLY
 from shardkv.wire.rpc.stream import (
     ARRIVAL_REPORT_SECONDS,
+    MAX_PAYLOAD_BYTES,
     MIN_PONG_TIMEOUT_SECONDS,
     PING_SECONDS,
     SMALL_PAYLOAD_BYTES,
@@ -322,7 +325,9 @@ class SimNetwork:
 
         def arrive() -> None:
             process = receiver()
-            if process is not None and process.on_one_way is not None:
+            if process is not None and len(payload) > MAX_PAYLOAD_BYTES:
+                self._close_stream(source, target)
+            elif process is not None and process.on_one_way is not None:
                 self.note_arrival(method, source, target, payload)
                 loop = asyncio.get_running_loop()
                 loop.call_soon(process.on_one_way, method, payload, context=process.host.context)
@@ -361,6 +366,9 @@ class SimNetwork:
         )
 
     async def call(self, source: str, target: str, method: str, payload: bytes, timeout: float) -> bytes:
+        if len(payload) > MAX_PAYLOAD_BYTES:
+            await asyncio.sleep(0)
+            return reject_large_request(method, payload)
         if not self.may_connect(source, target):
             await asyncio.sleep(min(timeout, SILENT_SECONDS))
             raise Unreachable(f"{target}: the connection has timed out", was_sent=False)
@@ -399,7 +407,7 @@ class SimNetwork:
                 if (work := self.work_seconds.get(target)) is not None:
                     await asyncio.sleep(self._queue(target, work(method, payload)))
                 CONNECTION.set(source)
-                result = await process.handler(method, payload)
+                result = sendable_reply(method, await process.handler(method, payload))
             finally:
                 del self._serving[number]
             if process.host.alive and (source, target) not in self.revoked_links:
