@@ -216,7 +216,7 @@ class HistoryPager:
 
     async def _plan_with(self, config: Config, calls: GroupCalls, deadline: float) -> Plan:
         joins = [(group.gid, group.joined) for group in config.groups.values()]
-        request = HistoryRequest(self._span, self._since_ms, config.num, joins)
+        request = HistoryRequest(self._span, self._since_ms, config.num, joins, after_version=0)
         return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:
@@ -228,9 +228,12 @@ class HistoryPager:
             _check_page(log, request, page)
         log.has_begun = True
         self._on_page(log.gid, page)
-        log.changes.extend(page.changes)
+        # If a server before 0.17 has become the leader, it sends a divided entry from its start.
+        log.changes.extend(each for each in page.changes if each.version > (request.after_version or 0))
         is_last = page.upto >= page.through or _is_cut_short(request, page)
-        log.request = None if is_last else request._replace(after=page.upto, through=page.through)
+        after_version = page.changes[-1].version if page.ends_inside_entry else 0
+        following = request._replace(after=page.upto, through=page.through, after_version=after_version)
+        log.request = None if is_last else following
 
 
 async def _gather(calls: GroupCalls, work: list[Coroutine[Any, Any, T]]) -> list[T]:
@@ -282,7 +285,8 @@ async def _reachable_groups(
 
 def _is_cut_short(request: HistoryRequest, page: HistoryPage) -> bool:
     """Whether the log ends before the listing's last entry, which the group has lost since the planning."""
-    return page.upto <= request.after and page.upto < request.through
+    has_advanced = page.upto > request.after or page.ends_inside_entry
+    return not has_advanced and page.upto < request.through
 
 
 def _check_page(log: _GroupLog, request: HistoryRequest, page: HistoryPage) -> None:

@@ -7,6 +7,8 @@ request:
     `after` is `LAST_ENTRY`    No changes, but a summary, from which the client chooses the entries itself.
     any other                  The next page of the entries after `after`, up to `through`.
 
+A page ends inside an entry that is too large for a message. The next request names the last version received.
+
 An *arrival* is a key range that has come to this group, or is about to. Its earlier changes are in the log of
 its *source* group, or are lost if it has none. A *join* is the number of the configuration in which a group
 joined the cluster. It tells apart groups that had the same id (`state/ownership.py`).
@@ -17,6 +19,7 @@ from __future__ import annotations
 from math import inf
 
 from shardkv.raft.replica import Replica
+from shardkv.server._large_entries import count_that_fits
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
@@ -74,13 +77,20 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
         rows, upto = log.reader.rows_after(min(after, machine.applied.index))
 
     changes: list[LoggedChange] = []
+    entries: list[int] = []  # The entry of each change.
+    after_version = request.after_version or 0
     for index, row in rows:
         if index > through or row.wall_ms < request.since_ms:
             continue
         columns = zip(row.keys, values_of(row), row.versions, row.previous, previous_ttls_of(row), strict=True)
         for key, value, version, previous, previous_ttl in columns:
-            if inside(key, *request.span):
+            if version > after_version and inside(key, *request.span):
                 changes.append(LoggedChange(version, row.wall_ms, key, value, previous, previous_ttl))
+                entries.append(index)
+    count = count_that_fits((each.key, each.value, each.previous) for each in changes)
+    ends_inside_entry = count < len(changes) and request.after_version is not None
+    if ends_inside_entry:
+        changes, upto = changes[:count], entries[count] - 1
 
     if is_first_page:
         covered_from_ms = _covered_from_ms(machine, request, replica.wall_ms())
@@ -95,6 +105,7 @@ def _read_page(replica: Replica, machine: ShardMachine, request: HistoryRequest)
         is_trimmed=is_trimmed,
         first_join=first_join,
         now_ms=replica.wall_ms(),
+        ends_inside_entry=ends_inside_entry,
     )
     wants_summary = request.after == LAST_ENTRY
     if wants_summary:

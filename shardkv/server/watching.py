@@ -28,7 +28,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from itertools import pairwise, repeat
 from math import inf
 
 from shardkv.raft.errors import Busy
@@ -36,6 +36,7 @@ from shardkv.raft.monitoring.stall import STALL_SECONDS
 from shardkv.raft.protocol.messages import Index
 from shardkv.raft.replica import Replica
 from shardkv.server._confirmations import Confirmations, aligned_deadline, is_plain
+from shardkv.server._large_entries import count_that_fits
 from shardkv.server.reads.pages import scan_page
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import Gid
@@ -381,13 +382,14 @@ class WatchService(Service):
     async def _reply(self, segments: tuple[WatchSegment, ...], with_previous: bool, size: int) -> SharedReply:
         """The reply for these segments, from the cache if possible. `size` is the size of the request."""
         buffer = self._machine.change_buffer
-        if self._replies_valid_for != (buffer, buffer.last) or self._replies_bytes > REPLY_BYTES:
+        is_cache_valid = self._replies_valid_for == (buffer, buffer.last)
+        reply = self._replies.get((segments, with_previous))
+        if is_cache_valid and reply is not None:
+            return reply  # Even a reply that exceeds the cache's limit is shared, until another one is needed.
+        if not is_cache_valid or self._replies_bytes > REPLY_BYTES:
             self._replies = {}
             self._replies_bytes = 0
             self._replies_valid_for = (buffer, buffer.last)
-        reply = self._replies.get((segments, with_previous))
-        if reply is not None:
-            return reply
         if all(segment.cursor is not None for segment in segments):
             with suppress(ChangesGone):
                 updates = self._collect_updates(segments, with_previous, is_current=False)
@@ -463,6 +465,8 @@ class WatchService(Service):
             raise ChangesGone
         upto = WatchCursor(self._machine.incarnation, found.upto, buffer.term_of(found.upto))
         update = WatchUpdate(found.changes, upto, versions=found.versions, previous=found.previous)
+        if (piece := _first_piece(segment, update, self._machine.gid)) is not None:
+            return piece, 0
         # A page that may not be the last comes as a new segment. A plain update would confirm the watch as
         # current, and an empty one would make the poll wait, and then skip the rest of the log.
         if not found.ended and not is_stored and found.upto == buffer.last:
@@ -516,6 +520,27 @@ class WatchService(Service):
         changes = [(0, key, value_in(stored, machine.has_versions)) for key, stored in pairs]
         versions = [version_in(stored, key, descriptor) for key, stored in pairs]
         return WatchUpdate(changes, segments=tuple(segments), reset=read, versions=versions)
+
+
+def _first_piece(segment: WatchSegment, update: WatchUpdate, gid: Gid) -> WatchUpdate | None:
+    """As much of an update as fits into a reply, or None if all of it does.
+
+    The piece ends with a cursor inside an entry. Resume tokens have such cursors too, so all clerks know them.
+    """
+    assert segment.cursor is not None and update.cursor is not None
+    pairs = zip(update.changes, update.previous or repeat(b""), strict=False)
+    count = count_that_fits((key, value, previous) for (_, key, value), previous in pairs)
+    if count == len(update.changes):
+        return None
+    changes = update.changes[:count]
+    entry, _, _ = changes[-1]
+    delivered = sum(index == entry for index, _, _ in changes)
+    if entry == segment.cursor.entry:
+        delivered += segment.cursor.delivered_changes
+    cursor = update.cursor._replace(entry=entry, delivered_changes=delivered)  # All changes have its term.
+    remainder = WatchSegment(segment.ranges, cursor, gid)
+    versions, previous_values = update.versions[:count], update.previous[:count]
+    return WatchUpdate(changes, cursor, (remainder,), versions=versions, previous=previous_values)
 
 
 def _redirect(

@@ -17,6 +17,7 @@ PATTERNS = (
     # Further variants of a procedure with real processes.
     r"majority/test_table.py::test_each_cell_holds\[(local-frozen|tls-narrow|tls-frozen|tls-expired)\]",
     r"node/test_failures.py::test_the_commands_that_status_prints_repair_the_cluster\[machines return\]",
+    r"cluster/test_large_entries.py::",
     r"node/test_broken_links.py",
     r"node/test_dead_machine.py::test_backups_moves_and_drains_end_without_a_dead_node",
     r"node/test_corrupt_majority.py::",

@@ -26,12 +26,17 @@ class HistoryRequest(NamedTuple):
     joins: Sequence[tuple[int, int]]
     after: int = 0  # The page has the entries after this one. It counts only together with `through`.
     through: int = 0  # The last entry to read, or 0 to let the group choose both.
+    # The page omits the changes up to this version. None means that the caller, like those before 0.17, cannot
+    # continue a page that ends inside an entry.
+    after_version: int | None = None
 
     def pack(self) -> bytes:
         packer = Packer()
         packer.numbers += (self.since_ms, self.config_num, self.after, self.through, len(self.joins))
         for gid, config_num in self.joins:
             packer.numbers += (gid, config_num)
+        if self.after_version is not None:
+            packer.numbers.append(self.after_version)
         packer.strings += self.span
         return packer.packed()
 
@@ -43,7 +48,8 @@ class HistoryRequest(NamedTuple):
         numbers = unpacker.numbers(2 * join_count)
         joins = list(zip(numbers[::2], numbers[1::2], strict=True))
         start, end = unpacker.strings(2)
-        return cls((start, end), since_ms, config_num, joins, after, through)
+        after_version = None if unpacker.is_exhausted else unpacker.numbers(1)[0]
+        return cls((start, end), since_ms, config_num, joins, after, through, after_version)
 
 
 class PreviousTtl(IntEnum):
@@ -80,6 +86,7 @@ class HistoryPage(NamedTuple):
     first_join: int = 0  # The configuration in which the group first joined. It is 0 if the server omits it.
     now_ms: int = 0  # The server's wall time. Version 0.8 omits it, and the changes' `previous_ttl`.
     summary: bytes = b""  # A packed `LogSummary`, in the page after `LAST_ENTRY`. Version 0.8 omits it.
+    ends_inside_entry: bool = False  # Whether the page also has the first changes of the entry after `upto`.
 
     def pack(self) -> bytes:
         packer = Packer()
@@ -90,6 +97,7 @@ class HistoryPage(NamedTuple):
         # These fields were added later, so they follow all changes. That includes each change's `previous_ttl`.
         packer.numbers += (self.first_join, self.now_ms)
         packer.numbers += [change.previous_ttl for change in self.changes]
+        packer.numbers.append(self.ends_inside_entry)
         packer.strings.append(self.summary)
         return packer.packed()
 
@@ -112,6 +120,7 @@ class HistoryPage(NamedTuple):
             (now_ms,) = unpacker.numbers(1)
             ttls = unpacker.numbers(count)
             changes = [change._replace(previous_ttl=ttl) for change, ttl in zip(changes, ttls, strict=True)]
+        ends_inside_entry = not unpacker.is_exhausted and bool(unpacker.numbers(1)[0])
         summary = b""
         if unpacker.has_strings:
             (summary,) = unpacker.strings(1)
@@ -124,4 +133,5 @@ class HistoryPage(NamedTuple):
             first_join=first_join,
             now_ms=now_ms,
             summary=summary,
+            ends_inside_entry=ends_inside_entry,
         )

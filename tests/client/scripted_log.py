@@ -1,0 +1,31 @@
+"""A fake group whose change log is a script of replies."""
+
+from __future__ import annotations
+
+from random import Random
+
+from shardkv.client import AsyncShardClerk
+from shardkv.client.change_history.pager import LAST_ENTRY
+from shardkv.wire.calls import Code, ok_reply, reject
+from shardkv.wire.kv.history import HistoryPage, HistoryRequest
+from tests.client.one_group import OneGroup
+
+
+class ScriptedLog(OneGroup):
+    """A group that sends these pages or rejections in order, and then repeats the last one."""
+
+    def __init__(self, *replies):
+        super().__init__()
+        self.replies = list(replies)
+
+    async def call(self, address, method, payload, timeout):
+        if method != "kv.history":
+            return await super().call(address, method, payload, timeout)
+        if HistoryRequest.unpack(payload).after == LAST_ENTRY:
+            return ok_reply(HistoryPage([], LAST_ENTRY, LAST_ENTRY, 0).pack())
+        reply = self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
+        return reject(reply, "not now") if isinstance(reply, Code) else ok_reply(reply.pack())
+
+    async def versions(self, since=0, **options):
+        async with AsyncShardClerk(["c:1"], dialer=self, rng=Random(1)) as clerk:
+            return [change.version async for change in clerk.history("a/", since=since, **options)]
