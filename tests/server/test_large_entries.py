@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 
 from shardkv import BadRequest, Change
-from shardkv.server import _large_entries
+from shardkv.server import _large_entries, watching
 from shardkv.server._large_entries import ENCODING_BYTES, MAX_PIECE_BYTES, count_that_fits
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.history import HistoryPage, HistoryRequest, LoggedChange
-from shardkv.wire.kv.watches import WatchUpdate, pack_updates
+from shardkv.wire.kv.watches import (
+    WATCHER_BYTES,
+    Poll,
+    WatchSegment,
+    WatchUpdate,
+    pack_poll,
+    pack_updates,
+    unpack_updates,
+)
+from tests.client.one_group import NOW_MS, OneGroup
 from tests.client.scripted_log import ScriptedLog
 from tests.helpers.waiting import eventually
 from tests.server.retained_changes import listed, passed_time, restart_without_buffers, retain, synced_token
@@ -20,6 +30,7 @@ from tests.sim import loop
 from tests.sim.world import in_world
 from tests.state.history_reads import history, restarted_after
 from tests.state.logged_writes import BEGINNING, writes
+from tests.state.one_machine import write
 
 VALUE = bytes(1000)
 KEYS = [b"a/%02d" % number for number in range(20)]
@@ -151,3 +162,20 @@ async def test_an_entry_above_the_real_size_of_a_message(world):
     with as_before_0_17, pytest.raises(BadRequest, match=r"at most 64 MiB: .* upgrade the client"):
         await listed(clerk, "a/", since)
     assert asyncio.get_running_loop().time() - began < 1
+
+
+def test_watchers_at_one_position_share_a_reply_that_exceeds_the_cache():
+    async def scenario():
+        group = OneGroup()
+
+        def poll(segment, watcher=0):
+            return group.watches.poll(pack_poll(Poll(bytes([watcher]) * WATCHER_BYTES, 0, [segment])))
+
+        (listing,) = unpack_updates((await poll(WatchSegment(((b"a", b"b"),))))[1:])
+        group._log(write(1, PUT, b"a/1", bytes(1 << 20), NOW_MS))
+        first, second = [await poll(*listing.segments, watcher) for watcher in range(2)]
+        assert first is second and len(first) > watching.REPLY_BYTES
+        await poll(replace(*listing.segments, ranges=((b"a", b"a."),)))
+        assert group.watches._replies_bytes < 1000
+
+    loop.run(scenario())
