@@ -40,6 +40,7 @@ class Process:
     configured: tuple[str, ...] = ()
     space: Space = Space.ENOUGH  # The free space on the process's disk.
     disk_bytes: int = 0  # If this is set, the disk has this size, and the state and the backlog fill it.
+    shared_disk: int = 0  # The processes that have the same number here, other than 0, fill one such disk.
     exit_reason: str = "it was killed"  # What a node would read from the process's log.
     skew_ms: int = 0  # The error of the process's wall clock.
     rate: float = 1.0  # The speed of the process's clocks.

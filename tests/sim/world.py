@@ -237,15 +237,12 @@ class World(Inspection):
 
         async def free_bytes() -> int:
             if process.disk_bytes and process.server is not None:
-                return max(
-                    0, process.disk_bytes - process.raft.machine.size_bytes - process.raft.backlog.size_bytes
-                )
+                return max(0, process.disk_bytes - self.used_bytes(process))
             return FREE_BYTES[process.space]
 
         async def volume() -> Volume | None:
-            return (
-                Volume(process.gid << 32 | process.replica, process.disk_bytes) if process.disk_bytes else None
-            )
+            id = process.shared_disk or process.gid << 32 | process.replica
+            return Volume(id, process.disk_bytes) if process.disk_bytes else None
 
         dialer = SimDialer(self.network, process.address, host)
         process.configured = process.configured or tuple(self.controllers)
@@ -283,6 +280,15 @@ class World(Inspection):
             server.host.users = users
             replica.node.spawn(_cancel_at_stop(users.tasks))
         return server
+
+    def used_bytes(self, process: Process) -> int:
+        """The bytes of the running replicas on this process's disk."""
+        sharing = [process]
+        if process.shared_disk:
+            sharing = [other for other in self.processes.values() if other.shared_disk == process.shared_disk]
+        return sum(
+            each.raft.machine.size_bytes + each.raft.backlog.size_bytes for each in sharing if each.server
+        )
 
     def set_space(self, process: Process, space: Space) -> None:
         """Set the free space of the replica's disk, which its monitor will then detect."""
