@@ -5,6 +5,7 @@ Begin with `test_create.py`, which makes backups, and then read `test_restore.py
 
     in_memory.py           a backup store in memory
     restoring.py           sample backups, and restores of them into a simulated cluster
+    small_disks.py         simulated clusters whose disks hold only a part of the data
     archived_logs.py       archived Raft logs in memory, and point-in-time restores from them
     two_phase_logs.py      such logs of two groups, with transactions over both
     busy_cluster.py        backups of a simulated cluster whose map keeps changing

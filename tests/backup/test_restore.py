@@ -93,14 +93,18 @@ async def fences(world: World) -> list[RestoreLock]:
 
 
 class Suspending(Scripted):
-    """The dialer of a process that is paused after `calls` calls, until it is resumed."""
+    """The dialer of a process that is paused after `calls` calls from its first lock on, until it resumes."""
 
     def __init__(self, dialer: Dialer, calls: int) -> None:
         super().__init__(self._wait, dialer)
         self._calls, self.go = calls, asyncio.Event()
+        self._counted = 0
 
-    async def _wait(self, *_: object) -> None:
-        if len(self.asked) > self._calls:
+    async def _wait(self, address: str, method: str, payload: bytes) -> None:
+        is_lock = method == "kv.restore" and pb.RestoreStep.FromString(payload).kind == pb.RestoreStep.BEGIN
+        if self._counted or is_lock:
+            self._counted += 1
+        if self._counted > self._calls:
             await self.go.wait()
 
 

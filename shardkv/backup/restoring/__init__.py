@@ -7,6 +7,9 @@ cluster. Begin with `restore.py`:
     restore_point.py        chooses the cluster, the backup and the time
     rebuilt_group.py        loads one group's state, and replays its log
     _cut_window.py          finds a complete cut if the archive ends within a transaction or a migration
+    _slices.py              measures the rebuilt data in small key ranges
+    _placement.py           assigns those ranges to groups, within the space of their disks
+    _layout.py              splits and moves the empty cluster's shards accordingly
     cluster_writer.py       locks the cluster's shards, writes the data, and reopens them
     restored_accounts.py    computes the users and quotas to restore
     merge_users.py          adds them to those that the cluster has

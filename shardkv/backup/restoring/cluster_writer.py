@@ -84,7 +84,7 @@ class RestoreOptions:
     # The stall timeouts of one attempt. Three times as many bytes are in flight with tables as with pages.
     call_timeout_seconds: float = 10.0
     table_timeout_seconds: float = 30.0
-    # A step fails if no leader replies within this time.
+    # A step fails if no leader replies, or its group has no disk space, for this long.
     leader_timeout_seconds: float = 60.0
     # The first and the maximum delay between attempts.
     backoff_seconds: tuple[float, float] = (0.02, 0.5)
@@ -93,6 +93,8 @@ class RestoreOptions:
 OPTIONS = RestoreOptions()
 
 HAS_DATA = "the cluster is not empty: restore into an empty one"
+ADD_SPACE = "Add machines or enlarge the disks, and repeat the command"
+LAYOUT_RUN_NAME = "laying out the shards"  # A run with this name writes no data (`_layout.py`).
 
 
 class RunLost(BackupError):
@@ -274,7 +276,9 @@ class RestoreRun:
                     )
                 if reply.fence.sealed:
                     await self._finish_other_run(reply.fence.run, shard, target)
-                    raise BackupError(HAS_DATA)
+                    if reply.fence.name != LAYOUT_RUN_NAME:
+                        raise BackupError(HAS_DATA)
+                    continue
                 await asyncio.sleep(OPTIONS.heartbeat_timeout_seconds)
                 watched = True
             previous_lock = reply.fence
@@ -436,6 +440,14 @@ async def locked_cluster(
         yield run
         await run.seal()
     await run.open()
+
+
+async def list_all_locks(
+    controller: ControllerClient, dialer: Dialer, config: Config
+) -> list[tuple[Gid, pb.FencedShard]]:
+    """All restore locks, each with the group that has its shard. Raises BackupError, AccessDenied."""
+    locks = await RestoreRun(controller, dialer, "")._list_locks(config)
+    return [(target.gid, lock) for target, lock in locks]
 
 
 async def abort(controller: ControllerClient, dialer: Dialer) -> int:
@@ -699,8 +711,13 @@ class GroupClient:
                         reason = f"{result.address}: {error}"
                 case Code.DENIED:
                     raise AccessDenied(result.text)
-                case Code.BAD_REQUEST | Code.OUT_OF_SPACE:
+                case Code.BAD_REQUEST:
                     raise BackupError(f"{self} rejects the restore: {result.reason}")
+                case Code.OUT_OF_SPACE:
+                    # The group may still be compacting what an interrupted restore has written.
+                    if await retries.pause():
+                        continue
+                    raise BackupError(f"{self} rejects the restore: {result.reason}. {ADD_SPACE}")
                 case _:
                     reason = result.reason
             if not await retries.pause():

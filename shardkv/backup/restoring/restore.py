@@ -45,6 +45,7 @@ from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ran
 from shardkv.backup.history.log_reader import History, read_history
 from shardkv.backup.manifest import BackupError, Damaged, GroupBackup, Manifest
 from shardkv.backup.restoring._cut_window import CutWindow, EntryId, IncompleteCut
+from shardkv.backup.restoring._layout import lay_out
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.backup.retention import catalog
@@ -429,12 +430,14 @@ class Restore:
 
         Returns the numbers of keys and bytes. `finish` restores whatever else must exist before clients are
         admitted. A restore that is interrupted until then can be repeated; afterwards it cannot. Raises
-        BackupError, AccessDenied, ControllerUnavailable.
+        BackupError, AccessDenied, AdminRefused, ControllerUnavailable.
         """
+        data_in, ttls_in = partial(self._pairs, ranges), partial(self._ttl_records, ranges)
+        await lay_out(controller, dialer, data_in, ttls_in, self._has_versions)
         async with locked_cluster(controller, dialer, name, needs_versions=self._has_versions) as run:
             run.max_fencing_token = self._max_fencing_token()
             installer = Installer(run, self._throttle, self._on_written)
-            await installer.install(partial(self._pairs, ranges), partial(self._ttl_records, ranges))
+            await installer.install(data_in, ttls_in)
             if finish is not None:
                 await finish()
         return installer.keys, installer.size

@@ -1,0 +1,200 @@
+"""Lays out the shard map of an empty cluster for the data of a restore, like pre-splitting in HBase.
+
+The shards are locked while the data is written, so the balancer cannot relieve a group that gets too much.
+
+The map is changed in a run of its own, which writes nothing (`cluster_writer.py`). Its locks prove that the
+cluster is empty, exclude other restores, and delete what an interrupted one has written. The groups queue the
+changes, and carry them out when the run ends. If it is interrupted, the name in its locks tells the next
+restore that the map is half done, and was not prepared by the operator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Sequence
+from itertools import groupby
+
+from shardkv import shardkv_pb2 as pb
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring._placement import Disks, sizes_by_group
+from shardkv.backup.restoring._slices import Slice, measure_slices
+from shardkv.backup.restoring.cluster_writer import (
+    ADD_SPACE,
+    LAYOUT_RUN_NAME,
+    OPTIONS,
+    PairsIn,
+    list_all_locks,
+    locked_cluster,
+)
+from shardkv.observe.collecting.overview import Overview, fetch_overview
+from shardkv.shardctrler import shardctrler_pb2 as ctl
+from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
+from shardkv.shardctrler.client import ControllerClient
+from shardkv.shardctrler.shard_map import Config, Gid, ShardId
+from shardkv.wire.calls import Dialer
+from shardkv.wire.status import reachable
+from shardkv.wire.util.tasks import run_each
+from shardkv.wire.util.text import format_size
+
+
+async def lay_out(
+    controller: ControllerClient, dialer: Dialer, data_in: PairsIn, ttls_in: PairsIn, needs_versions: bool
+) -> None:
+    """Give the cluster a map that the data fits. The arguments are those of `Installer` and `locked_cluster`.
+
+    Raises BackupError, before it changes anything if the data cannot fit. Also raises AccessDenied,
+    AdminRefused and ControllerUnavailable.
+    """
+    config = await controller.query(None, OPTIONS.query_timeout_seconds)
+    slices = await measure_slices(config.in_order, data_in, ttls_in)
+    overview = await _overview(controller, dialer)
+    config = overview.config
+    if not slices or not config.groups:
+        return
+    disks = Disks(overview.groups, config.groups)
+    mapped = [config.lookup(each.start).gid for each in slices]
+    locks = await list_all_locks(controller, dialer, config)
+    actual = _actual_owners(slices, mapped, locks)
+    is_half_done = any(lock.fence.name == LAYOUT_RUN_NAME for _, lock in locks)
+
+    def fits(owners: Sequence[Gid]) -> bool:
+        return disks.fullest_share(sizes_by_group(owners, [each.min_bytes for each in slices])) <= 1
+
+    if locks and not is_half_done and fits(actual):
+        return  # An interrupted restore is repeated in its shards, so clients stay locked out.
+    chosen = _choose_owners(disks, slices, mapped)
+    needs_changes = is_half_done or chosen != mapped or bool(_cuts_by_size(config, slices))
+    if needs_changes and not is_half_done and fits(mapped) and await _is_prepared(controller, overview):
+        chosen, needs_changes = mapped, False
+    if needs_changes or chosen != actual:
+        async with locked_cluster(controller, dialer, LAYOUT_RUN_NAME, needs_versions):
+            if needs_changes:
+                await _change_map(controller, slices, chosen)
+            await _wait_for_groups(controller, dialer)
+
+
+async def _overview(controller: ControllerClient, dialer: Dialer) -> Overview:
+    timeout = OPTIONS.query_timeout_seconds
+    return await fetch_overview(controller, dialer, controller.addresses, timeout, with_sizes=False)
+
+
+# ---- Choosing the layout
+
+
+def _actual_owners(
+    slices: Sequence[Slice], mapped: Sequence[Gid], locks: Sequence[tuple[Gid, pb.FencedShard]]
+) -> list[Gid]:
+    """The group that would get each slice now. A locked shard stays at its group, whatever the map says."""
+    owners = list(mapped)
+    starts = [each.start for each in slices]
+    for gid, lock in locks:
+        first = bisect_left(starts, lock.start)
+        end = bisect_left(starts, lock.end) if lock.end else len(starts)
+        owners[first:end] = [gid] * (end - first)
+    return owners
+
+
+def _choose_owners(disks: Disks, slices: Sequence[Slice], mapped: list[Gid]) -> list[Gid]:
+    """The group for each slice, which is that in `mapped` unless a change pays. Raises BackupError."""
+    compressed = [each.min_bytes for each in slices]
+    # RocksDB does not compress recent writes, so a layout that does not depend on compression is preferred.
+    for sizes in ([each.max_bytes for each in slices], compressed):
+        planned = disks.place(sizes)
+        planned_sizes, mapped_sizes = sizes_by_group(planned, sizes), sizes_by_group(mapped, sizes)
+        if disks.is_balanced(mapped_sizes, planned_sizes):
+            return mapped
+        if disks.fullest_share(planned_sizes) <= 1:
+            return planned
+    for owners in (mapped, planned):
+        if disks.fits_majorities(sizes_by_group(owners, compressed)):
+            return owners
+    raise BackupError(
+        f"the data does not fit into this cluster, so nothing was changed. One copy of it takes about "
+        f"{format_size(sum(compressed))}. In the best layout, {disks.describe_shortage(planned_sizes)}. "
+        f"{ADD_SPACE}"
+    )
+
+
+async def _is_prepared(controller: ControllerClient, overview: Overview) -> bool:
+    """Whether an operator has pinned, moved, merged or split a shard. A move or a merge pins it."""
+    if any(status.auto.pinned for status in reachable(overview.controllers).values()):
+        return True
+    config = overview.config
+    if len(config.by_id) <= len(config.groups):
+        return False  # `admin join` itself splits shards until each group has one.
+    since = 0
+    while since < config.num and (page := await controller.history(since, OPTIONS.query_timeout_seconds)):
+        if any(change.HasField("split") and not change.reason for change in page):
+            return True
+        since = page[-1].num
+    return False
+
+
+def _cuts_by_size(config: Config, slices: Sequence[Slice]) -> list[bytes]:
+    """The keys that divide each shard that the balancer would split into parts of about half that size."""
+    cuts = []
+    for _, in_shard in groupby(slices, key=lambda each: config.lookup(each.start).id):
+        members = list(in_shard)
+        if sum(each.max_bytes for each in members) < BALANCER_OPTIONS.split_bytes:
+            continue
+        size = 0
+        for each in members:
+            if size >= BALANCER_OPTIONS.split_bytes / 2:
+                cuts.append(each.start)
+                size = 0
+            size += each.max_bytes
+    return cuts
+
+
+# ---- Changing the map
+
+
+async def _change_map(controller: ControllerClient, slices: Sequence[Slice], owners: Sequence[Gid]) -> None:
+    """Give each slice to its owner, in shards of a normal size. Steps that are already done are skipped."""
+    timeout = OPTIONS.query_timeout_seconds
+    owner_changes = [slices[at].start for at in range(1, len(slices)) if owners[at] != owners[at - 1]]
+    config = await _split(controller, await controller.query(None, timeout), owner_changes)
+    targets = {config.lookup(each.start).id: gid for each, gid in zip(slices, owners, strict=True)}
+    for shard, gid in targets.items():
+        if config.by_id[shard].gid != gid:
+            await controller.change(ctl.AdminRequest(move=ctl.MoveShard(shard=shard, gid=gid)), timeout)
+    # These splits follow the moves, so that the number of migrations does not grow with the data.
+    config = await _split(controller, config, _cuts_by_size(config, slices))
+
+    async def unpin(shard: ShardId) -> None:
+        await controller.admin(ctl.AdminRequest(pin=ctl.Pin(shard=shard, pinned=False)), timeout)
+
+    # The controllers take these changes for an operator's, which the balancer would never revise.
+    with_data = sorted({config.lookup(each.start).id for each in slices})
+    await run_each(with_data, unpin, OPTIONS.max_steps_in_flight)
+
+
+async def _split(controller: ControllerClient, config: Config, keys: Sequence[bytes]) -> Config:
+    """Let a shard begin at each of these ascending keys, and return the new map."""
+    for key in reversed(keys):  # The lower part keeps the shard's id, so `config` stays valid for the next key.
+        shard = config.lookup(key)
+        if shard.start != key:
+            # Without `force`, a split would wait for the shard's migration, which waits for the lock.
+            split = ctl.SplitShard(shard=shard.id, key=key, force=True)
+            await controller.change(ctl.AdminRequest(split=split), OPTIONS.query_timeout_seconds)
+    return await controller.query(None, OPTIONS.query_timeout_seconds)
+
+
+async def _wait_for_groups(controller: ControllerClient, dialer: Dialer) -> None:
+    """Wait until every group has learned the map, or the next run could lock its old shards again."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + OPTIONS.leader_timeout_seconds
+    num = (await controller.query(None, OPTIONS.query_timeout_seconds)).num
+    while True:
+        overview = await _overview(controller, dialer)
+        informed = {gid for gid, leader in overview.leaders().items() if leader.config_num >= num}
+        behind = overview.config.groups.keys() - informed
+        if not behind:
+            return
+        if now() > deadline:
+            raise BackupError(
+                f"group {min(behind)} has not learned the new shard map within "
+                f"{OPTIONS.leader_timeout_seconds:.0f} s: `shardkv status` shows why. Then repeat the command"
+            )
+        await asyncio.sleep(OPTIONS.retry_seconds)

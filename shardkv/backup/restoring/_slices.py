@@ -1,0 +1,102 @@
+"""Divides the data of a restore into *slices*: small key ranges of known size, from which shards are made.
+
+The sizes come from the rebuilt data instead of the manifest. So they are those of the restored time, and exist
+for backups of every release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from functools import cache
+
+from shardkv.backup.restoring.cluster_writer import Pair, PairsIn, table_writer
+from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
+from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
+from shardkv.shardctrler.shard_map import Shard, shortest_separator
+
+# A slice has about this fraction of the data before it, so the number of slices grows only slowly.
+SLICE_FRACTION = 1 / 256
+MIN_SLICE_BYTES = 16 << 10  # Less data than this does not show how well it compresses.
+SLICES_PER_LARGE_SHARD = 16  # A shard that the balancer would split has at least this many slices.
+SAMPLE_BYTES = 64 << 10  # This much of each slice is compressed, to estimate the size of all of it.
+
+
+@dataclass(frozen=True, slots=True)
+class Slice:
+    """The data from `start` up to the next slice. A shard may begin at `start`."""
+
+    start: bytes
+    min_bytes: int  # Its size on a disk once RocksDB has compressed it.
+    max_bytes: int  # Its size before that.
+
+
+async def measure_slices(shards: Iterable[Shard], data_in: PairsIn, ttls_in: PairsIn) -> list[Slice]:
+    """Return the slices in key order. Each has data, and lies within one of `shards`."""
+    slices: list[Slice] = []
+    total_bytes = 0
+    for shard in shards:
+        for start, end, data_bytes in _divide(shard, data_in(shard.start, shard.end), total_bytes):
+            await asyncio.sleep(0)  # The command must stay interruptible.
+            total_bytes += data_bytes
+            ttl_bytes = sum(len(item) + len(record) for item, record in ttls_in(start, end))
+            stored_bytes = round(
+                data_bytes * _stored_ratio(data_in(start, end)) + ttl_bytes * _stored_ratio(ttls_in(start, end))
+            )
+            slices.append(Slice(start, max(1, stored_bytes), max(stored_bytes, data_bytes + ttl_bytes)))
+    return slices
+
+
+def _divide(shard: Shard, pairs: Iterable[Pair], total_bytes: int) -> Iterator[tuple[bytes, bytes, int]]:
+    """The start, end and size of each slice of a shard, before which there are `total_bytes` of data."""
+    start, previous, size = shard.start, b"", 0
+    limit = _slice_bytes(total_bytes)
+    for item, stored in pairs:  # Hot path: runs per pair.
+        if size >= limit and _can_separate(previous, item):
+            end = shortest_separator(previous[1:], item[1:])
+            yield start, end, size
+            total_bytes += size
+            start, size, limit = end, 0, _slice_bytes(total_bytes)
+        previous = item
+        size += len(item) + len(stored)
+    if size:
+        yield start, shard.end, size
+
+
+def _can_separate(low: bytes, high: bytes) -> bool:
+    """Whether a boundary between these engine keys is short enough for the map."""
+    length = 1 + MAX_SPLIT_KEY_BYTES  # An engine key has a prefix of one byte.
+    return low[:length] != high[:length]
+
+
+def _slice_bytes(total_bytes: int) -> float:
+    wanted = max(MIN_SLICE_BYTES, SLICE_FRACTION * total_bytes)
+    return min(wanted, BALANCER_OPTIONS.split_bytes / SLICES_PER_LARGE_SHARD)
+
+
+def _stored_ratio(pairs: Iterable[Pair]) -> float:
+    """The bytes that the first of these pairs take in a compressed table, for each of their own bytes."""
+    sample: dict[bytes, bytes] = {}
+    size = 0
+    for item, stored in pairs:
+        sample[item] = stored
+        size += len(item) + len(stored)
+        if size >= SAMPLE_BYTES:
+            break
+    return (_table_bytes(sample) - _table_overhead_bytes()) / size if sample else 0.0
+
+
+def _table_bytes(pairs: dict[bytes, bytes]) -> int:
+    with closing(table_writer()) as writer:
+        writer.add(pairs)
+        table = writer.finish()
+    assert table is not None, "there are pairs"
+    return len(table.data)
+
+
+@cache
+def _table_overhead_bytes() -> int:
+    """The size of a table's footer and properties, which is negligible in real tables, but not in a sample."""
+    return _table_bytes({b"d": b""})

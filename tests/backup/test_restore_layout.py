@@ -1,0 +1,362 @@
+"""A restore lays out the empty cluster, so that data which no single group can hold fits into it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from unittest import mock
+
+import pytest
+
+from shardkv.backup.archiving.archiver import Archiver
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring import _layout, cluster_writer
+from shardkv.backup.restoring.cluster_writer import HAS_DATA, abort, list_all_locks
+from shardkv.cli.backup_options import open_given_store
+from shardkv.client import BeingRestored
+from shardkv.raft.protocol.space import Space
+from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
+from tests.backup.busy_cluster import simulated_backups
+from tests.backup.restoring import everything, restore
+from tests.backup.small_disks import keys_by_group, separate_disks, small_cluster, user_pairs
+from tests.sim import loop
+from tests.sim.backups.writers import true_ms
+from tests.sim.processes import CONTROLLER
+from tests.sim.workloads.console import Console
+
+pytestmark = pytest.mark.costly
+
+PAIRS = user_pairs(400)  # About 410 KB.
+RATE = 50_000.0  # At this rate, the replicas measure their disks many times during a restore.
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch):
+    monkeypatch.setitem(vars(cluster_writer.OPTIONS), "chunk_bytes", 10_000)
+
+
+def run_in(cluster, scenario, **settings):
+    async def main():
+        async with small_cluster(*cluster, preflight=True, **settings) as world:
+            await scenario(world)
+
+    with simulated_backups():
+        loop.run(main(), 5000.0)
+
+
+async def restore_all(world, pairs=PAIRS):
+    keys, _ = await restore(world, pairs=pairs, rate=RATE)
+    assert keys == len(pairs) and await everything(world) == dict(pairs)
+
+
+def manual_marks(world):
+    auto = world.of(CONTROLLER)[0].controller.machine.auto
+    return auto.pinned | auto.manual_boundaries
+
+
+async def locks(world):
+    return await list_all_locks(world.controller, world._dialer, await world.config())
+
+
+async def split_at(world, key):
+    await world.split((await world.config()).lookup(key).id, key)
+    await world.settle()
+
+
+async def move_to(world, key, gid):
+    shard = (await world.config()).lookup(key)
+    if shard.gid != gid:
+        await world.move(shard.id, gid)
+        await world.settle()
+
+
+# ---- Data that needs several groups
+
+
+@pytest.mark.parametrize(
+    ("cluster", "expected"),
+    [
+        (separate_disks(4, 250_000), [100, 100, 100, 100]),
+        (({1: "A", 2: "B", 3: "C"}, {"A": 100_000, "B": 400_000, "C": 300_000}), [50, 200, 150]),
+        (({1: "A", 2: "A", 3: "B"}, {"A": 300_000, "B": 300_000}), [100, 100, 200]),
+        (({1: "ABC", 2: "BCD", 3: "CDA", 4: "DAB"}, dict.fromkeys("ABCD", 400_000)), [100, 100, 100, 100]),
+    ],
+    ids=["equal disks", "different disks", "a shared disk", "four machines"],
+)
+def test_keys_with_one_prefix_are_spread_by_the_space_of_the_disks(cluster, expected):
+    async def scenario(world):
+        await restore_all(world)
+        counts = await keys_by_group(world, PAIRS)
+        assert [counts[gid] for gid in cluster[0]] == pytest.approx(expected, abs=16)
+        assert not manual_marks(world), "the balancer may change the layout later"
+
+    run_in(cluster, scenario, auto="on")
+
+
+def test_data_is_spread_although_it_would_fit_into_one_group(monkeypatch):
+    monkeypatch.setitem(vars(BALANCER_OPTIONS), "min_size_difference_bytes", 100_000)
+
+    async def scenario(world):
+        await restore_all(world)
+        assert len(await keys_by_group(world, PAIRS)) == 2
+
+    run_in(separate_disks(2, 10_000_000), scenario)
+
+
+@pytest.mark.parametrize(
+    "cluster", [separate_disks(2, 900_000), separate_disks(2, 0)], ids=["known", "unknown"]
+)
+def test_little_data_leaves_the_map_as_it_is(cluster):
+    async def scenario(world):
+        before = await world.config()
+        await restore_all(world)
+        assert await world.config() == before
+
+    run_in(cluster, scenario)
+
+
+@pytest.mark.parametrize(("split_bytes", "shards"), [(100_000, 9), (400_000, 2), (420_000, 1)])
+def test_no_shard_is_so_large_that_the_balancer_would_split_it(monkeypatch, split_bytes, shards):
+    monkeypatch.setitem(vars(BALANCER_OPTIONS), "split_bytes", split_bytes)
+
+    async def scenario(world):
+        await restore_all(world)
+        config = await world.config()
+        counts = Counter(config.lookup(key).id for key, _ in PAIRS)
+        assert len(counts) == shards and max(counts.values()) * 1011 < split_bytes
+        assert not manual_marks(world)
+
+    run_in(separate_disks(1, 1_000_000), scenario)
+
+
+# ---- Refusals
+
+
+def test_data_that_cannot_fit_is_refused_with_the_figures_and_changes_nothing():
+    async def scenario(world):
+        before = await world.config()
+        figures = r"takes about 40\d\.\d kB.* the disk of g\d-1:1 would need 2\d\d\.\d kB, and has 189\.0 kB"
+        with pytest.raises(BackupError, match=figures):
+            await restore(world, pairs=PAIRS)
+        assert await world.config() == before and not await locks(world)
+        await restore_all(world, PAIRS[:350])
+
+    run_in(separate_disks(2, 190_000), scenario)
+
+
+def test_a_small_disk_in_the_minority_does_not_prevent_a_restore():
+    run_in(({1: "ABC"}, {"A": 500_000, "B": 500_000, "C": 100_000}), restore_all)
+
+
+def test_a_cluster_with_data_keeps_its_map():
+    async def scenario(world):
+        await world.clerk().put(b"z", b"mine")
+        before = await world.config()
+        with pytest.raises(BackupError, match=HAS_DATA):
+            await restore(world, pairs=PAIRS)
+        assert await world.config() == before and await everything(world) == {b"z": b"mine"}
+
+    run_in(separate_disks(4, 250_000), scenario)
+
+
+def test_a_group_that_does_not_learn_the_map_ends_the_restore_until_it_does():
+    async def scenario(world):
+        world.network.isolate("g2-1:1", world.controllers)
+        with pytest.raises(BackupError, match="group 2 has not learned the new shard map within 60 s"):
+            await restore(world, pairs=PAIRS)
+        world.network.heal()
+        await restore_all(world)
+
+    run_in(separate_disks(2, 300_000), scenario)
+
+
+# ---- A layout that the operator has prepared
+
+
+@pytest.mark.parametrize("is_moved", [True, False], ids=["split and moved", "only split"])
+def test_a_prepared_layout_is_kept_if_the_data_fits(is_moved):
+    async def scenario(world):
+        await split_at(world, PAIRS[20][0])
+        if is_moved:
+            await move_to(world, PAIRS[20][0], 1)
+        before, marks = await world.config(), manual_marks(world)
+        await restore_all(world)
+        assert await world.config() == before and manual_marks(world) == marks
+
+    run_in(separate_disks(3, 450_000), scenario)
+
+
+def test_a_prepared_layout_is_replaced_if_the_data_does_not_fit():
+    async def scenario(world):
+        await split_at(world, PAIRS[20][0])
+        await move_to(world, PAIRS[20][0], 1)
+        await restore_all(world)
+        assert len(await keys_by_group(world, PAIRS)) == 3
+
+    run_in(separate_disks(3, 370_000), scenario)
+
+
+def test_the_splits_that_give_each_group_a_shard_are_no_prepared_layout():
+    async def scenario(world):
+        await split_at(world, b"m")
+        await restore_all(world)
+        assert len(await keys_by_group(world, PAIRS)) == 2
+
+    run_in(separate_disks(2, 450_000), scenario, shards=1)
+
+
+# ---- Interruptions
+
+
+async def restore_until_call(world, calls):
+    """Run a restore that is killed at this call. Returns whether it had begun to write by then."""
+    killed, methods, call = asyncio.Event(), [], world._dialer.call
+
+    async def counted_call(address, method, *arguments):
+        methods.append(method)
+        if len(methods) > calls or method == "kv.restore_chunk":
+            killed.set()
+            await asyncio.Future()
+        return await call(address, method, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(world._dialer, "call", counted_call)
+        task = asyncio.create_task(restore(world, pairs=PAIRS))
+        await killed.wait()
+        task.cancel()
+        await asyncio.wait([task])
+    return "kv.restore_chunk" in methods
+
+
+@pytest.mark.parametrize("first_call", range(6))
+@pytest.mark.parametrize("has_disk_shrunk", [False, True])
+def test_a_restore_that_is_killed_at_any_call_of_the_layout_continues(monkeypatch, first_call, has_disk_shrunk):
+    """With a disk that has shrunk meanwhile, the second run must revise the changes of the first."""
+    monkeypatch.setitem(vars(BALANCER_OPTIONS), "split_bytes", 120_000)
+    calls, is_past_layout = first_call, False
+
+    async def scenario(world):
+        nonlocal is_past_layout
+        is_past_layout = await restore_until_call(world, calls)
+        if has_disk_shrunk:
+            world.of(1)[0].disk_bytes = 60_000
+            await asyncio.sleep(1)
+        await restore_all(world)
+        await world.settle()
+        config = await world.config()
+        assert max(Counter(config.lookup(key).id for key, _ in PAIRS).values()) < 120
+        assert not manual_marks(world)
+
+    while not is_past_layout:
+        run_in(separate_disks(3, 250_000), scenario, shards=3, seed=calls)
+        calls += 6
+
+
+async def interrupt_at(world, written_bytes):
+    task = asyncio.create_task(restore(world, pairs=PAIRS, rate=RATE))
+    while sum(world.used_bytes(process) for process in world.processes.values() if process.gid) < written_bytes:
+        await asyncio.sleep(0.1)
+    task.cancel()
+    await asyncio.sleep(1)
+
+
+async def fail_in_the_default_map(world):
+    """Do what releases up to 0.16 did: write everything to one group, and leave the shards locked."""
+    with mock.patch("shardkv.backup.restoring.restore.lay_out"):
+        await interrupt_at(world, 150_000)
+
+
+def test_a_restore_that_has_filled_one_group_is_repeated_in_a_new_layout():
+    async def scenario(world):
+        await fail_in_the_default_map(world)
+        await restore_all(world)
+
+    run_in(separate_disks(3, 200_000), scenario)
+
+
+def test_changes_that_wait_for_the_locks_of_a_failed_restore_take_effect_first():
+    async def scenario(world):
+        await fail_in_the_default_map(world)
+        config = await world.config()
+        shard = config.lookup(PAIRS[150][0])
+        await world.split(shard.id, PAIRS[150][0])
+        await world.move(shard.id, 3 - shard.gid)
+        prepared, marks = await world.config(), manual_marks(world)
+        await restore_all(world)
+        assert await world.config() == prepared and manual_marks(world) == marks
+
+    run_in(separate_disks(2, 300_000), scenario)
+
+
+def test_a_repetition_counts_the_interrupted_data_as_free_and_keeps_clients_out(monkeypatch):
+    async def scenario(world):
+        await interrupt_at(world, 300_000)
+        with pytest.raises(BeingRestored):
+            await world.clerk(1.0).get(PAIRS[0][0])
+        monkeypatch.delattr(_layout, "locked_cluster")  # Its end would open the cluster for a moment.
+        await restore_all(world)
+
+    run_in(separate_disks(2, 240_000), scenario)
+
+
+def test_a_restore_waits_a_minute_for_a_group_to_free_space():
+    async def scenario(world):
+        (process,) = world.of(1)
+        world.set_space(process, Space.LOW)
+        await asyncio.sleep(1)
+        with pytest.raises(BackupError, match=r"group 1 rejects the restore: .*nearly full.* Add machines"):
+            await restore(world, pairs=PAIRS[:10])
+        asyncio.get_running_loop().call_later(50, world.set_space, process, Space.ENOUGH)
+        await restore_all(world, PAIRS[:10])
+
+    run_in(separate_disks(1, 0), scenario)
+
+
+def test_an_interrupted_layout_can_be_aborted():
+    async def scenario(world):
+        before = await world.config()
+        task = asyncio.create_task(restore(world, pairs=PAIRS))
+        while (await world.config()).num < before.num + 3:
+            pass
+        task.cancel()
+        assert await abort(world.controller, world._dialer) == 8
+        await world.settle()
+        assert await everything(world) == {}
+        await restore_all(world)
+
+    run_in(separate_disks(4, 250_000), scenario)
+
+
+def test_one_of_two_concurrent_restores_wins():
+    async def scenario(world):
+        inputs = PAIRS, user_pairs(399, b"order/")
+        done = await asyncio.gather(*(restore(world, pairs=each) for each in inputs), return_exceptions=True)
+        (winner,) = (at for at, result in enumerate(done) if not isinstance(result, BackupError))
+        assert await everything(world) == dict(inputs[winner])
+
+    run_in(separate_disks(4, 250_000), scenario)
+
+
+# ---- The command
+
+
+def test_the_layout_follows_the_data_of_the_restored_time(tmp_path):
+    """All keys are written after the backup, so its manifest knows nothing of them."""
+    store = str(tmp_path / "store")
+
+    async def fill_and_archive(world):
+        assert (await Console(world).type("backup", "create", store)).exit_code == 0
+        await asyncio.gather(*map(world.clerk().put, *zip(*PAIRS, strict=True)))
+        await asyncio.sleep(3)
+        archiver = Archiver(world.controller, world._dialer, open_given_store(store, "", "", None), true_ms)
+        await archiver.start()
+        await archiver.run_round()
+
+    async def restore_latest(world):
+        options = "--at", "latest", "--rate", "0.05", "--scratch", str(tmp_path)
+        done = await Console(world).type("restore", store, *options)
+        assert done.exit_code == 0, done.output
+        assert await everything(world) == dict(PAIRS)
+
+    run_in(separate_disks(1, 0), fill_and_archive, compact_bytes=1 << 20)
+    run_in(separate_disks(3, 200_000), restore_latest, seed=1)
