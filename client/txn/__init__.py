@@ -7,6 +7,7 @@ Begin with `api.py`. An interactive transaction passes these files in order:
     buffer.py           records its reads and writes; `atomic.py` builds a one-shot transaction instead
     coordinator.py      commits it across groups, in the parts that `participants.py` makes
     reservations.py     queues for its keys after a conflict, in the ranges of `covers.py`
+    _pollers.py         lets only a few transactions of a clerk poll for one key
 
 `idempotent.py` runs a transaction under its caller's identity, and `interruptions.py` handles the exceptions of
 signal handlers.

@@ -4,6 +4,9 @@ A transaction that has lost a conflict reserves its keys at the leaders of their
 turn. The clerk then remembers these keys as *hot*, so that its next transactions on them join the queue instead
 of overtaking it. A key is no longer hot once a transaction has found nobody waiting for it.
 
+Only a few of a clerk's transactions are in the leader's queue for one key, and the others wait behind them
+inside the clerk (`_pollers.py`). So the load on a leader does not grow with the number of a clerk's callers.
+
 A turn orders only those who queue. With a *guard*, the leader also holds back all other writes to the keys.
 That includes the writes of the transaction's own clerk, so a guarded commit overtakes them. This keeps the
 order of the calls, provided that the writes that were called before the transaction have finished.
@@ -31,6 +34,7 @@ from shardkv.client.errors import ShardKVError
 from shardkv.client.operations import Operation, last_unfinished
 from shardkv.client.runtime import forks
 from shardkv.client.transport.router import Router
+from shardkv.client.txn._pollers import Pollers
 from shardkv.client.txn.covers import pack_footprint
 from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.calls import Code, StartCall, Unreachable
@@ -56,7 +60,7 @@ MAX_KEYS = 64  # A transaction with more keys, or more ranges, is wide.
 MAX_HOT_KEYS = 1024  # A clerk remembers the most recent ones.
 # A server runs only 512 calls of a connection at a time. So further transactions wait inside the clerk.
 MAX_RESERVATIONS = 256
-MAX_RESERVATIONS_PER_KEY = 32  # The callers of one very hot key leave room for the others.
+MAX_RESERVATIONS_PER_KEY = 2  # This many poll for one key at a time (`_pollers.py`).
 # The backoff after a replica has not replied as a leader, or after a guarded attempt has lost.
 BACKOFF_SECONDS = (0.02, 0.05)
 RECHECK_SECONDS = 30.0  # A group that has rejected a reservation is not asked again for this long.
@@ -123,9 +127,9 @@ class ReservationClient:
         self.loop = asyncio.get_running_loop()
         self.hot: dict[bytes, Footprint] = {}  # Each hot key has the footprint of its last transaction.
         self.rejects_until: dict[Gid, float] = {}  # See `RECHECK_SECONDS`.
-        # A reservation needs one slot of its first hot key, and one of the clerk.
+        # A reservation needs one slot of the clerk. Until its turn, it also needs one of a hot key.
         self.slots = asyncio.Semaphore(MAX_RESERVATIONS)
-        self.slots_by_key = WeakValueDictionary[bytes, asyncio.Semaphore]()
+        self.slots_by_key = WeakValueDictionary[tuple[bytes, frozenset[Gid]], Pollers]()
         self.active: dict[Reservation, None] = {}  # The reservations that have a slot.
         # The keys that each waiting wide transaction writes. It is replaced, never changed, because other
         # threads read it. A commit to one of them must queue: the wide one would have to let it go first.
@@ -186,7 +190,7 @@ class Reservation:
         self._is_guarded = False
         self._is_contended = False  # Whether it has had a conflict or a wait, so that its keys stay hot.
         self.has_left = False
-        self._slots: list[asyncio.Semaphore] = []  # It has acquired each of these.
+        self._pollers: Pollers | None = None  # It has one of these slots.
         # These times show how long the last attempt ran before its commit. They are `inf` until then.
         self._attempt_began = inf
         self._commit_began = inf
@@ -194,6 +198,7 @@ class Reservation:
         self.footprint = Footprint((), ())
         self.has_turn = False  # It stays True after a turn has run out.
         self.has_waited = False  # Whether others were ahead of it in the last `wait`.
+        self.is_crowded = False  # Whether it has had to wait behind its clerk's pollers.
         self.is_rejected = False  # Whether a group gives this clerk no reservations.
         self.body: Body | None = None  # What it is committing.
         self.may_overtake = False  # Whether that commit goes before the clerk's unfinished writes.
@@ -206,11 +211,17 @@ class Reservation:
         self._is_contended = True
         self._client.remember(footprint)
 
-    async def wait(self, footprint: Footprint, timeout: float, guard: bool = False) -> bool:
+    async def wait(
+        self, footprint: Footprint, timeout: float, guard: bool = False, total_timeout: float | None = None
+    ) -> bool:
         """Wait for the turn, and return whether it has come.
 
-        This takes at most half of `timeout`, which leaves time to try without a turn. If the last attempt took
-        longer than a turn, it returns False at once, because the next would only delay the others.
+        It polls for at most half of `timeout`, which leaves time to try without a turn. Before that, it may
+        wait behind the clerk's other transactions while their line advances. The whole wait takes at most
+        half of `total_timeout`, which is `timeout` by default.
+
+        If the last attempt has outlasted its turn, this returns False at once, because the next would only
+        delay the others.
         """
         self.footprint = footprint if self._may_cover else footprint._replace(whole=None)
         is_wide = self.footprint.whole is not None
@@ -220,18 +231,26 @@ class Reservation:
         for key in self._writes:
             self._earlier_writes.setdefault(key, self._client.unfinished_writes.get(key))
         self.body = None
+        had_turn = self.has_turn
         self.has_turn = self.has_waited = False
         attempt_seconds = min(self._loop.time(), self._commit_began) - self._attempt_began
         turn_seconds = WIDE_TURN_SECONDS if is_wide else TURN_SECONDS
         is_slow = attempt_seconds > turn_seconds
+        if is_slow:
+            self.forget_ticket()
         try:
-            if not is_slow and timeout > 0:
+            # An attempt without a turn may have been slow only because a crowd ran at once, so it queues again.
+            if not (is_slow and had_turn) and timeout > 0:
                 with suppress(TimeoutError, ShardKVError):  # The attempt itself reports the reason.
-                    async with asyncio.timeout(timeout / 2):
-                        self.has_turn = await self._wait(timeout)
+                    poll_seconds = await self._become_poller(timeout, total_timeout or timeout)
+                    async with asyncio.timeout(poll_seconds):
+                        self.has_turn = await self._wait()
                         if self.has_turn and has_lost_twice:
                             await self._let_rivals_back_off()
         finally:
+            if self._pollers is not None:  # A function that stalls in its turn must not keep the slot.
+                self._pollers.release()
+                self._pollers = None
             self._attempt_began = self._loop.time()
             self._commit_began = inf
             if self.has_waited:
@@ -239,6 +258,10 @@ class Reservation:
             if not self.has_turn:
                 self._release()
         return self.has_turn
+
+    def forget_ticket(self) -> None:
+        """Queue as a newcomer next time. A leader turns newcomers away while their clerk's turns run out."""
+        self._ticket = NO_TICKET
 
     async def _let_rivals_back_off(self) -> None:
         """Pause while the guard is closed, after an attempt that has lost despite its guard.
@@ -309,12 +332,12 @@ class Reservation:
         self._leave_groups(list(self._addresses))
         for reply in self._replies:
             resolve(reply, Unreachable("the transaction has left the queue"))
-        self._client.active.pop(self, None)
+        if self in self._client.active:
+            del self._client.active[self]
+            self._client.slots.release()
         wide = self._client.wide_writes
         if self in wide:
             self._client.wide_writes = {each: keys for each, keys in wide.items() if each is not self}
-        while self._slots:
-            self._slots.pop().release()
 
     def _leave_groups(self, gids: Iterable[Gid]) -> None:
         for gid in gids:
@@ -322,12 +345,11 @@ class Reservation:
             payload = pack_request(Request(Action.LEAVE, self._id))
             self._client.send_request(address, METHOD, payload, TURN_SECONDS, lambda reply: None)
 
-    async def _wait(self, timeout: float) -> bool:
+    async def _wait(self) -> bool:
         """Poll the leaders of the footprint's groups until all give it the turn at once, or one drops it."""
         client = self._client
-        await client.load_map(timeout)
         if self not in client.active:
-            await self._acquire_slots()
+            await self._acquire_slot()
         if self.footprint.whole is not None:
             client.wide_writes = client.wide_writes | {self: frozenset(self._writes)}
         unreachable: list[Gid] = []  # The groups in which no leader has replied to the last request.
@@ -356,7 +378,11 @@ class Reservation:
                 self.has_waited = True
             lacks_guard = self._is_guarded and action is Action.JOIN
             is_first_everywhere = len(requested) == len(parts) and found <= {Outcome.FREE, Outcome.TURN}
-            if is_first_everywhere and not lacks_guard:
+            has_turn = is_first_everywhere and not lacks_guard
+            is_in_every_line = action is not Action.JOIN and None not in found
+            if self._pollers is not None and (has_turn or is_in_every_line):
+                self._pollers.advanced_at = self._loop.time()
+            if has_turn:
                 return True
 
             was_unreachable = bool(unreachable)
@@ -368,22 +394,42 @@ class Reservation:
                 parts = self._parts()
         return False
 
-    async def _acquire_slots(self) -> None:
+    async def _become_poller(self, timeout: float, total_timeout: float) -> float:
+        """Wait behind the clerk's other transactions, and return how long to poll. Raises TimeoutError."""
+        deadline = self._loop.time() + total_timeout / 2
+        await self._client.load_map(timeout / 2)
+        # An active reservation is in line already. One for a commit holds up the clerk's later writes to its
+        # keys, so it must not wait behind them.
+        if self not in self._client.active and not self._is_for_commit:
+            pollers = self._find_pollers()
+            self.has_waited = self.is_crowded = pollers.locked()
+            await pollers.wait_for_slot(timeout / 2, deadline)
+            self._pollers = pollers
+        return min(timeout / 2, deadline - self._loop.time())
+
+    def _find_pollers(self) -> Pollers:
+        """Return the slots of the first hot key for which others poll, or else new ones for the first key.
+
+        Transactions share slots only if they need the same groups, so a dead group holds up no others.
+        """
+        client, footprint = self._client, self.footprint
+        gids = frozenset(client.router.lookup(key)[1] for key in chain(footprint.hot_keys, footprint.reads))
+        names = [(key, gids) for key in footprint.hot_keys] or [(b"", gids)]
+        in_use = next(filter(None, map(client.slots_by_key.get, names)), None)
+        return in_use or client.slots_by_key.setdefault(names[0], Pollers(MAX_RESERVATIONS_PER_KEY))
+
+    async def _acquire_slot(self) -> None:
         """Wait inside the clerk until it may have one more reservation at the servers. Raises TimeoutError.
 
         The clerk's slots may all belong to transactions that wait for a dead group or a locked key. So a
         transaction waits for one only briefly, and then tries without a turn.
         """
         client = self._client
-        key = next(self.footprint.hot_keys, b"")
-        of_key = client.slots_by_key.setdefault(key, asyncio.Semaphore(MAX_RESERVATIONS_PER_KEY))
-        for slots, timeout in ((of_key, None), (client.slots, POLL_SECONDS)):
-            if slots.locked():
-                self.has_waited = True
-            async with asyncio.timeout(timeout):
-                await slots.acquire()
-                self._slots.append(slots)
-        client.active[self] = None
+        if client.slots.locked():
+            self.has_waited = True
+        async with asyncio.timeout(POLL_SECONDS):
+            await client.slots.acquire()
+            client.active[self] = None
 
     def _parts(self) -> dict[Gid, bytes]:
         """Split the footprint by group. A stale map does no harm, except that the turn may be of no use."""

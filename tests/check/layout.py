@@ -69,7 +69,7 @@ CLERK_CORE = (
     *("client/errors.py", "client/legacy.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
     *("client/runtime/", "client/transport/"),
     *("client/txn/coordinator.py", "client/txn/covers.py"),
-    *("client/txn/participants.py", "client/txn/reservations.py"),
+    *("client/txn/participants.py", "client/txn/reservations.py", "client/txn/_pollers.py"),
 )
 # These files belong to no layer. Only clients may import them, and `shardkv` itself imports the client lazily.
 OUTSIDE_LAYERS = {

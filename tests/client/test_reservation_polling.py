@@ -338,24 +338,17 @@ async def test_a_reservation_leaves_when_its_interrupted_transaction_is_collecte
     assert queues.actions() == "WAIT LEAVE"
 
 
-@pytest.mark.parametrize(
-    ("limit", "key", "waits"),
-    [
-        ("MAX_RESERVATIONS", b"b", True),
-        ("MAX_RESERVATIONS_PER_KEY", b"a", True),
-        ("MAX_RESERVATIONS_PER_KEY", b"b", False),
-    ],
-)
+@pytest.mark.parametrize(("limit", "waits"), [(1, True), (2, False)])
 @in_virtual_time
-async def test_reservations_beyond_a_limit_wait_inside_the_clerk(monkeypatch, limit, key, waits):
-    monkeypatch.setattr(reservations, limit, 1)
-    seconds = 0.2 if limit == "MAX_RESERVATIONS" else 1  # The wait for other keys is limited.
+async def test_reservations_beyond_a_limit_wait_inside_the_clerk(monkeypatch, limit, waits):
+    monkeypatch.setattr(reservations, "MAX_RESERVATIONS", limit)
+    seconds = 0.2  # The wait for other keys is limited.
     queues = Queues()
     first = Reservation(queues.client)
     for _ in range(2):  # A second attempt keeps the slot of the first.
         assert await first.wait(footprint_of(ONE_KEY), 10)
     asyncio.get_running_loop().call_later(seconds, first.leave)
-    second = await queues.reserve(body_of([key]))
+    second = await queues.reserve(body_of([b"b"]))
     assert second.has_turn
     assert second.has_waited == waits
     assert (now() > seconds) == waits
