@@ -16,8 +16,8 @@ from statistics import median
 from typing import Any
 
 from bench.command import Command, positive, revision
+from bench.cpu import cpu_seconds
 from bench.pairs import cluster_of, code_of, percentile_20, run
-from bench.scale import cpu_seconds
 
 LOADS = (("tasks", 1, 1_500), ("tasks", 1000, 60_000), ("threads", 64, 15_000))
 PROGRAM = Path(__file__).with_name("clerk_load.py")
