@@ -196,14 +196,16 @@ def test_every_pattern_completes_operations_on_real_processes():
 
 
 @pytest.mark.processes
-def test_a_revision_runs_its_own_clerk_and_replaces_a_cluster_that_stays_busy(monkeypatch):
+def test_a_revision_runs_its_own_code_and_replaces_a_cluster_that_stays_busy(monkeypatch, tmp_path):
     monkeypatch.setattr(stores, "IDLE_CORES", 0)
     monkeypatch.setattr(stores, "DRAIN_SECONDS", 0.1)
+    commands = tmp_path / "commands"
     with stores.open_revision("HEAD", stores.Settings(seconds=0.1, timeout=4.0, watchers=1)) as store:
-        # The working tree's clerk lacks this line.
-        with (store._code / "client" / "__init__.py").open("a") as source:
-            source.write("\nopen('imported-by', 'a').write(__import__('sys').argv[0] + ' ')\n")
+        # Each process that imports this copy of the code, and not the working tree, records its command line.
+        with (store._code / "wire" / "calls.py").open("a") as source:
+            source.write(f"import sys\nprint(*sys.argv, file=open({str(commands)!r}, 'a'), flush=True)\n")
         assert store.measure(Cell("counter", CLERK, "one", 1)) is not None
-        assert "load.py" in (store._code / "imported-by").read_text()
-        assert not store._pids
         assert store.measure(Cell("counter", REDIS, "one", 1)) is not None
+    recorded = commands.read_text()
+    assert '"counter", "clerk"' in recorded
+    assert (recorded.count("serve group"), recorded.count("serve redis")) == (2 * 3, 2)
