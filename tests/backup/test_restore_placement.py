@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from random import Random
 
 import pytest
 
+from shardkv.backup.manifest import BackupError
+from shardkv.backup.restoring._layout import _choose_owners
 from shardkv.backup.restoring._placement import Disks, sizes_by_group
-from shardkv.backup.restoring._slices import measure_slices
+from shardkv.backup.restoring._slices import Slice, measure_slices
+from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.shard_map import Shard, inside
 from shardkv.wire.status import ReplicaStatus, VolumeStatus
 
-MB = 1_000_000
-RESERVE_BYTES = 50 * MB
+KB = 1000
+RESERVE_BYTES = 50 * KB
 
 
 # ---- Measuring
@@ -68,13 +72,13 @@ def test_a_slice_begins_at_a_key_that_the_map_accepts(shared_bytes, count):
 # ---- Placing
 
 
-def disks_of(groups, room_mb, used_mb=0):
+def disks_of(groups, room_kb, used_kb=0):
     """`groups` names each replica's disk by a letter. The replica on the disk "-" does not reply."""
 
     def status(disk):
-        free_bytes = room_mb[disk] * MB + RESERVE_BYTES
-        volume = VolumeStatus(id=disk, total_bytes=10_000 * MB, reserve_bytes=RESERVE_BYTES)
-        return ReplicaStatus(free_bytes=free_bytes, volume=volume, state_bytes=used_mb * MB)
+        free_bytes = room_kb[disk] * KB + RESERVE_BYTES
+        volume = VolumeStatus(id=disk, total_bytes=1 << 40, reserve_bytes=RESERVE_BYTES)
+        return ReplicaStatus(free_bytes=free_bytes, volume=volume, state_bytes=used_kb * KB)
 
     statuses = {
         gid: {f"{disk}:{gid}{at}": None if disk == "-" else status(disk) for at, disk in enumerate(names)}
@@ -83,14 +87,14 @@ def disks_of(groups, room_mb, used_mb=0):
     return Disks(statuses, statuses)
 
 
-def placed_mb(disks, total_mb):
-    owners = disks.place([MB] * total_mb)
+def placed_kb(disks, total_kb):
+    owners = disks.place([KB] * total_kb)
     assert owners == sorted(owners), "each group gets one run of slices"
-    return {gid: size // MB for gid, size in sizes_by_group(owners, [MB] * total_mb).items()}
+    return {gid: size // KB for gid, size in sizes_by_group(owners, [KB] * total_kb).items()}
 
 
 @pytest.mark.parametrize(
-    ("groups", "room_mb", "total_mb", "expected"),
+    ("groups", "room_kb", "total_kb", "expected"),
     [
         (["A", "A", "A"], {"A": 100}, 90, {1: 30, 2: 30, 3: 30}),
         (["AAA", "BCD"], {"A": 300, "B": 100, "C": 200, "D": 200}, 100, {1: 50, 2: 50}),
@@ -102,28 +106,28 @@ def placed_mb(disks, total_mb):
         (["AB", "AC", "BD"], {"A": 100, "B": 100, "C": 999, "D": 999}, 196, {2: 98, 3: 98}),
     ],
 )
-def test_the_data_is_divided_by_the_room_on_the_disks(groups, room_mb, total_mb, expected):
-    assert placed_mb(disks_of(groups, room_mb), total_mb) == expected
+def test_the_data_is_divided_by_the_room_on_the_disks(groups, room_kb, total_kb, expected):
+    assert placed_kb(disks_of(groups, room_kb), total_kb) == expected
 
 
 def test_one_group_uses_the_room_that_a_small_machine_denies_the_others():
     disks = disks_of(["ABC", "BCD", "CDA", "DAB"], {"A": 30, "B": 500, "C": 500, "D": 500})
-    placed = placed_mb(disks, 480)
-    assert disks.fullest_share({gid: size * MB for gid, size in placed.items()}) <= 1
+    placed = placed_kb(disks, 480)
+    assert disks.fullest_share({gid: size * KB for gid, size in placed.items()}) <= 1
 
 
 def test_the_data_of_every_replica_on_a_disk_counts_as_room():
-    assert disks_of(["A", "A"], {"A": 20}, used_mb=40).fullest_share({1: 50 * MB}) == 0.5
+    assert disks_of(["A", "A"], {"A": 20}, used_kb=40).fullest_share({1: 50 * KB}) == 0.5
 
 
 @pytest.mark.parametrize(("group", "fits"), [("ABC", True), ("ABD", True), ("ADE", False), ("-DA", True)])
 def test_a_group_accepts_data_while_a_majority_has_room(group, fits):
     disks = disks_of([group], {"A": 10, "B": 10, "C": 10, "D": 9, "E": 9})
-    assert disks.fits_majorities({1: 10 * MB}) == fits
+    assert disks.fits_majorities({1: 10 * KB}, counts_logs=True) == fits
 
 
 @pytest.mark.parametrize(
-    ("room_mb", "sizes_mb", "is_balanced"),
+    ("room_kb", "sizes_kb", "is_balanced"),
     [
         (100, (50, 0), True),
         (100, (51, 0), False),
@@ -131,17 +135,45 @@ def test_a_group_accepts_data_while_a_majority_has_room(group, fits):
         (100, (86, 74), False),
         (100, (101, 97), False),
         (1000, (187, 19), True),
-        (1000, (191, 15), False),
+        (1000, (190, 16), False),
     ],
 )
-def test_a_layout_is_kept_unless_the_plan_is_clearly_better(room_mb, sizes_mb, is_balanced):
-    sizes = {gid: size * MB for gid, size in enumerate(sizes_mb, 1)}
+def test_a_layout_is_kept_unless_the_plan_is_clearly_better(monkeypatch, room_kb, sizes_kb, is_balanced):
+    monkeypatch.setitem(vars(BALANCER_OPTIONS), "min_size_difference_bytes", 64 << 10)
+    sizes = {gid: size * KB for gid, size in enumerate(sizes_kb, 1)}
     planned = dict.fromkeys(sizes, sum(sizes.values()) / 2)
-    assert disks_of(["A", "B"], dict.fromkeys("AB", room_mb)).is_balanced(sizes, planned) == is_balanced
+    assert disks_of(["A", "B"], dict.fromkeys("AB", room_kb)).is_balanced(sizes, planned) == is_balanced
+
+
+@pytest.mark.parametrize(("data_mib", "needed_mib"), [(16, 16), (20, 24), (80, 144), (1000, 1064)])
+def test_a_replica_needs_room_for_its_log_too(data_mib, needed_mib):
+    disks = disks_of(["A"], {"A": 1_000_000})
+    assert disks.fullest_share({1: data_mib << 20}) == (needed_mib << 20) / 1e9
+
+
+def test_a_small_disk_gets_less_than_its_share_if_its_log_needs_the_room():
+    disks = disks_of(["A", "B"], {"A": 150_000, "B": 900_000})
+    sizes = [1000 * KB] * 900
+    assert disks.fullest_share(sizes_by_group(disks.place(sizes), sizes)) <= 1
+
+
+@pytest.mark.parametrize(("mapped", "is_refused"), [([1, 2], False), ([1, 1], True)])
+def test_only_the_present_map_is_tried_without_room_for_the_logs(mapped, is_refused):
+    disks = disks_of(["A", "B"], dict.fromkeys("AB", 110_000))
+    slices = [Slice(start, 100_000 * KB, 100_000 * KB) for start in (b"", b"m")]
+    with pytest.raises(BackupError, match=r"would need 167\.1 MB") if is_refused else nullcontext():
+        assert _choose_owners(disks, slices, mapped) == mapped
+
+
+@pytest.mark.parametrize(("room_kb", "expected"), [(100, [1, 2]), (50, [1, 1])])
+def test_data_is_refused_only_if_it_does_not_fit_when_compressed(room_kb, expected):
+    """The present map is kept only if no layout holds the uncompressed data."""
+    slices = [Slice(start, 10 * KB, 90 * KB) for start in (b"", b"m")]
+    assert _choose_owners(disks_of(["A", "B"], dict.fromkeys("AB", room_kb)), slices, [1, 1]) == expected
 
 
 def test_a_refusal_names_only_the_worst_of_many_disks():
     disks = disks_of("ABCDEFG", dict.fromkeys("ABCDEFG", 10))
-    text = disks.describe_shortage({gid: (9 + gid) * MB for gid in range(1, 8)})
-    assert text.startswith("the disk of G:70 would need 16.0 MB, and has 10.0 MB above its reserve; ")
+    text = disks.describe_shortage({gid: (9 + gid) * KB for gid in range(1, 8)})
+    assert text.startswith("the disk of G:70 would need 16.0 kB, and has 10.0 kB above its reserve; ")
     assert text.count("would need") == 5 and text.endswith("in all, 6 disks are too small")

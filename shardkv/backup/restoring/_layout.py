@@ -106,12 +106,13 @@ def _choose_owners(disks: Disks, slices: Sequence[Slice], mapped: list[Gid]) -> 
             return mapped
         if disks.fullest_share(planned_sizes) <= 1:
             return planned
-    for owners in (mapped, planned):
-        if disks.fits_majorities(sizes_by_group(owners, compressed)):
-            return owners
+    if disks.fits_majorities(planned_sizes, counts_logs=True):
+        return planned
+    if disks.fits_majorities(mapped_sizes, counts_logs=False):
+        return mapped  # This may succeed if the logs happen to be short, and so is not refused.
     raise BackupError(
         f"the data does not fit into this cluster, so nothing was changed. One copy of it takes about "
-        f"{format_size(sum(compressed))}. In the best layout, {disks.describe_shortage(planned_sizes)}. "
+        f"{format_size(sum(compressed))}. With the Raft logs, {disks.describe_shortage(planned_sizes)}. "
         f"{ADD_SPACE}"
     )
 

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 
 from shardkv.raft.protocol.membership import majority
+from shardkv.raft.replica import ReplicaOptions
 from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.status import Statuses, reachable
@@ -20,6 +21,10 @@ from shardkv.wire.util.text import format_size
 
 STEPS_PER_GROUP = 200  # Data that barely fits is handed out in this many equal steps for each group.
 COMFORTABLE_SHARE = 0.5  # A disk that is filled further has no space for the copy that a repair needs.
+# A replica's Raft log has a second copy of what was written last, up to the size at which it is compacted.
+MAX_LOG_BYTES = ReplicaOptions().compact_bytes
+# A replica measures its disk only twice a second, so about this much of its log may go into the reserve.
+UNNOTICED_BYTES = 16 << 20
 MAX_LISTED_DISKS = 5  # A refusal names this many disks.
 
 Sizes = Mapping[Gid, float]  # The bytes that each group gets.
@@ -31,6 +36,11 @@ def sizes_by_group(owners: Sequence[Gid], sizes: Sequence[int]) -> Counter[Gid]:
     for gid, size in zip(owners, sizes, strict=True):
         totals[gid] += size
     return totals
+
+
+def _with_log(size: float) -> float:
+    """The room that a replica needs while it receives this much data."""
+    return size + min(max(0, size - UNNOTICED_BYTES), MAX_LOG_BYTES)
 
 
 class Disks:
@@ -59,9 +69,9 @@ class Disks:
         """The largest part of its room that any disk would use. The data fits if that is at most 1."""
         return max((load / self._room[disk] for disk, load in self._loads(sizes).items()), default=0.0)
 
-    def fits_majorities(self, sizes: Sizes) -> bool:
+    def fits_majorities(self, sizes: Sizes, counts_logs: bool) -> bool:
         """Whether each group with data would have a majority of replicas with space, and so accept it."""
-        loads = self._loads(sizes)
+        loads = self._loads(sizes, counts_logs)
 
         def has_majority(gid: Gid) -> bool:
             full = sum(count for disk, count in self._copies[gid].items() if loads[disk] > self._room[disk])
@@ -102,12 +112,12 @@ class Disks:
             clauses.append(f"in all, {len(short)} disks are too small")
         return "; ".join(clauses)
 
-    def _loads(self, sizes: Sizes) -> dict[str, float]:
+    def _loads(self, sizes: Sizes, counts_logs: bool = True) -> dict[str, float]:
         """The bytes that each disk would get."""
         loads = dict.fromkeys(self._room, 0.0)
         for gid, size in sizes.items():
             for disk, count in self._copies[gid].items():
-                loads[disk] += count * size
+                loads[disk] += count * (_with_log(size) if counts_logs else size)
         return loads
 
     def _shares_by_capacity(self, total_bytes: int) -> Sizes:
@@ -129,9 +139,12 @@ class Disks:
         step_bytes = total_bytes / steps
         shares, loads = dict.fromkeys(self._targets, 0.0), dict.fromkeys(self._room, 0.0)
 
+        def growth(gid: Gid) -> float:
+            return _with_log(shares[gid] + step_bytes) - _with_log(shares[gid])
+
         def cost(gid: Gid) -> tuple[list[float], float, Gid]:
             copies = self._copies[gid].items()
-            used = [(loads[disk] + count * step_bytes) / self._room[disk] for disk, count in copies]
+            used = [(loads[disk] + count * growth(gid)) / self._room[disk] for disk, count in copies]
             return sorted(used, reverse=True), shares[gid], gid
 
         # Costs only rise, so it is enough to update the one at the top of the heap.
@@ -139,7 +152,7 @@ class Disks:
         for _ in range(steps):
             while (current := cost(gid := heap[0][-1])) != heap[0]:
                 heapq.heapreplace(heap, current)
-            shares[gid] += step_bytes
             for disk, count in self._copies[gid].items():
-                loads[disk] += count * step_bytes
+                loads[disk] += count * growth(gid)
+            shares[gid] += step_bytes
         return shares
