@@ -34,7 +34,7 @@ from shardkv.state.incoming_tables import IncomingTables, unfilled_range
 from shardkv.state.locks import Locks
 from shardkv.state.ownership import Effect, Event, Ownership, RestoreLock, ShardDescriptor, State
 from shardkv.state.txn.participant import ParticipantState
-from shardkv.storage.engine import Table, WriteBatch
+from shardkv.storage.engine import Range, Table, WriteBatch
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import MalformedFrame
@@ -56,6 +56,7 @@ class RestoreSteps:
     ) -> None:
         self._ownership, self._batch, self._expiry, self._locks = ownership, batch, expiry, locks
         self._tables = tables
+        self._deleted: list[Range] = []  # See `take_deleted`. It is not a part of the state.
 
     def step(self, step: Step, index: Index, level: int) -> tuple[Reply, list[Effect]]:
         """Apply the BEGIN, BEAT, SEAL or END at `index`. `level` is the group's feature level."""
@@ -77,6 +78,11 @@ class RestoreSteps:
             replace(lock, heartbeat=lock.heartbeat + 1, sealed=lock.sealed or step.kind == Step.SEAL),
         )
         return _done_reply(descriptor), []
+
+    def take_deleted(self) -> list[Range]:
+        """The engine ranges in which takeovers have deleted data since the last call."""
+        deleted, self._deleted = self._deleted, []
+        return deleted
 
     def _begin(self, descriptor: ShardDescriptor, step: Step, index: Index, level: int) -> Reply:
         """Acquire the restore lock, refresh it for the same run, or take it over from another run."""
@@ -106,6 +112,8 @@ class RestoreSteps:
         else:
             self._batch.delete_range(*data)
             self._expiry.drop_range(descriptor.start, descriptor.end)
+            if lock.next or lock.later:
+                self._deleted.append(data)
         self._tables.begin(descriptor.shard, index)
         self._set_lock(descriptor, new)
         return _done_reply(descriptor)

@@ -115,6 +115,21 @@ def test_a_rejected_step_changes_nothing() -> None:
     assert outcome(machine, index, step(BEGIN, "b", generation=3)) == reply.HAS_DATA
 
 
+@pytest.mark.parametrize("numbers", [[], [0], [1]], ids=["nothing", "a chunk", "an early chunk"])
+def test_a_takeover_frees_the_space_of_what_the_interrupted_run_has_written(monkeypatch, numbers) -> None:
+    machine, index = member(MemoryEngine(SimDisk(Random(1)).open())), [1]
+    machine.apply([entry(1, learn(CREATED))])
+    remaining = []  # The keys that are left in each range when its compaction is requested.
+    monkeypatch.setattr(
+        machine.engine, "reclaim_at_once", lambda *span: remaining.append((span, [*machine.engine.scan(*span)]))
+    )
+    history = [step(BEGIN, generation=1), *(chunk(number, NEW) for number in numbers)]
+    history += [step(BEGIN, "b", generation=2, over_run="a", over_beat=0), step(BEAT, "b")]
+    for command in history:
+        assert outcome(machine, index, command) == pb.RestoreReply.DONE
+    assert remaining == [(layout.data_range(b"", b""), [])] * len(numbers)
+
+
 def test_a_merge_waits_for_both_shards() -> None:
     machine, index = member(MemoryEngine(SimDisk(Random(1)).open())), [2]
     halves = Change(2, split=Split(1, b"m", 2, holder=1))
