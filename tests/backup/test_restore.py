@@ -93,7 +93,7 @@ async def fences(world: World) -> list[RestoreLock]:
 
 
 class Suspending(Scripted):
-    """The dialer of a process that is paused after `calls` calls from its first lock on, until it resumes."""
+    """The dialer of a process that is paused after `calls` steps from its first lock on, until it resumes."""
 
     def __init__(self, dialer: Dialer, calls: int) -> None:
         super().__init__(self._wait, dialer)
@@ -102,7 +102,7 @@ class Suspending(Scripted):
 
     async def _wait(self, address: str, method: str, payload: bytes) -> None:
         is_lock = method == "kv.restore" and pb.RestoreStep.FromString(payload).kind == pb.RestoreStep.BEGIN
-        if self._counted or is_lock:
+        if is_lock or (self._counted and method.startswith("kv.restore")):
             self._counted += 1
         if self._counted > self._calls:
             await self.go.wait()

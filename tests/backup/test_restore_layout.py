@@ -299,6 +299,26 @@ def test_a_repetition_counts_the_interrupted_data_as_free_and_keeps_clients_out(
     run_in(separate_disks(2, 240_000), scenario)
 
 
+@pytest.mark.parametrize(
+    ("leftover_bytes", "seconds"),
+    [({0: 16 << 20}, 0), ({0: 90 << 20, 50: 40 << 20, 100: 0}, 100), ({0: 90 << 20}, 60)],
+    ids=["little", "slowly freed", "never freed"],
+)
+def test_a_restore_writes_only_once_the_space_of_deleted_data_is_free(leftover_bytes, seconds):
+    async def scenario(world):
+        (process,) = world.of(1)
+        began = loop.world_time()
+
+        def size_bytes(machine):
+            return leftover_bytes[max(at for at in leftover_bytes if at <= loop.world_time() - began)]
+
+        with mock.patch.object(type(process.group.machine), "size_bytes", property(size_bytes)):
+            await restore_all(world, PAIRS[:10])
+        assert loop.world_time() - began == pytest.approx(seconds, abs=3)
+
+    run_in(separate_disks(1, 0), scenario)
+
+
 def test_a_restore_waits_a_minute_for_a_group_to_free_space():
     async def scenario(world):
         (process,) = world.of(1)

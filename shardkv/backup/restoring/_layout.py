@@ -14,6 +14,7 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import groupby
+from math import inf
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.backup.manifest import BackupError
@@ -36,6 +37,9 @@ from shardkv.wire.calls import Dialer
 from shardkv.wire.status import reachable
 from shardkv.wire.util.tasks import run_each
 from shardkv.wire.util.text import format_size
+
+# An empty replica whose database is larger than this still has the files of an interrupted restore.
+MAX_LEFTOVER_BYTES = 16 << 20
 
 
 async def lay_out(
@@ -72,6 +76,25 @@ async def lay_out(
             if needs_changes:
                 await _change_map(controller, slices, chosen)
             await _wait_for_groups(controller, dialer)
+
+
+async def wait_for_freed_space(controller: ControllerClient, dialer: Dialer) -> None:
+    """Wait while the replicas of a locked, empty cluster are compacting away an interrupted restore's data.
+
+    The layout counts on that space. Releases up to 0.16 free it only once a disk is low, so the wait also ends
+    if nothing is freed for a while.
+    """
+    now = asyncio.get_running_loop().time
+    least_bytes, deadline = inf, inf
+    while now() < deadline:
+        groups = (await _overview(controller, dialer)).groups.values()
+        sizes = [status.state_bytes for replicas in groups for status in reachable(replicas).values()]
+        leftover_bytes = sum(size for size in sizes if size > MAX_LEFTOVER_BYTES)
+        if not leftover_bytes:
+            return
+        if leftover_bytes < least_bytes:
+            least_bytes, deadline = leftover_bytes, now() + OPTIONS.leader_timeout_seconds
+        await asyncio.sleep(OPTIONS.heartbeat_seconds)
 
 
 async def _overview(controller: ControllerClient, dialer: Dialer) -> Overview:

@@ -45,7 +45,7 @@ from shardkv.backup.history.last_holders import GroupShards, HeldRange, held_ran
 from shardkv.backup.history.log_reader import History, read_history
 from shardkv.backup.manifest import BackupError, Damaged, GroupBackup, Manifest
 from shardkv.backup.restoring._cut_window import CutWindow, EntryId, IncompleteCut
-from shardkv.backup.restoring._layout import lay_out
+from shardkv.backup.restoring._layout import lay_out, wait_for_freed_space
 from shardkv.backup.restoring.cluster_writer import Installer, locked_cluster
 from shardkv.backup.restoring.rebuilt_group import RebuiltGroup
 from shardkv.backup.retention import catalog
@@ -435,6 +435,7 @@ class Restore:
         data_in, ttls_in = partial(self._pairs, ranges), partial(self._ttl_records, ranges)
         await lay_out(controller, dialer, data_in, ttls_in, self._has_versions)
         async with locked_cluster(controller, dialer, name, needs_versions=self._has_versions) as run:
+            await wait_for_freed_space(controller, dialer)
             run.max_fencing_token = self._max_fencing_token()
             installer = Installer(run, self._throttle, self._on_written)
             await installer.install(data_in, ttls_in)
