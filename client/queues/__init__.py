@@ -3,18 +3,19 @@
 Begin with `keys.py`, which has the layout in keys. `claims.py` has the safety argument. A job passes these
 files in order:
 
-    api.py          `AsyncQueue`, whose `put` writes the job's key
-    clock.py        gives the job its due time and its id
-    search.py       finds free jobs at the head of the queue, or waits for one
-    worker.py       claims them in one optimistic transaction
-    jobs.py         `Job`, which the program gets
-    claims.py       renews the claim while the program works, and then gives it up
+    api.py              `AsyncQueue`, whose `put` writes the job's key
+    clock.py            gives the job its due time and its id
+    search.py           finds free jobs at the head of the queue, or waits for one
+    worker.py           claims them in one optimistic transaction
+    jobs.py             `Job`, which the program gets
+    claims.py           renews the claim while the program works, and then gives it up
 
 The other files support them:
 
-    store.py        the reads and transactions, on the event loop of the clerk's core
-    workers.py      keeps one worker for each process and event loop
-    turns.py        lets idle workers take turns to watch the queue
-    inventory.py    counts or purges a whole queue
-    options.py      the settings and the tuning values
+    store.py            the reads and transactions, on the event loop of the clerk's core
+    workers.py          keeps one worker for each process and event loop
+    _shared_scans.py    lets the concurrent calls of a worker share a scan
+    turns.py            lets idle workers take turns to watch the queue
+    inventory.py        counts or purges a whole queue
+    options.py          the settings and the tuning values
 """

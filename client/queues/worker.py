@@ -6,7 +6,7 @@ it to a separate list, which no worker reads. `store.py` sends the requests, and
 values.
 
 1. Scan for the oldest free jobs (`search.py`). Pick one of the first few batches at random, so that workers
-   rarely want the same jobs.
+   rarely want the same jobs. Concurrent calls share a scan, and divide its batch (`_shared_scans.py`).
 2. Read the payloads and the stamps.
 3. Commit a transaction that expects both to be unchanged and the claims to be absent. It writes the claims, and
    new stamps that count one more attempt. Jobs without attempts left are not in it: each is buried just before,
@@ -33,6 +33,7 @@ from math import ceil
 
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.errors import ClerkClosed, ShardKVError
+from shardkv.client.queues._shared_scans import SharedScans
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim, delete_job
 from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH, QueueOptions
@@ -81,6 +82,7 @@ class Worker:
         self._store, self._keys, self._options = store, keys, options
         self._rng = store.clerk_core.rng
         self._search = Search(store, keys.jobs, options.ttl)
+        self._scans = SharedScans(self._pick)
         self._keep_alive = ClaimKeepAlive(store, keys.name, options, self._on_claim_ended)
         # The number of batches from which the next one is picked. Conflicts raise it, and successes lower it.
         # At 4, a call for 10 jobs scans for 40, and tries to claim the first, second, third or fourth 10.
@@ -156,19 +158,28 @@ class Worker:
             self._check_open()
             # Otherwise later jobs would overtake those that a failed call is still releasing.
             await self._keep_alive.wait_for_endings(timeout)
-            wanted = max(count, min(count * int(self._spread), MAX_TAKE))
-            free = await self._search.find(wanted, self._is_skipped, timeout)
-            if not free:
+            try:
+                batch = await self._scans.pick(count, timeout)
+            except asyncio.CancelledError:
+                self._search.rewind()  # The scan may have found jobs for this call, which others can have.
+                raise
+            if not batch:
                 return []
-            first = count * self._rng.randrange(ceil(len(free) / count))
-            batch = free[first : first + count]
-            if len(batch) < len(free):
-                self._search.hint_now()  # The other jobs are left for the next call.
             taken = await self._take_batch(batch, timeout)
             if taken:
                 return taken
             if self.loop.time() >= deadline:
                 return []
+
+    async def _pick(self, count: int, timeout: float) -> list[ListedJob]:
+        """Scan for a batch of `count` free jobs. It is smaller only if there are no more."""
+        wanted = max(count, min(count * int(self._spread), MAX_TAKE))
+        free = await self._search.find(wanted, self._is_skipped, timeout)
+        if len(free) <= count:
+            return free
+        self._search.hint_now()  # The other jobs are left for the next call.
+        first = min(count * self._rng.randrange(ceil(len(free) / count)), len(free) - count)
+        return free[first : first + count]
 
     def _is_skipped(self, listed: ListedJob) -> bool:
         if listed.key in self._picked or listed.key in self._postponed:

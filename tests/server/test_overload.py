@@ -13,6 +13,7 @@ from contextlib import suppress
 import pytest
 
 from shardkv.client import DeadlineExceeded, OutcomeUnknown
+from shardkv.client.queues.store import JobScan
 from shardkv.wire.kv import reservations
 from tests.helpers.cases import cases
 from tests.sim.loop import world_time
@@ -105,6 +106,34 @@ def test_a_crowd_completes_half_of_the_peak_with_few_messages(call, clerks):
             assert await load.lowest_rate(10) >= peak / 2
             assert load.calls["kv.write"] <= (2.1 if call is hold_lock else 1.1) * load.completed
             assert load.calls[reservations.METHOD] + load.calls["kv.queue"] <= 5 * load.completed
+
+    scenario()
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("clerks", cases([1, 10], fast=1))
+def test_the_jobs_that_a_queue_scans_for_each_job_taken_do_not_grow_with_the_callers(monkeypatch, clerks):
+    """A scan is one callback however long it is, so this counts its work instead of timing it."""
+    scanned, next_job = Counter(), JobScan.next
+
+    async def count_job(scan):
+        scanned["jobs"] += 1
+        return await next_job(scan)
+
+    monkeypatch.setattr(JobScan, "next", count_job)
+
+    @in_one_group
+    async def scenario(world):
+        queues = [world.clerk().queue("work") for _ in range(clerks)]
+
+        async def work(queue):
+            await queue.put(b"")
+            (job,) = await queue.take(wait=None)
+            await queue.finish(job)
+
+        await asyncio.gather(*map(work, queues * (CALLERS // clerks)))
+        assert await queues[0].size() == 0
+        assert scanned["jobs"] <= 5 * clerks * CALLERS
 
     scenario()
 

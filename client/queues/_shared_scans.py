@@ -1,0 +1,61 @@
+"""Request coalescing for scans: the calls of one worker that look for jobs at the same time share one scan.
+
+With a scan each, every call would have to pass the jobs that the others have picked, at a cost that grows with
+the square of their number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from copy import copy
+from itertools import islice
+
+from shardkv.client.errors import ShardKVError
+from shardkv.client.queues.store import ListedJob
+from shardkv.wire.util.tasks import resolve
+
+# A call gets its jobs, the error of the scan, or None if it must ask again.
+Share = list[ListedJob] | ShardKVError | None
+
+
+class SharedScans:
+    """The first call of a loop iteration is the *leader*, which scans for itself and its *followers*."""
+
+    def __init__(self, pick: Callable[[int, float], Awaitable[list[ListedJob]]]) -> None:
+        """`pick(count, timeout)` scans for up to `count` free jobs."""
+        self._pick = pick
+        # For each timeout, the followers of the next scan, with the number of jobs that each wants.
+        self._followers: dict[float, dict[asyncio.Future[Share], int]] = {}
+
+    async def pick(self, count: int, timeout: float) -> list[ListedJob]:
+        """Return up to `count` free jobs, which no other call of the same scan gets. Raises ShardKVError."""
+        while timeout in self._followers:
+            future: asyncio.Future[Share] = asyncio.get_running_loop().create_future()
+            self._followers[timeout][future] = count
+            share = await future
+            if isinstance(share, ShardKVError):
+                raise copy(share)  # Each call gets a traceback of its own.
+            if share is not None:
+                return share
+        return await self._lead(count, timeout)
+
+    async def _lead(self, count: int, timeout: float) -> list[ListedJob]:
+        followers = self._followers[timeout] = {}
+        failure: ShardKVError | None = None  # If the leader is cancelled, one of its followers takes over.
+        try:
+            try:
+                await asyncio.sleep(0)
+            finally:
+                del self._followers[timeout]  # A later call must also see the jobs that are put from now on.
+            jobs = iter(await self._pick(count + sum(followers.values()), timeout))
+            own = list(islice(jobs, count))
+            for future, wanted in followers.items():
+                resolve(future, list(islice(jobs, wanted)))
+            return own
+        except ShardKVError as error:
+            failure = error
+            raise
+        finally:
+            for future in followers:
+                resolve(future, failure)

@@ -1,0 +1,92 @@
+"""Concurrent calls of a queue's worker share one scan, and divide its jobs."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from shardkv.client import Busy
+from shardkv.client.queues._shared_scans import SharedScans
+from tests.sim.environment.virtual_time import in_virtual_time
+from tests.sim.world import in_world
+
+
+class Scanner:
+    """Each scan takes a second, and finds the first of five jobs, or raises `error`."""
+
+    def __init__(self, error=None):
+        self.requests, self._error = [], error
+        self._scans = SharedScans(self._scan)
+
+    async def _scan(self, count, timeout):
+        self.requests.append((count, timeout))
+        await asyncio.sleep(1)
+        if self._error is not None:
+            raise self._error
+        return list("abcde"[:count])
+
+    def start(self, count, timeout=10):
+        return asyncio.create_task(self._scans.pick(count, timeout))
+
+
+@in_virtual_time
+async def test_calls_get_their_shares_in_the_order_of_their_arrival():
+    scanner = Scanner()
+    shares = await asyncio.gather(*map(scanner.start, [1, 2, 3, 1]))
+    assert shares == [["a"], ["b", "c"], ["d", "e"], []]
+    assert scanner.requests == [(7, 10)]
+
+
+@in_virtual_time
+async def test_a_call_shares_no_scan_that_has_begun_or_has_another_timeout():
+    scanner = Scanner()
+    calls = [scanner.start(1), scanner.start(2, timeout=5)]
+    await asyncio.sleep(0.5)
+    await asyncio.gather(*calls, scanner.start(3))
+    assert scanner.requests == [(1, 10), (2, 5), (3, 10)]
+
+
+@in_virtual_time
+async def test_each_call_gets_its_own_copy_of_the_scans_error():
+    scanner = Scanner(Busy("too many scans", 2.0))
+    errors = await asyncio.gather(*map(scanner.start, [1, 1, 1]), return_exceptions=True)
+    assert [(type(error), str(error), error.retry_after) for error in errors] == [
+        (Busy, "too many scans", 2.0)
+    ] * 3
+    assert len(set(map(id, errors))) == 3 and len(scanner.requests) == 1
+
+
+@pytest.mark.parametrize("seconds", [0, 0.5], ids=["before the scan", "during the scan"])
+@pytest.mark.parametrize("cancelled", [0, 2], ids=["leader", "follower"])
+@in_virtual_time
+async def test_a_cancelled_call_does_not_fail_the_others(seconds, cancelled):
+    scanner = Scanner()
+    calls = [scanner.start(1) for _ in range(3)]
+    await asyncio.sleep(seconds)
+    calls.pop(cancelled).cancel()
+    assert await asyncio.gather(*calls) == [["a"], ["b"]]
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_calls_that_do_not_wait_all_get_a_job_while_there_are_enough(world):
+    queue = world.clerk().queue("work")
+    worker = queue._workers.worker_for(queue._clerk._queue_store())
+    for _ in range(8):
+        await asyncio.gather(*(queue.put(b"") for _ in range(4)))
+        worker._spread = 2.0  # The scan finds four jobs, which do not fill a second batch of three.
+        taken = await asyncio.gather(*(queue.take(wait=0) for _ in range(3)))
+        assert list(map(len, taken)) == [1, 1, 1]
+        await queue.purge()
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_the_job_of_a_cancelled_follower_goes_to_a_waiting_call(world):
+    queue = world.clerk().queue("work")
+    await asyncio.gather(queue.put(b"1"), queue.put(b"2"))
+    leader, follower, waiter = (asyncio.create_task(queue.take(wait=None)) for _ in range(3))
+    await asyncio.sleep(0.0001)
+    follower.cancel()
+    async with asyncio.timeout(0.1):
+        taken = await leader + await waiter
+    assert {job.payload for job in taken} == {b"1", b"2"}
