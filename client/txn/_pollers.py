@@ -20,6 +20,7 @@ class Pollers(asyncio.Semaphore):
     async def wait_for_slot(self, stall_seconds: float, deadline: float) -> None:
         """Acquire a slot. Raises TimeoutError at the deadline, or once the line has stalled for that long."""
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def check_progress() -> None:
             nonlocal timer
