@@ -7,6 +7,7 @@ import sys
 import time
 from http.client import HTTPConnection
 from itertools import islice
+from unittest import mock
 
 import grpc
 import pytest
@@ -36,12 +37,23 @@ with ShardClerk(controllers, timeout=30.0) as clerk:
 """
 
 
-@pytest.mark.parametrize(("count", "value_bytes"), [(300, 1_000_000), (9, (16 << 20) - 1)])
+def allow_the_largest_values(cluster):
+    """Restart the group with an option that `shardkv up` lacks."""
+    (replica,) = cluster.replicas("group", 1)
+    command = [*cluster.command(replica), "--max-value-bytes", str(16 << 20)]
+    cluster.kill(replica)
+    with mock.patch.object(cluster, "command", return_value=command):
+        cluster.start(replica)
+
+
+# A transaction of more than 256 keys is prepared first, which limits the size of its values.
+@pytest.mark.parametrize(("count", "value_bytes"), [(250, 1_000_000), (9, (16 << 20) - 1)])
 def test_all_watchers_and_the_history_get_every_change(count, value_bytes, tmp_path_factory):
     keys = [f"doc/{number:03}" for number in range(count)]
     expected = [(key.encode(), value_bytes + 1) for key in keys] + [(b"doc/title", 3)]
-    options = {"shards": 1, "ephemeral": False, "max_value_bytes": 16 << 20, "http_port": free_port_base(1)}
+    options = {"shards": 1, "ephemeral": False, "http_port": free_port_base(1)}
     with ThrowawayCluster(**options) as cluster, cluster.clerk(timeout=60) as clerk:
+        allow_the_largest_values(cluster.cluster())
         for key in keys:
             clerk.put(key, b"v" * value_bytes)
         cluster.run("admin", "retain", "doc/", "--for", "1h", "--max-mb", "1024")
