@@ -2,8 +2,10 @@
 
 A Redis cursor is a number, so it cannot contain a key. So the position of a SCAN is stored in the cluster under
 an expiring key, and any proxy can continue from it. These cursor keys lie under the database's prefix, because
-a user may have no access to other prefixes. No command lists them. A user who may not write them must continue
-at the same proxy, which keeps the position in memory.
+a user may have no access to other prefixes. No command lists them.
+
+A scan is a read, and must not depend on the group of the cursor keys. So the proxy also keeps each position in
+memory. If the write fails, or the user may not write, the scan must continue at the same proxy.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 
 from shardkv.client.clerk import AsyncShardClerk
-from shardkv.client.errors import OutcomeUnknown, OutOfSpace, PermissionDenied, ShardKVError
+from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
 from shardkv.resp.commands.numbers import is_below, parse_integer
 from shardkv.resp.read_budget import ReadBudget
 from shardkv.resp.replies import OK, SYNTAX_ERROR, CommandError, Reply
@@ -30,13 +32,14 @@ INTERNAL_PREFIX = b"\0shardkv "  # The keys of a database that begin with this b
 CURSOR_PREFIX = INTERNAL_PREFIX + b"cursor "
 MAX_KEYS_REPLY_BYTES = 32 << 20  # The limit on the keys in one reply.
 KEY_OVERHEAD_BYTES = 32  # The approximate memory that a key of a reply takes beside its bytes.
-# The limit on the memory of `LocalCursors`.
+CURSOR_WRITE_SHARE = 0.5  # The share of the timeout for which a SCAN tries to write its cursor.
+# The limit on the memory of each `LocalCursors`.
 MAX_LOCAL_CURSOR_BYTES = 16 << 20
 CURSOR_OVERHEAD_BYTES = 150  # The approximate memory that a cursor takes beside its key.
 
 
 class LocalCursors:
-    """The SCAN positions that could not be written, by cursor. The oldest are evicted when memory is short."""
+    """SCAN positions by cursor. The oldest are evicted when memory is short."""
 
     def __init__(self) -> None:
         self._names: dict[int, bytes] = {}
@@ -52,7 +55,8 @@ class LocalCursors:
         return self._names.get(cursor)
 
 
-_local_cursors = LocalCursors()
+_local_cursors = LocalCursors()  # The positions that could not be written.
+_stored_cursors = LocalCursors()  # A cache of those that were.
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +157,8 @@ def scan(arguments: list[bytes], prefix: bytes) -> RangeWork:
         if number := int(cursor):
             position = _local_cursors.get(number)
             if position is None:
+                position = _stored_cursors.get(number)
+            if position is None:
                 with suppress(PermissionDenied):
                     position = await clerk.get(_cursor_key(prefix, number))
             if position is None:
@@ -169,13 +175,21 @@ def scan(arguments: list[bytes], prefix: bytes) -> RangeWork:
         next_cursor = 0
         if len(found) == SCAN_PAGE_KEYS:
             next_cursor = random.SystemRandom().randrange(1, 1 << CURSOR_BITS)
-            try:
-                await clerk.put(_cursor_key(prefix, next_cursor), names[-1], ttl=CURSOR_SECONDS)
-            except (PermissionDenied, OutOfSpace):  # On a LOW disk, a scan finds the keys to delete.
-                _local_cursors.put(next_cursor, names[-1])
+            # A scan that is bound to this proxy already does not wait for another write that would fail.
+            is_bound = _local_cursors.get(number) is not None
+            is_stored = not is_bound and await _try_store(clerk, _cursor_key(prefix, next_cursor), names[-1])
+            (_stored_cursors if is_stored else _local_cursors).put(next_cursor, names[-1])
         return [b"%d" % next_cursor, [name for name in names if matches(name)]]
 
     return RangeWork(run)
+
+
+async def _try_store(clerk: AsyncShardClerk, cursor_key: bytes, position: bytes) -> bool:
+    try:
+        await clerk.put(cursor_key, position, ttl=CURSOR_SECONDS, timeout=CURSOR_WRITE_SHARE * clerk.timeout)
+    except ShardKVError:
+        return False
+    return True
 
 
 def _cursor_key(prefix: bytes, cursor: int) -> bytes:
