@@ -15,10 +15,11 @@ Several commands may run together:
     pipeline.py       batches pipelined commands, so that other clients still observe them in order
     multi.py          MULTI and EXEC
     _watched_keys.py  WATCH, and what EXEC expects of the watched keys
+    _key_queues.py    runs the commands that wait for one contended key in one transaction
     transaction.py    runs commands inside an optimistic transaction
     read_budget.py    bounds the memory of concurrent reads
 
-`info.py` builds the reply to INFO.
+`_deadlines.py` says how long a command may take, and `info.py` builds the reply to INFO.
 """
 
 from shardkv._former_paths import forward_former_paths

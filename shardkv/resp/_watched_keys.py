@@ -136,7 +136,8 @@ class WatchedKeys:
             await self._compare_in(tx, tx.written_keys())
             return reply
 
-        return ReadModifyWrite(list(reads), run, reads_ttls=any(reads.values()))
+        # In a shared transaction, it could take another command's write for a change, although that then fails.
+        return ReadModifyWrite(list(reads), run, reads_ttls=any(reads.values()), may_share_transaction=False)
 
     def _observed_listing(self, work: RangeWork, prefix: bytes) -> RangeWork:
         async def run(clerk: AsyncShardClerk) -> Reply:

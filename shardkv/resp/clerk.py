@@ -7,10 +7,11 @@ on that overhead. So the connection itself is the waiter of such an operation (`
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, assert_never, cast
+from math import inf
+from typing import Any, TypeVar, assert_never, cast
 
 from shardkv.client.errors import (
     BadRequest,
@@ -30,11 +31,13 @@ from shardkv.client.snapshots.handle import ranges_of_keys
 from shardkv.client.txn.api import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.proxy.clerk import LoginClerk
+from shardkv.resp._deadlines import Deadline, Groups
+from shardkv.resp._key_queues import KeyQueues
 from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.dispatch import Work
 from shardkv.resp.read_budget import Read, ReadBatch, ReadBudget, ReadTooLarge, saw_one_instant
 from shardkv.resp.replies import CommandError, Reply
-from shardkv.resp.transaction import BufferedExecutor, Expected, ProxyTransaction, plan_reads
+from shardkv.resp.transaction import BufferedExecutor, Expected, Footprint, ProxyTransaction, footprint_of
 from shardkv.resp.work import (
     AtomicWork,
     MultiKeyWork,
@@ -50,7 +53,7 @@ from shardkv.resp.work import (
 )
 from shardkv.wire.calls import Reason
 from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, WireEntry
-from shardkv.wire.kv.frames import DELETE, GET, PUT, Status
+from shardkv.wire.kv.frames import DELETE, GET, PUT, TTL, Status
 from shardkv.wire.kv.transactions import (
     MAX_KEYS,
     MAX_PART_KEYS,
@@ -61,10 +64,13 @@ from shardkv.wire.kv.transactions import (
 )
 from shardkv.wire.kv.versions import conditions_of
 
+T = TypeVar("T")
+
 MAX_READS_IN_FLIGHT = 1024  # One command has at most this many reads in flight.
 SNAPSHOT_READ_KEYS = 64  # An MGET checks its `ReadBudget` after reading this many keys from a snapshot.
 ARGUMENT_OVERHEAD_BYTES = 64  # An upper bound on the bytes that a TTL and other arguments add to a value.
 DELETE_ATTEMPTS = 5  # After this many conflicts, a DEL of several keys replies with an approximate count.
+TOO_LATE = "its timeout has passed while it waited for earlier commands, or had conflicts with other writes"
 
 
 class ProxyClerk(LoginClerk):
@@ -73,6 +79,7 @@ class ProxyClerk(LoginClerk):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._internals = ClerkInternals(self)
+        self._queues = KeyQueues(self)
         self.contended: dict[bytes, asyncio.Event] = {}
         """Keys at which a transaction has had a conflict, each with an event for the end of that transaction.
 
@@ -83,6 +90,25 @@ class ProxyClerk(LoginClerk):
     def transaction(self, *, timeout: float | None = None) -> AsyncTransaction:
         return ProxyTransaction(self, timeout)
 
+    def time_left(self) -> float:
+        """The timeout for the current command's next round trip. Raises DeadlineExceeded if none is left."""
+        seconds = self._internals.remaining(self._current_deadline().at)
+        if seconds <= 0:
+            raise DeadlineExceeded(TOO_LATE)
+        return min(seconds, self.timeout)
+
+    def _current_deadline(self) -> Deadline:
+        return Deadline.current.get(None) or Deadline(self._internals.deadline(None))
+
+    def start_deadline(self) -> None:
+        """Give the current command a whole timeout from now."""
+        self._current_deadline().at = self._internals.deadline(None)
+
+    def _lift_deadline(self) -> None:
+        """Give each round trip its own timeout, for a command that works in pieces and may have any size."""
+        self.time_left()
+        self._current_deadline().at = inf
+
     def check(self, step: Step) -> None:  # Hot path: runs per command.
         """Check the sizes of an operation. Raises KeyTooLarge, ValueTooLarge."""
         limits = self._internals.limits
@@ -91,12 +117,17 @@ class ProxyClerk(LoginClerk):
         if len(step[2]) > limits.value_bytes + ARGUMENT_OVERHEAD_BYTES:
             check_value(step[2], limits)  # The server rejects a value that is only slightly too large.
 
-    def begin(self, step: Step, waiter: Waiter) -> None:  # Hot path: runs per command.
+    def begin(self, step: Step, waiter: Waiter, deadline: float | None = None) -> None:
         """Start one operation, whose result goes to `waiter`. Raises ShardKVError if nothing was sent."""
+        # Hot path: runs per command.
         self.check(step)
         kind, key, value, traffic_class, _ = step
         core = self._internals.clerk_core
-        core.submit(Operation(kind, key, value, core.loop.time() + self.timeout, waiter), traffic_class)
+        if deadline is None:
+            deadline = core.loop.time() + self.timeout
+        elif deadline <= core.loop.time():
+            raise DeadlineExceeded(TOO_LATE)
+        core.submit(Operation(kind, key, value, deadline, waiter), traffic_class)
 
     async def do(self, work: Work) -> Reply:
         """Execute the work of one command, and return its reply. Raises ShardKVError, CommandError."""
@@ -105,7 +136,9 @@ class ProxyClerk(LoginClerk):
                 self.check(work)
                 if work[3] == WRITE_TRAFFIC:
                     await self._yield_to_transactions([work])
-                return work[4](*await self._internals.submit(*work[:4], None))
+                return work[4](*await self._internals.submit(*work[:4], self.time_left()))
+            case ReadModifyWrite():
+                pass
             case MultiKeyWork(steps, join) if steps[0][0] == GET:
                 return join(await self._get_atomically(steps))
             case MultiKeyWork(steps, join) if steps[0][3] == READ_TRAFFIC:
@@ -116,8 +149,9 @@ class ProxyClerk(LoginClerk):
                     replies = await self.commit_blind(writes, fingerprints)
                     return otherwise if replies is None else join(replies)
             case RangeWork(run):
+                self._lift_deadline()
                 return await run(self)
-            case MultiKeyWork() | AtomicWork() | ReadModifyWrite():
+            case MultiKeyWork() | AtomicWork():
                 pass
             case _:
                 assert_never(work)
@@ -128,6 +162,9 @@ class ProxyClerk(LoginClerk):
         """The shard and the group of a key, according to the clerk's cached map."""
         return self._internals.clerk_core.locate(key)
 
+    def groups_of(self, keys: Iterable[bytes]) -> Groups:
+        return frozenset([self.locate(key)[1] for key in keys])
+
     # ---- Transactions
 
     async def atomically(self, works: Sequence[TransactionalWork], expected: Expected) -> list[Reply] | None:
@@ -135,7 +172,8 @@ class ProxyClerk(LoginClerk):
 
         As an exception, unconditional deletes that exceed the limits of a transaction are split into several.
         """
-        writes_by_work = [blind_writes(work) for work in works]
+        updates = [work for work in works if type(work) is ReadModifyWrite]
+        writes_by_work = [] if updates else [blind_writes(work) for work in works]
         writes = [step for part in writes_by_work for step in part or ()]
         if writes and None not in writes_by_work:
             if not expected and all(step[0] == DELETE for step in writes):
@@ -143,6 +181,10 @@ class ProxyClerk(LoginClerk):
             with suppress(InSeveralGroups):
                 replies = await self.commit_blind(writes, expected)
                 return None if replies is None else join_replies(works, replies)
+        if not expected and all(work.may_share_transaction for work in updates):
+            footprint = footprint_of(works)
+            run_alone = partial(self.run_optimistically, works, (), footprint=footprint)
+            return await self._queues.run(works, footprint, self._current_deadline(), run_alone)
         conditions = conditions_of(Body(tuple(expected)))
         if conditions.expected:
             # Each version counts towards the limits. If they do not fit, the transaction's reads still compare
@@ -167,10 +209,12 @@ class ProxyClerk(LoginClerk):
         await self._yield_to_transactions(writes)
         wants_results = any(step[0] != PUT and without_ttl(step[0], step[2])[0] != PUT for step in writes)
         try:
-            status, results = await self._internals.transact(body, None, wants_results)
+            status, results = await self._internals.transact(body, self.time_left(), wants_results)
         except (BadRequest, DeadlineExceeded) as error:
             is_waiting_for_upgrade = reason_of(error) is Reason.FEATURE_NOT_ENABLED
             if wants_results and (isinstance(error, BadRequest) or is_waiting_for_upgrade):
+                if is_waiting_for_upgrade:  # Finding that out has taken the whole timeout.
+                    self.start_deadline()
                 raise InSeveralGroups("groups of version 0.2 do not return results") from error
             if isinstance(error, BadRequest) and conditions_of(body).expected:
                 raise InSeveralGroups("a key has moved to a group without versions") from error
@@ -187,54 +231,109 @@ class ProxyClerk(LoginClerk):
         expected: Expected,
         attempts: int = DEFAULT_ATTEMPTS,
         conditions: Body | None = None,
+        footprint: Footprint | None = None,
     ) -> list[Reply] | None:
         """Execute the works as an optimistic transaction: it reads first, and runs again after a conflict.
 
-        `conditions` has those expected versions that the commit must validate again.
+        `conditions` has those expected versions that the commit must validate again. `footprint` is that of the
+        works, if the caller has it already.
         """
-        reads = plan_reads(works) | {key: True for key, _ in expected}
-        ended, runs = asyncio.Event(), 0
+        footprint = footprint or footprint_of(works)
+        reads = footprint.reads | {key: True for key, _ in expected}
+        probing = self._probe_unread_groups(footprint.keys, reads)
 
-        async def run(tx: AsyncTransaction) -> list[Reply] | None:
+        async def attempt(tx: ProxyTransaction, executor: BufferedExecutor) -> list[Reply] | None:
+            await executor.prefetch(reads)
+            if expected and not tx.has_read(expected):
+                return None
+            if conditions is not None:
+                tx.require_versions(conditions)
+            replies = [await executor.do_work(work) for work in works]
+            if probing is not None and executor.written_keys() and (error := await probing) is not None:
+                raise error
+            await executor.flush()
+            return replies
+
+        try:
+            return await self.run_attempts(attempt, reads, attempts)
+        finally:
+            if probing is not None:
+                probing.cancel()
+
+    def _probe_unread_groups(
+        self, keys: set[bytes], reads: Collection[bytes]
+    ) -> asyncio.Task[Exception | None] | None:
+        """Begin a read at each group that a transaction only writes. The result is the first error, if any.
+
+        If such a group is dead, the commit would leave the other keys locked, and so fail their other commands.
+        """
+        if not reads or keys.issubset(reads):
+            return None
+        read_groups = self.groups_of(reads)
+        by_group = {self.locate(key)[1]: key for key in sorted(keys)}
+        probes = [probe(key, was_done) for group, key in by_group.items() if group not in read_groups]
+
+        async def find_error() -> Exception | None:
+            try:
+                await self._read_each(probes)
+            except (CommandError, ShardKVError) as error:
+                return error
+            return None
+
+        return asyncio.create_task(find_error()) if probes else None
+
+    async def run_attempts(
+        self,
+        attempt: Callable[[ProxyTransaction, BufferedExecutor], Awaitable[T]],
+        keys: Collection[bytes],
+        attempts: int = DEFAULT_ATTEMPTS,
+    ) -> T:
+        """Commit an attempt that reads these keys. Conflicts cause retries, until the current deadline."""
+        ended, runs, deadline = asyncio.Event(), 0, self._current_deadline()
+
+        async def run(tx: AsyncTransaction) -> T:
             nonlocal runs
             assert isinstance(tx, ProxyTransaction)
             runs += 1
-            for key in reads if runs > 1 else ():
-                self.contended.setdefault(key, ended)
-            executor = BufferedExecutor(tx, self._internals.limits)
+            tx.end_by(deadline.at)
+            self.time_left()
+            if runs > 1:
+                deadline.check_retry()
+                for key in keys:
+                    self.contended.setdefault(key, ended)
             with ReadBudget():
-                await executor.prefetch(reads)
-                if expected and not tx.has_read(expected):
-                    return None
-                if conditions is not None:
-                    tx.require_versions(conditions)
-                replies = [await executor.do_work(work) for work in works]
-                await executor.flush()
-            return replies
+                return await attempt(tx, BufferedExecutor(tx, self._internals.limits))
 
         try:
             return await self.transactional(attempts=attempts)(run)()
         finally:
             ended.set()
-            for key in reads if runs > 1 else ():
+            for key in keys if runs > 1 else ():
                 if self.contended.get(key) is ended:
                     del self.contended[key]
 
     async def _yield_to_transactions(self, writes: Sequence[Step]) -> None:
-        """Wait for the transactions that have had conflicts at these keys, but not for later ones."""
-        if self.contended:
-            for ended in [self.contended[step[1]] for step in writes if step[1] in self.contended]:
-                await ended.wait()
+        """Wait for the transactions that have had conflicts at these keys, but not for later ones.
+
+        This takes at most half of the remaining time, because such a transaction may wait for a dead group.
+        """
+        ends = [self.contended[step[1]] for step in writes if step[1] in self.contended]
+        if ends:
+            seconds = self.time_left() / 2
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    for ended in ends:
+                        await ended.wait()
 
     async def read_watched(self, keys: list[bytes]) -> dict[bytes, WireEntry | None]:
         """Read values with their versions and the stamps of their deadlines, exactly as a transaction does."""
         with ReadBudget():
-            found = await self._internals.read_entries(keys, FOR_BOTH, None)
+            found = await self._internals.read_entries(keys, FOR_BOTH, self.time_left())
         # Servers up to 0.8 send a stamp only to a request for nothing else.
         unstamped = [key for key, entry in found.items() if entry is not None and entry.stamp is None]
         if unstamped:
             with ReadBudget():
-                found |= await self._internals.read_entries(unstamped, FOR_TRANSACTION, None)
+                found |= await self._internals.read_entries(unstamped, FOR_TRANSACTION, self.time_left())
         return found
 
     # ---- Deletes
@@ -245,6 +344,8 @@ class ProxyClerk(LoginClerk):
         size = MAX_KEYS
         while piece := deletes[len(replies) : len(replies) + size]:
             try:
+                if len(deletes) > MAX_READS_IN_FLIGHT:
+                    self._lift_deadline()
                 replies += await self._delete_atomically(piece)
             except ShardKVError as error:
                 if isinstance(error, TransactionTooLarge) and len(piece) > 1:
@@ -268,27 +369,30 @@ class ProxyClerk(LoginClerk):
         atomic = self.atomic()
         for key in keys:
             atomic.delete(key)
-        await atomic.commit()
+        await atomic.commit(timeout=self.time_left())
         return [_reply_for_existence(step, existed.pop(step[1], 0)) for step in deletes]
 
     # ---- Reads
 
     async def read_batch(self, requests: Iterable[Request], timeout: float | None = None) -> list[Read]:
         """Read concurrently. Returns only the first reads if the values exceed the current `ReadBudget`."""
-        batch = ReadBatch(requests, self._internals.deadline(timeout))
+        batch = ReadBatch(requests, self._internals.deadline(self.time_left() if timeout is None else timeout))
         return await batch.run(partial(self._internals.clerk_core.submit, traffic_class=READ_TRAFFIC))
+
+    async def find_unreadable(self, keys: Collection[bytes], timeout: float) -> set[bytes]:
+        """The keys that cannot be read within the timeout, for example because they are locked or forbidden."""
+        too_long = {key for key in keys if len(key) > self._internals.limits.key_bytes}
+        with ReadBudget():
+            reads = await self.read_batch([(TTL, key, b"") for key in keys if key not in too_long], timeout)
+        return too_long | {read.key for read in reads if isinstance(read.result, Exception)}
 
     async def validate_reads(self, expected: Expected) -> bool:
         """Whether reads alone prove that all expectations were true at one instant during this call."""
         validation = ReadValidation(Body(tuple(expected)), self._internals.limits.value_bytes)
-        deadline = self._internals.deadline(None)
         with suppress(ShardKVError):
             while (request := validation.next_request()) is not None:
-                validation.on_reply(
-                    (await self._internals.submit(*request, READ_TRAFFIC, self._internals.remaining(deadline)))[
-                        1
-                    ]
-                )
+                _, reply = await self._internals.submit(*request, READ_TRAFFIC, self.time_left())
+                validation.on_reply(reply)
         return validation.outcome is not None and validation.outcome[0] == Status.OK
 
     async def submit_many(
@@ -313,7 +417,7 @@ class ProxyClerk(LoginClerk):
 
     async def _get_atomically(self, gets: Sequence[Step]) -> list[Reply]:
         """Read the values of one instant: optimistically, or from a snapshot if they keep changing."""
-        keys, deadline = [step[1] for step in gets], self._internals.deadline(None)
+        keys, deadline = [step[1] for step in gets], self._internals.deadline(self.time_left())
         for _ in range(OPTIMISTIC_READS):
             values, is_one_instant = await self._read_each([get(key) for key in keys])
             found = dict(zip(keys, cast(list[bytes | None], values), strict=True))
@@ -340,7 +444,7 @@ class ProxyClerk(LoginClerk):
             with budget:
                 for start in range(0, len(keys), SNAPSHOT_READ_KEYS):
                     window = keys[start : start + SNAPSHOT_READ_KEYS]
-                    found |= await snapshot.multi_get(window)
+                    found |= await snapshot.multi_get(window, timeout=self.time_left())
                     budget.add(sum(len(found[key] or b"") for key in window))
                     budget.check()
         return found
@@ -359,6 +463,8 @@ class ProxyClerk(LoginClerk):
     async def _read_each(self, steps: Sequence[Step]) -> tuple[list[Reply], bool]:
         """Do the reads, each linearizable on its own. Also returns whether they all saw the same instant."""
         reads, results = list[Read](), list[tuple[int, bytes]]()
+        if len(steps) > MAX_READS_IN_FLIGHT:
+            self._lift_deadline()
         with ReadBudget():
             for start in range(0, len(steps), MAX_READS_IN_FLIGHT):
                 window = steps[start : start + MAX_READS_IN_FLIGHT]

@@ -8,18 +8,31 @@ waiting would deadlock.
 A write with an unknown outcome may still take effect. So the commands that wait behind it are rejected, because
 they could overtake it. Those behind a failed WATCH are rejected too, because they would lead to an EXEC that
 checks nothing. Either rejection ends with the pipeline: redis-py puts such a connection back into its pool.
+
+A client that closes the connection right after sending wants no replies, or still reads them, so all of its
+commands run. One that closes it later has given up waiting, and probably sends its commands again. They then
+get no further attempt after a conflict. `_deadlines.py` says how long each command may take.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Sequence
+from math import inf
 from typing import Any
 
-from shardkv.client.errors import OutcomeUnknown, PermissionDenied, ShardKVError
+from shardkv.client.errors import (
+    Busy,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    PermissionDenied,
+    ShardKVError,
+    Unavailable,
+)
+from shardkv.resp._deadlines import Backlog, Deadline, Groups
 from shardkv.resp.clerk import ProxyClerk
-from shardkv.resp.dispatch import COMMANDS, work_of
+from shardkv.resp.dispatch import COMMANDS, Work, work_of
 from shardkv.resp.parser import Command, Parser, ProtocolError, is_watch
 from shardkv.resp.pipeline import MAX_STEPS, Outcome, Run
 from shardkv.resp.replies import CommandError, encode, error_reply
@@ -39,6 +52,9 @@ BEHIND_FAILED_WATCH = "UNAVAILABLE nothing was done: an earlier WATCH in this pi
 # A failed WATCH takes at least this long, so that the rest of its pipeline arrives before its error is sent.
 # That leaves time for TCP to retransmit a segment, which Linux does after 0.2 s at the earliest.
 FAILED_WATCH_SECONDS = 0.5
+# A client that closes the connection more than this long after its last bytes has given up waiting for a reply.
+# This too leaves time for one retransmission.
+GIVE_UP_SECONDS = 0.25
 # These words of an HTTP request abort the connection. Otherwise a web page could make a browser send commands
 # to a proxy on the browser's machine.
 HTTP_WORDS = (b"POST", b"HOST:")
@@ -53,7 +69,12 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: Any = None
         self._parser = Parser()
-        self._input: deque[bytes] = deque()  # It is parsed on demand, because parsed commands take more memory.
+        # The packets with their times of arrival. They are parsed on demand, because commands take more memory.
+        self._input: deque[tuple[bytes, float]] = deque()
+        self._received_at = 0.0
+        self._has_paused = False  # Whether reading has paused since the connection was last idle.
+        self._backlog = Backlog()
+        self._began_at = self._deadline = 0.0  # These are the times of the command or batch in flight.
         self._input_bytes = 0
         self._commands: deque[Command] = deque()
         self._parsed_bytes = 0  # An upper bound on the bytes in `_commands` and in the parser.
@@ -61,6 +82,7 @@ class Connection(asyncio.Protocol):
         self._rejection: str | None = None  # The error for the rest of the current pipeline.
         self._protocol_error: ProtocolError | None = None  # It is reported after the commands before it.
         self._run: Run | None = None
+        self._taken: list[Command] = []  # The commands from which the steps of `_run` were made.
         self._replies: list[bytes] = []
         self._unwritten = bytearray()  # The rest of a large reply, and the replies behind it.
         # At most one of these two is in flight.
@@ -68,6 +90,9 @@ class Connection(asyncio.Protocol):
         self._task: asyncio.Task[None] | None = None
         self._is_reading, self._is_client_slow = True, False
         self._has_ended = self._is_closed = False
+        self._has_given_up = False  # See `GIVE_UP_SECONDS`.
+        self._must_finish = False  # Whether the received commands run even without a transport.
+        self._is_transport_lost = False
 
     # ---- Transport callbacks
 
@@ -80,13 +105,18 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if not self._has_ended:
             self._inbound.touched = True
-            self._input.append(data)
+            self._received_at = arrived_at = self._loop.time()
+            if self._has_paused and self._session.clerk is not None:
+                arrived_at -= self._session.clerk.timeout  # The data may have waited that long in the socket.
+            self._input.append((data, arrived_at))
             self._input_bytes += len(data)
             self._advance()
 
     def eof_received(self) -> bool:
         """A client like `nc` sends its commands, closes its side, and still reads the replies."""
         self._has_ended = True
+        self._has_given_up = self._loop.time() - self._received_at > GIVE_UP_SECONDS
+        self._must_finish = not self._has_given_up
         self._loop.call_soon(self._advance)
         return self._transport.get_extra_info("ssl_object") is None
 
@@ -98,12 +128,29 @@ class Connection(asyncio.Protocol):
         self._loop.call_soon(self._advance)
 
     def connection_lost(self, error: Exception | None) -> None:
+        self._is_transport_lost, self._is_client_slow = True, False
+        self._unwritten.clear()
+        if self._must_finish:
+            self._advance()
+        else:
+            self._release()
+
+    def _abort(self) -> None:
+        self._must_finish = False
+        if self._is_transport_lost:
+            self._release()
+        else:
+            self._transport.abort()
+
+    def _release(self) -> None:
+        """End the connection after its transport has ended, and drop its remaining commands."""
+        if self._is_closed:
+            return
         self._is_closed = True  # This abandons the operations that were not sent yet.
         if self._task is not None:
             self._task.cancel()
         self._input.clear()
         self._commands.clear()
-        self._unwritten.clear()
         self._statistics.connected_clients -= 1
         self._session.log_out()
         self._inbound.on_closed()
@@ -112,18 +159,27 @@ class Connection(asyncio.Protocol):
 
     def _advance(self) -> None:  # Hot path: runs per command.
         """Send the replies that are ready, start the next commands, and apply backpressure."""
-        if self._is_closed or self._transport.is_closing():
+        if self._is_closed:
+            return
+        if self._is_transport_lost:
+            if self._inbound.close_reason:  # The acceptor has evicted the connection.
+                self._release()
+                return
+        elif self._transport.is_closing():
             return
         self._flush()
         self._update_sizes()
         self._parse()
         while (self._commands or self._run) and self._may_start():
             self._start_next()
-        if self._rejection is not None and self._has_pipeline_ended():
-            self._rejection = None
+        if (self._rejection is not None or self._has_paused) and self._has_pipeline_ended():
+            self._rejection, self._has_paused = None, False
         if self._input and self._may_start():
             self._loop.call_soon(self._advance)  # Other connections get a turn first.
-        self._flush()
+        if (
+            self._task is None or self._session.queue is None
+        ):  # The replies after MULTI share a packet with EXEC's.
+            self._flush()
         if self._is_idle() and self._is_finished() and not self._unwritten:
             self._close()
         else:
@@ -160,19 +216,26 @@ class Connection(asyncio.Protocol):
         while self._input and len(self._commands) < MAX_STEPS:
             if self._commands and self._parsed_bytes > READ_AHEAD_BYTES:
                 return
-            data = self._input.popleft()
+            data, arrived_at = self._input.popleft()
             self._parsed_bytes += len(data)
             self._input_bytes -= len(data)
             try:
-                self._commands += self._parser.feed(data)
+                commands: Sequence[Command] = self._parser.feed(data)
             except ProtocolError as error:
-                self._commands += error.commands
+                commands = error.commands
                 self._protocol_error, self._has_ended = error, True
                 self._input.clear()
                 self._input_bytes = 0
+            self._backlog.add(len(commands), arrived_at, self._count_waiting())
+            self._commands += commands
+
+    def _count_waiting(self) -> int:
+        return len(self._commands) + (len(self._run.steps) if self._run is not None else 0)
 
     def _flush(self) -> None:
         """Write a large reply in slices. A TLS transport would pass it on to a buffer of unreported size."""
+        if self._is_transport_lost:
+            self._replies.clear()
         if self._replies and not self._transport.is_closing():
             data, self._replies = b"".join(self._replies), []
             if self._unwritten or len(data) > WRITE_AHEAD_BYTES:
@@ -184,7 +247,7 @@ class Connection(asyncio.Protocol):
             del self._unwritten[:WRITE_AHEAD_BYTES]
 
     def _unsent_bytes(self) -> int:
-        transport_bytes: int = self._transport.get_write_buffer_size()
+        transport_bytes: int = 0 if self._is_transport_lost else self._transport.get_write_buffer_size()
         return transport_bytes + len(self._unwritten)
 
     def _limit_input(self) -> None:
@@ -197,7 +260,7 @@ class Connection(asyncio.Protocol):
         else:
             has_room = self._input_bytes <= (MAX_BUFFER_BYTES if self._is_client_slow else READ_AHEAD_BYTES)
         if has_room != self._is_reading and not self._has_ended:
-            self._is_reading = has_room
+            self._is_reading, self._has_paused = has_room, True
             self._transport.resume_reading() if has_room else self._transport.pause_reading()
         self._update_sizes()
         commands = self._input_bytes + self._parsed_bytes + self._running_bytes
@@ -207,7 +270,7 @@ class Connection(asyncio.Protocol):
         """Admit a client that has sent much data without logging in, or abort if the cluster needs a login."""
         await self._session.try_anonymous()
         if self._session.clerk is None:
-            self._transport.abort()
+            self._abort()
 
     def _close(self) -> None:
         if self._protocol_error is not None and not self._session.is_over:
@@ -215,8 +278,11 @@ class Connection(asyncio.Protocol):
             self._flush()
         if self._session.clerk is None and self._session.has_failed_login:
             self._inbound.owes_proof = True  # The next connection from that address waits for its turn.
-        self._inbound.set_buffered_bytes(self._transport.get_write_buffer_size())
-        self._transport.close()
+        if self._is_transport_lost:
+            self._release()
+        else:
+            self._inbound.set_buffered_bytes(self._transport.get_write_buffer_size())
+            self._transport.close()
 
     # ---- Running commands
 
@@ -224,12 +290,16 @@ class Connection(asyncio.Protocol):
         rejection = self._rejection
         if self._is_client_slow and self._unsent_bytes() > MAX_BUFFER_BYTES:
             rejection = UNREAD_REPLIES
+        if self._backlog.timeouts:
+            self._backlog.advance(self._count_waiting())
         if self._run is not None:
             if rejection:
                 for _ in self._run.steps:
                     self._reply(CommandError(rejection))
-                self._run = None
+                self._run, self._taken = None, []
             else:
+                keys = (step[1] for step in self._run.steps)
+                self._set_deadline(lambda clerk: clerk.groups_of(keys))
                 self._spawn(self._continue(self._run))
             return
         session = self._session
@@ -238,7 +308,7 @@ class Connection(asyncio.Protocol):
         name = self._commands[0][0].upper()
         if name in HTTP_WORDS:
             self._commands.clear()
-            self._transport.abort()
+            self._abort()
         elif rejection and (name in COMMANDS or session.queue is not None) and name not in AFTER_MULTI:
             self._commands.popleft()
             if session.queue is not None:
@@ -249,35 +319,61 @@ class Connection(asyncio.Protocol):
                 self._reply(session.queue.add(self._commands.popleft(), session.prefix))
             except (CommandError, ShardKVError) as error:
                 self._reply(error)
-        elif session.clerk is None or not (steps := self._take_steps(session.clerk)):
-            self._spawn(self._do(self._commands.popleft()))
-        elif len(steps) > 1 or steps[0][1] in session.clerk.contended:
-            on_read = session.watched.on_result if session.watched.states else None
-            self._run = Run(session.clerk, steps, on_read)
+        elif name == b"MULTI" and len(self._commands[0]) == 1 and self._may_begin_transaction():
+            self._commands.popleft()
+            self._reply(session.begin_transaction())  # This saves a task.
+        elif session.clerk is None or name not in COMMANDS:
+            self._start_task(None)
         else:
-            self._step = steps[0]
+            self._start_on_keys(session.clerk)
+
+    def _start_task(self, work: Work | None) -> None:
+        session, command = self._session, self._commands.popleft()
+        self._set_deadline(lambda clerk: session.groups_of(command, session.queue))
+        self._spawn(self._do(command, work))
+
+    def _start_on_keys(self, clerk: ProxyClerk) -> None:  # Hot path: runs per command.
+        steps, next_work = self._take_steps(clerk)
+        if not steps:
+            self._start_task(next_work)
+        elif len(steps) > 1 or steps[0][1] in clerk.contended:
+            watched = self._session.watched
+            self._run = Run(clerk, steps, watched.on_result if watched.states else None)
+        else:
+            self._step, self._taken = steps[0], []
+            self._set_deadline(lambda clerk: clerk.groups_of([steps[0][1]]))
             try:
-                session.clerk.begin(steps[0], self)
+                clerk.begin(steps[0], self, self._deadline)
             except ShardKVError as error:
                 self.set_exception(error)
 
-    def _take_steps(self, clerk: ProxyClerk) -> list[Step]:  # Hot path: runs per command.
-        """Take the next commands, as long as they are all single reads or all single writes."""
+    def _may_begin_transaction(self) -> bool:
+        return self._session.clerk is not None and self._session.queue is None and self._rejection is None
+
+    def _take_steps(self, clerk: ProxyClerk) -> tuple[list[Step], Work | None]:  # Hot path: runs per command.
+        """Take the next commands, as long as they are all single reads or all single writes.
+
+        Also returns the work of the command after them, if that is of another kind.
+        """
         commands, prefix, steps = self._commands, self._session.prefix, list[Step]()
-        watched = self._session.watched
+        watched, backlog, groups = self._session.watched, self._backlog, Groups()
         while commands and len(steps) < MAX_STEPS:
             try:
                 work = work_of(commands[0], prefix)
                 if type(work) is not tuple or (steps and work[3] != steps[0][3]):
-                    break
+                    return steps, work
                 if watched.states and watched.needs_transaction(work):
                     break
                 clerk.check(work)
             except (CommandError, ShardKVError):
                 break  # The session runs this command, and reports the error if there is one.
+            if backlog.timeouts:  # A batch has one deadline, so a command that has less time runs alone.
+                groups |= clerk.groups_of([work[1]])
+                if steps and backlog.is_stalled(groups):
+                    break
             steps.append(work)
-            commands.popleft()
-        return steps
+            self._taken.append(commands.popleft())
+        return steps, None
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         self._task = self._loop.create_task(work)
@@ -286,16 +382,19 @@ class Connection(asyncio.Protocol):
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._task = None
         if task.cancelled() or task.exception() is not None:
-            self._transport.abort()
+            self._abort()
         if not task.cancelled():
             task.result()  # The loop logs an unexpected error.
             self._advance()
 
-    async def _do(self, command: Command) -> None:
-        session, began_at = self._session, self._loop.time()
+    async def _do(self, command: Command, work: Work | None) -> None:
+        session, began_at, queue = self._session, self._loop.time(), self._session.queue
+        Deadline.current.set(Deadline(self._deadline, lambda: self._has_given_up))
         try:
-            reply = await session.do(command)
+            reply = await session.do(command, work)
         except (CommandError, ShardKVError) as error:
+            if self._is_timeout(error):
+                self._on_timeout(session.groups_of(command, queue))
             # As in Redis, a WATCH without keys or inside MULTI is only a mistake, and protects nothing.
             if is_watch(command) and len(command) > 1 and session.queue is None and self._rejection is None:
                 self._rejection = BEHIND_FAILED_WATCH
@@ -310,11 +409,44 @@ class Connection(asyncio.Protocol):
         self._reply(reply)
 
     async def _continue(self, run: Run) -> None:
+        Deadline.current.set(Deadline(self._deadline))
         steps = run.steps[:]
         for step, outcome in zip(steps, await run.advance(), strict=False):
             self._reply_to(step, outcome)
+        timed_out = [keys for error, keys in run.failures if self._is_timeout(error)]
+        if timed_out and (clerk := self._session.clerk) is not None:
+            for keys in timed_out:
+                self._on_timeout(clerk.groups_of(keys))
+            # The remaining commands are batched again, because their deadlines now depend on their groups.
+            self._commands.extendleft(reversed(self._taken[len(self._taken) - len(run.steps) :]))
+            run.steps.clear()
         if not run.steps:
-            self._run = None
+            self._run, self._taken = None, []
+
+    # ---- Deadlines
+
+    def _set_deadline(self, groups_of: Callable[[ProxyClerk], Groups]) -> None:  # Hot path: runs per command.
+        """Set the deadline of the command or batch that begins now. Its groups matter only behind a timeout."""
+        clerk, now = self._session.clerk, self._loop.time()
+        self._began_at = now
+        if clerk is None:
+            self._deadline = inf  # `Session.do` shortens it, once the client is admitted.
+        elif self._backlog.timeouts:
+            self._deadline = self._backlog.deadline_behind_timeouts(groups_of(clerk), now, clerk.timeout)
+        else:
+            self._deadline = now + clerk.timeout
+
+    def _is_timeout(self, error: Exception) -> bool:
+        """Whether the command in flight has failed after a long wait. A quick refusal has delayed no other."""
+        clerk = self._session.clerk
+        if clerk is None or not isinstance(error, Busy | DeadlineExceeded | Unavailable):
+            return False
+        allowed_seconds = min(self._deadline - self._began_at, clerk.timeout)
+        return 0 < allowed_seconds / 2 <= self._loop.time() - self._began_at
+
+    def _on_timeout(self, groups: Groups) -> None:
+        if groups:
+            self._backlog.timeouts[groups] = self._loop.time()
 
     # ---- The waiter of a single operation (`client/operations.py::Waiter`)
 
@@ -330,6 +462,8 @@ class Connection(asyncio.Protocol):
 
     def set_exception(self, exception: Exception, /) -> None:
         assert self._step is not None
+        if self._is_timeout(exception) and self._session.clerk is not None:
+            self._on_timeout(self._session.clerk.groups_of([self._step[1]]))
         self._end_step(self._step, exception)
 
     def _end_step(self, step: Step, outcome: Outcome) -> None:

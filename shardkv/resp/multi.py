@@ -31,7 +31,7 @@ from shardkv.resp.replies import (
     encode,
     error_reply,
 )
-from shardkv.resp.transaction import Expected, plan_reads
+from shardkv.resp.transaction import Expected, footprint_of
 from shardkv.resp.work import MultiKeyWork, ReadModifyWrite, TransactionalWork, TransactionContext, put
 from shardkv.wire.util.text import format_mib
 
@@ -40,6 +40,8 @@ STRING_OVERHEAD_BYTES = 128  # The approximate memory that a queued argument tak
 TOO_MANY = (
     f"ERR the queued commands take more than {format_mib(MAX_QUEUE_BYTES)}: use pipeline(transaction=False)"
 )
+KEPT_WORK_BYTES = 8 << 10  # Only the commands within this size keep their works, which take further memory.
+TIMESTAMP_WORDS = frozenset((b"EXAT", b"PXAT", b"EXPIREAT", b"PEXPIREAT"))
 IDEMPOTENCY_PREFIX = b"once:"
 IDEMPOTENCY_TTL_MS = 600_000  # The replies are stored for this long. Clients retry for at most a minute.
 
@@ -51,6 +53,7 @@ class MultiQueue:
         """`excluded` has the commands that concern the connection, and so cannot be part of a transaction."""
         self._excluded = excluded
         self._commands: list[tuple[Command, bytes]] = []  # Each has the prefix of its database.
+        self._first_works: list[TransactionalWork] = []  # Those of the first commands need not be built again.
         self.size = 0  # The approximate memory of the queued commands, in bytes.
         self._idempotency_key = b""
         self._has_failed = False
@@ -61,17 +64,28 @@ class MultiQueue:
             self.size += sum(map(len, command)) + STRING_OVERHEAD_BYTES * len(command)
             if self.size > MAX_QUEUE_BYTES:
                 raise CommandError(TOO_MANY)
-            self._work_of(command, prefix)  # This only validates the command.
+            work = self._work_of(command, prefix)
+            if len(self._first_works) == len(self._commands) and self._may_keep_work(command):
+                self._first_works.append(work)
             self._commands.append((command, prefix))
         except (CommandError, ShardKVError):
             self.fail()
             raise
         return QUEUED
 
+    def _may_keep_work(self, command: Command) -> bool:
+        """A work converts a timestamp such as PXAT to a TTL, so it must be built again at EXEC."""
+        return self.size <= KEPT_WORK_BYTES and TIMESTAMP_WORDS.isdisjoint(map(bytes.upper, command))
+
+    def _works(self) -> list[TransactionalWork]:
+        others = self._commands[len(self._first_works) :]
+        return self._first_works + [self._work_of(*queued) for queued in others]
+
     def fail(self) -> None:
         """Record that a command was rejected, so that EXEC will do nothing."""
         self._has_failed = True
         self._commands.clear()
+        self._first_works.clear()
         self.size = min(self.size, MAX_QUEUE_BYTES)
 
     def _work_of(self, command: Command, prefix: bytes) -> TransactionalWork:
@@ -93,6 +107,10 @@ class MultiQueue:
             raise CommandError(f"ERR {name.decode()} cannot be a part of a transaction")
         return work
 
+    def keys(self) -> set[bytes]:
+        """The keys of the queued commands. Raises CommandError."""
+        return footprint_of(self._works()).keys
+
     async def execute(self, clerk: ProxyClerk, watched: Expected | None, version: int) -> Reply:
         """Return the replies of all commands, or a null array if a watched key has changed.
 
@@ -103,8 +121,7 @@ class MultiQueue:
         if watched is None:
             return await self._reply_after_change(clerk, version)
         try:
-            # The works are built only now, because they convert timestamps such as PXAT to TTLs.
-            works = [self._work_of(*queued) for queued in self._commands]
+            works = self._works()
             replies = await clerk.atomically(
                 [self._deduplicated(works, version)] if self._idempotency_key else works, watched
             )
@@ -117,7 +134,8 @@ class MultiQueue:
 
     async def _reply_after_change(self, clerk: ProxyClerk, version: int) -> Reply:
         """The reply if a watched key has changed. An earlier attempt of this transaction may have done that."""
-        stored = await clerk.get(self._idempotency_key) if self._idempotency_key else None
+        key = self._idempotency_key
+        stored = await clerk.get(key, timeout=clerk.time_left()) if key else None
         return NULL_ARRAYS[version] if stored is None else _stored_replies(stored, version)
 
     def _deduplicated(self, works: list[TransactionalWork], version: int) -> ReadModifyWrite:
@@ -132,8 +150,13 @@ class MultiQueue:
             await tx.do(put(idempotency_key, bytes([version]) + encode(replies, version), IDEMPOTENCY_TTL_MS))
             return replies
 
-        reads = plan_reads(works)
-        return ReadModifyWrite([idempotency_key, *reads], run, reads_ttls=any(reads.values()))
+        keys, reads, _ = footprint_of(works)
+        return ReadModifyWrite(
+            [idempotency_key, *reads],
+            run,
+            reads_ttls=any(reads.values()),
+            overwrites=sorted(keys - reads.keys()),
+        )
 
 
 def _stored_replies(stored: bytes, version: int) -> Encoded:

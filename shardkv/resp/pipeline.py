@@ -48,10 +48,17 @@ class Run:
         self._on_read = on_read
         self.steps = steps
         self._is_optimistic = True  # It is cleared once a batch has failed, so that no work is wasted again.
+        # The errors of the last `advance`, each with the keys of the request that has failed. A read is listed
+        # even if its outcome was discarded.
+        self.failures: list[tuple[Exception, list[bytes]]] = []
 
     async def advance(self) -> list[Outcome]:
         """Do one or more of the first steps, and return the outcome of each."""
-        outcomes = await (self._read() if self.steps[0][3] == READ_TRAFFIC else self._write())
+        self.failures = []
+        try:
+            outcomes = await (self._read() if self.steps[0][3] == READ_TRAFFIC else self._write())
+        except DeadlineExceeded as error:  # The deadline had passed before anything was sent.
+            outcomes = [error]
         del self.steps[: len(outcomes)]
         return outcomes
 
@@ -69,6 +76,7 @@ class Run:
                     return [*replies]
             except (DeadlineExceeded, Unavailable) as error:
                 # The batch may have been done, and retrying each write could take one timeout for each.
+                self.failures.append((error, [step[1] for step in batch]))
                 return [error] * len(batch)
             except ShardKVError:
                 pass
@@ -79,6 +87,7 @@ class Run:
         try:
             return await self._clerk.do(self.steps[0])
         except ShardKVError as error:
+            self.failures.append((error, [self.steps[0][1]]))
             return error
 
     def _next_writes(self) -> list[Step]:
@@ -112,6 +121,7 @@ class Run:
         batch = gets if len(gets) == len(self.steps) else max(gets, self._next_in_one_shard(), key=len)
         with ReadBudget(MAX_READ_BYTES):
             reads = await clerk.read_batch([step[:3] for step in batch])
+        self.failures = [(read.result, [read.key]) for read in reads if isinstance(read.result, Exception)]
         count = _count_ordered(reads)
         if count < len(reads):
             if batch is gets and await clerk.validate_reads(_expectations(reads)):

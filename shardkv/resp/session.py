@@ -8,19 +8,23 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from shardkv.client.errors import ShardKVError
 from shardkv.proxy.audit import CallerAudit
+from shardkv.resp._deadlines import Groups
 from shardkv.resp._watched_keys import WatchedKeys
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix, select
 from shardkv.resp.commands.expiration import current_time
-from shardkv.resp.commands.keyspace import count_keys
+from shardkv.resp.commands.keyspace import RangeWork, count_keys
 from shardkv.resp.commands.scripts import is_loaded, load
 from shardkv.resp.commands.unsupported import wrong_argument_count
-from shardkv.resp.dispatch import ANY_NUMBER, COMMANDS, work_of
+from shardkv.resp.dispatch import ANY_NUMBER, COMMANDS, Work, work_of
 from shardkv.resp.info import REDIS_VERSION, Statistics, format_info
 from shardkv.resp.multi import STRING_OVERHEAD_BYTES, MultiQueue
 from shardkv.resp.parser import Command
 from shardkv.resp.replies import OK, PONG, SYNTAX_ERROR, CommandError, Reply, SimpleString, verbatim
+from shardkv.resp.transaction import footprint_of
+from shardkv.shardctrler.shard_map import NO_GROUP
 from shardkv.wire.kv.frames import parse_number
 from shardkv.wire.kv.transactions import MAX_KEYS
 from shardkv.wire.rpc.acceptor import Inbound
@@ -103,11 +107,16 @@ class Session:
             self._proxy.release_clerk(self.clerk)
             self.clerk = None
 
-    async def do(self, command: Command) -> Reply:
-        """Execute a command, while the connection's later commands wait. Raises CommandError, ShardKVError."""
+    async def do(self, command: Command, work: Work | None = None) -> Reply:
+        """Execute a command, while the connection's later commands wait. Raises CommandError, ShardKVError.
+
+        `work` is that of the command, if the caller has just built it.
+        """
         name, arguments = command[0].upper(), command[1:]
-        if name not in BEFORE_LOGIN:
+        if self.clerk is None and name not in BEFORE_LOGIN:
             await self.try_anonymous()
+            if self.clerk is not None:  # The admission has had a timeout of its own.
+                self.clerk.start_deadline()
         entry = SESSION_COMMANDS.get(name)
         if entry is not None:
             min_arguments, max_arguments, handler = entry
@@ -121,8 +130,25 @@ class Session:
                 raise wrong_argument_count(name)
             return await handler(self, arguments)
         clerk = self._require_clerk()
-        work = work_of(command, self.prefix)
+        work = work or work_of(command, self.prefix)
         return await clerk.do(self.watched.observed(work, self.prefix))
+
+    def groups_of(self, command: Command, queue: MultiQueue | None) -> Groups:
+        """The groups that a command needs, given the open transaction. All ranges count as one group."""
+        if self.clerk is None:
+            return Groups()
+        try:
+            match command[0].upper():
+                case b"EXEC" if queue is not None:
+                    return self.clerk.groups_of(queue.keys())
+                case b"WATCH":
+                    return self.clerk.groups_of(self.prefix + key for key in command[1:])
+            work = work_of(command, self.prefix)
+        except (CommandError, ShardKVError):
+            return Groups()
+        if isinstance(work, RangeWork):
+            return Groups([NO_GROUP])
+        return self.clerk.groups_of(footprint_of([work]).keys)
 
     # ---- Commands on the connection
 
@@ -255,6 +281,10 @@ class Session:
         return self.clerk
 
     async def _multi(self, arguments: list[bytes]) -> Reply:
+        return self.begin_transaction()
+
+    def begin_transaction(self) -> Reply:
+        """Execute MULTI. Raises CommandError."""
         if self.queue is not None:
             raise CommandError("ERR MULTI calls can not be nested")
         self._require_clerk()

@@ -6,9 +6,8 @@ keys it has, not on how many commands. A key is read only if a reply depends on 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import assert_never
+from collections.abc import Sequence
+from typing import NamedTuple, assert_never
 
 from shardkv.client.errors import TransactionTooLarge, ValueTooLarge, error_for_status
 from shardkv.client.requests import check_key
@@ -56,6 +55,15 @@ Expected = Sequence[tuple[bytes, bytes | None]]
 class ProxyTransaction(AsyncTransaction):
     """A transaction with the proxy's limits."""
 
+    def end_by(self, deadline: float) -> None:
+        """Limit its reads, its commit, and the wait for the next attempt's turn."""
+        self._final_deadline = deadline
+
+    @property
+    def may_commit(self) -> bool:
+        """False once it is certain that this attempt has applied nothing, and never will."""
+        return self._committed is not False
+
     def _checked_body(self) -> Body:
         """Allow twice the native number of operations, because a Redis write may also have to read its key."""
         body, max_bytes = self._buffer.body(), MAX_SIZE_IN_VALUES * self._clerk._limits.value_bytes
@@ -82,37 +90,51 @@ class ProxyTransaction(AsyncTransaction):
 
 def plan_reads(works: Sequence[TransactionalWork]) -> dict[bytes, bool]:
     """The keys that the works will read from the cluster, each with whether its TTL is needed."""
+    return footprint_of(works).reads
+
+
+class Footprint(NamedTuple):
+    """The keys of a command."""
+
+    keys: set[bytes]
+    reads: dict[bytes, bool]  # See `plan_reads`.
+    updated: list[bytes]  # The keys that it reads and may write. Two commands that share one have a conflict.
+
+
+def footprint_of(works: Sequence[TransactionalWork]) -> Footprint:  # Hot path: runs per transaction.
+    keys: set[bytes] = set()
     reads: dict[bytes, bool] = {}
-    overwritten: set[bytes] = set()
+    updated: dict[bytes, None] = {}
     for work in works:
         for key, kind in _accesses(work):
-            if kind == PUT:
-                overwritten.add(key)
-            elif key not in overwritten:
+            is_overwritten = key in keys and key not in reads
+            keys.add(key)
+            if kind != PUT and not is_overwritten:
                 reads[key] = reads.get(key, False) or kind == TTL
-    return reads
+            if key in reads and (kind not in (GET, TTL) or type(work) is ReadModifyWrite):
+                updated[key] = None
+    return Footprint(keys, reads, list(updated))
 
 
-def _accesses(work: TransactionalWork) -> Iterator[tuple[bytes, int]]:
+def _accesses(work: TransactionalWork) -> list[tuple[bytes, int]]:
     """The keys of a work, each with the kind of operation that uses it."""
     match work:
         case tuple():
-            yield work[1], without_ttl(work[0], work[2])[0]
+            return [(work[1], without_ttl(work[0], work[2])[0])]
+        case ReadModifyWrite():
+            kind = TTL if work.reads_ttls else GET
+            return [(key, kind) for key in work.keys] + [(key, PUT) for key in work.overwrites]
         case MultiKeyWork(steps):
-            for step in steps:
-                yield from _accesses(step)
+            return [access for step in steps for access in _accesses(step)]
         case AtomicWork(writes, _, expected):
-            yield from ((key, GET) for key, _ in expected)
-            for step in writes:
-                yield from _accesses(step)
-        case ReadModifyWrite(keys, _, reads_ttls):
-            yield from ((key, TTL if reads_ttls else GET) for key in keys)
+            return [(key, GET) for key, _ in expected] + [
+                access for step in writes for access in _accesses(step)
+            ]
         case _:
             assert_never(work)
 
 
-@dataclass(slots=True)
-class BufferedWrite:
+class BufferedWrite(NamedTuple):
     """The final write to one key."""
 
     value: bytes | None  # None deletes the key.
@@ -126,21 +148,31 @@ class BufferedExecutor:
     def __init__(self, tx: AsyncTransaction, limits: Limits) -> None:
         self._tx, self._limits = tx, limits
         self._writes: dict[bytes, BufferedWrite] = {}
-        self._reply_bytes = self._written_bytes = 0
+        # What the cluster has. The transaction remembers it too, but a call of it costs more than a command.
+        self._stored_values: dict[bytes, bytes | None] = {}
+        self._stored_left_ms: dict[bytes, int] = {}
+        self._reply_bytes = self.written_bytes = 0
 
     async def prefetch(self, reads: dict[bytes, bool]) -> None:
         """Read the keys from `plan_reads` in few round trips. Raises CommandError for oversized values."""
         await self._tx.get_entries([key for key, needs_ttl in reads.items() if needs_ttl])
-        await self._tx.get_many(reads)
+        self._stored_values |= await self._tx.get_many(reads)
 
     async def get(self, key: bytes) -> bytes | None:
         write = self._writes.get(key)
-        return await self._tx.get(key) if write is None else write.value
+        if write is not None:
+            return write.value
+        return self._stored_values[key] if key in self._stored_values else await self._tx.get(key)
 
     async def left_ms(self, key: bytes) -> int:
         write = self._writes.get(key)
         if write is not None and write.ttl_ms is not None:
             return ABSENT if write.value is None else write.ttl_ms or NO_TTL
+        if key not in self._stored_left_ms:
+            self._stored_left_ms[key] = await self._read_left_ms(key)
+        return self._stored_left_ms[key]
+
+    async def _read_left_ms(self, key: bytes) -> int:
         entry = await self._tx.get_entry(key)
         if entry is None:
             return ABSENT
@@ -166,14 +198,16 @@ class BufferedExecutor:
         if kind != EXPIRE:
             self._write(key, value, ttl_ms)
         elif value is not None:
-            self._writes.setdefault(key, BufferedWrite(value, None, changes_value=False)).ttl_ms = ttl_ms
+            self._writes[key] = BufferedWrite(
+                value, ttl_ms, key in self._writes and self._writes[key].changes_value
+            )
         return result
 
     def _write(self, key: bytes, value: bytes | None, ttl_ms: int | None) -> None:
         size, previous = len(value or b""), self._writes.get(check_key(key, self._limits))
         self.check_value_size(size)
-        self._written_bytes += size - len((previous and previous.value) or b"")
-        _check_size(self._written_bytes)
+        self.written_bytes += size - len((previous and previous.value) or b"")
+        _check_size(self.written_bytes)
         self._writes[key] = BufferedWrite(value, previous.ttl_ms if previous and ttl_ms is None else ttl_ms)
 
     async def do(self, step: Step) -> Reply:
@@ -199,6 +233,8 @@ class BufferedExecutor:
         match work:
             case tuple():
                 return self._counted(await self.do(work))
+            case ReadModifyWrite():
+                return self._counted(await work.run(self))
             case MultiKeyWork(steps, join):
                 return join([await self.do_work(step) for step in steps])
             case AtomicWork(steps, join, expected, otherwise):
@@ -206,10 +242,18 @@ class BufferedExecutor:
                     if await self.get(key) != value:
                         return otherwise
                 return join([await self.do(step) for step in steps])
-            case ReadModifyWrite(_, run):
-                return self._counted(await run(self))
             case _:
                 assert_never(work)
+
+    async def do_or_undo(self, works: Sequence[TransactionalWork]) -> list[Reply]:
+        """Execute the works of one command. If they raise an error, the buffer is left as it was before."""
+        savepoint = dict(self._writes), self.written_bytes
+        self._reply_bytes = 0  # Each command has its own limit.
+        try:
+            return [await self.do_work(work) for work in works]
+        except Exception:
+            self._writes, self.written_bytes = savepoint
+            raise
 
     def _counted(self, reply: Reply) -> Reply:
         if isinstance(reply, bytes):

@@ -90,6 +90,9 @@ class ReadModifyWrite:
     keys: Sequence[bytes]  # The keys that it reads.
     run: Callable[[TransactionContext], Awaitable[Reply]]
     reads_ttls: bool = False  # Whether it needs the keys' TTLs as well as their values.
+    overwrites: Sequence[bytes] = ()  # The other keys that it may write.
+    # Whether it may run in one transaction with the commands of other connections (`_key_queues.py`).
+    may_share_transaction: bool = True
 
 
 TransactionalWork = Step | MultiKeyWork | AtomicWork | ReadModifyWrite

@@ -16,6 +16,40 @@ from tests.sim.environment.network import SimDialer
 from tests.wire.untracked import Untracked
 
 
+def now():
+    return asyncio.get_running_loop().time()
+
+
+def multi(*commands):
+    return [["MULTI"], *commands, ["EXEC"]]
+
+
+def kind_of(reply):
+    """The first word of an error, or OK for any other reply."""
+    return reply.split()[0] if isinstance(reply, str) and reply.startswith("-") else "OK"
+
+
+async def start_proxy(world):
+    """A proxy with the default timeout of `serve redis`, which has set the key `a` to 0."""
+    await world.wait_for_levels()
+    proxy = SimulatedProxy(world)
+    proxy.clerk.timeout = 4.0
+    assert await proxy.connect()("SET", "a", 0) == "+OK"
+    return proxy
+
+
+def record_commits(proxy):
+    """Returns a list that gets the body of each optimistic transaction that the proxy tries to commit."""
+    bodies, send = [], proxy.clerk._send
+
+    def record(make, timeout):
+        bodies.append(make.args[0])
+        return send(make, timeout)
+
+    proxy.clerk._send = record
+    return bodies
+
+
 class SimulatedProxy:
     """A `SessionHost` with a simulated clerk. Its keys begin with `0/`."""
 
@@ -86,6 +120,11 @@ class SimulatedClient:
 
     def is_closing(self):
         return False
+
+    def get_extra_info(self, name):
+        return None
+
+    def close(self): ...
 
     def abort(self):
         raise AssertionError("the proxy has aborted the connection")

@@ -52,7 +52,9 @@ def rename(arguments: list[bytes], prefix: bytes, replaces: bool) -> ReadModifyW
             await tx.do(delete(source))
         return OK if replaces else int(is_renamed)
 
-    return ReadModifyWrite([source] if replaces else [source, target], run, reads_ttls=True)
+    return ReadModifyWrite(
+        [source] if replaces else [source, target], run, reads_ttls=True, overwrites=[target]
+    )
 
 
 def copy(arguments: list[bytes], prefix: bytes) -> ReadModifyWrite:
@@ -72,7 +74,9 @@ def copy(arguments: list[bytes], prefix: bytes) -> ReadModifyWrite:
     async def run(tx: TransactionContext) -> Reply:
         return int(await _copy(tx, source, target, replaces))
 
-    return ReadModifyWrite([source] if replaces else [source, target], run, reads_ttls=True)
+    return ReadModifyWrite(
+        [source] if replaces else [source, target], run, reads_ttls=True, overwrites=[target]
+    )
 
 
 async def _copy(tx: TransactionContext, source: bytes, target: bytes, replaces: bool) -> bool:

@@ -26,6 +26,7 @@ LIMITS = {
     ("shardkv.client.requests", "SCAN_PAGE_PAIRS"): (2, 3),
     ("shardkv.client.snapshots.client", "FRAME_KEYS"): (1, 2),
     ("shardkv.gateway.service", "MAX_LIST_READS"): (1, 2),
+    ("shardkv.resp._key_queues", "MAX_COMMANDS"): (2, 3),
     ("shardkv.resp.commands.keyspace", "SCAN_PAGE_KEYS"): (2, 5),
     ("shardkv.resp.clerk", "SNAPSHOT_READ_KEYS"): (1, 2),
     ("shardkv.resp.pipeline", "MAX_STEPS"): (2, 3),

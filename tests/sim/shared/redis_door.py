@@ -41,6 +41,19 @@ NOT_A_COUNTER = (
 )
 # The commands of a pipeline. The proxy batches consecutive reads, and consecutive writes of some kinds.
 PIPELINES = (*[ALL_COMMANDS] * 4, ("GET",), READS, PUTS, (*PUTS, "INCR", "PEXPIRE", "DEL"))
+# The commands of a crowd on one key. Most of them read before they write.
+UPDATES = (
+    "GETSET",
+    "GETSET",
+    "GETDEL",
+    "GETEX",
+    "SETRANGE",
+    "INCRBYFLOAT",
+    "INCRBYFLOAT",
+    "INCR",
+    *CONDITIONAL,
+)
+CROWD_CONNECTIONS = 5
 # In these patterns, F stands for the name of a family.
 PATTERNS = (b"F*", b"F*", b"F*", b"F", b"F/?", b"F?", b"F/[^1]", b"*", b"*/1", b"[b-d]*", b"?/*2")
 OTHER_DATABASE = 7  # Nobody writes to this one.
@@ -80,6 +93,7 @@ class RedisDoor(Door):
     def __init__(self, run: Run, name: str, user: User, proxies: Sequence[SimRedisProxy]) -> None:
         super().__init__(run, name, user)
         self._proxies = proxies
+        self._crowds: dict[SimRedisProxy, list[RedisDoor]] = {}
         self._socket: Socket | None = None
         self._protocol = self.rng.choice([2, 3])
         self._kept: list[tuple[list[Words], object]] = []  # Finished transactions with ids, and their replies.
@@ -88,6 +102,7 @@ class RedisDoor(Door):
         return {
             self.pipeline: 10,
             self.batch: 3,
+            self.crowd: 4,
             self.read_many: 3,
             self.write_many: 2.5,
             self.multi: 2,
@@ -160,6 +175,24 @@ class RedisDoor(Door):
                 self._draw(("SET NX", "SET NX", "SETNX") if is_absent else ("SETEX", "PSETEX"), [key])
             )
         await self._run_commands(commands)
+
+    async def crowd(self) -> None:
+        """Several connections to one proxy update one key at once, so that they share transactions."""
+        proxy, key = self.rng.choice(self._proxies), self.draws.key()
+        if proxy not in self._crowds:
+            self._crowds[proxy] = [
+                RedisDoor(self._run, self.name, self.user, [proxy]) for _ in range(CROWD_CONNECTIONS)
+            ]
+        await asyncio.gather(*(door._update(key) for door in self._crowds[proxy]))
+
+    async def _update(self, key: bytes) -> None:
+        await asyncio.sleep(self.rng.choice([0, 0, 0, 0.002, 0.01]))
+        if self.rng.random() < 0.7:
+            await self._run_commands([self._draw(UPDATES, [key])], may_lose=True)
+        else:
+            await self._run_transaction(
+                [self._draw(("GETSET",), [key]), *self._draw_transaction([key, self.draws.key()])]
+            )
 
     async def read_many(self) -> None:
         for _ in range(3):
@@ -264,7 +297,9 @@ class RedisDoor(Door):
         self.end(call, outcome_of(reply))
 
     async def multi(self) -> None:
-        commands = self._draw_transaction(self.draws.keys(3))
+        await self._run_transaction(self._draw_transaction(self.draws.keys(3)))
+
+    async def _run_transaction(self, commands: Sequence[Command]) -> None:
         call = self._begin_exec("MULTI", commands)
         *_, reply = await self.send(_transaction(commands), may_lose=True)
         self._end_exec(call, commands, reply)

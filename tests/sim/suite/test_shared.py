@@ -22,6 +22,7 @@ from tests.sim.shared.access import GUEST, READER, check_permissions
 from tests.sim.shared.checker import WrongReply, check
 from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call, History
 from tests.sim.shared.model import COUNTED, IMPOSSIBLE, Between, Not, Operation, Satisfying
+from tests.sim.shared.shared_commits import SHARED_COMMANDS
 from tests.sim.shared.watched_copy import WatchedCopy
 
 SHARED = ROOT / "tests/sim/shared"
@@ -309,4 +310,4 @@ def test_a_seed_has_replies_through_every_door():
     doors = "a clerk", "a lone clerk", "a namespace", "a typed namespace", "a mirror", "gRPC", "HTTP", "Redis"
     assert all(counts[f"calls through {door}"] for door in doors)
     assert counts["watched changes"] and counts["reads of a mirror"] and counts["late repetitions"]
-    assert counts["checks of running TTLs"]
+    assert counts["checks of running TTLs"] and counts[SHARED_COMMANDS]
