@@ -183,6 +183,8 @@ class RedisDoor(Door):
             self._crowds[proxy] = [
                 RedisDoor(self._run, self.name, self.user, [proxy]) for _ in range(CROWD_CONNECTIONS)
             ]
+        for door in self._crowds[proxy]:
+            door.user = self.user  # A tenant's permissions change.
         await asyncio.gather(*(door._update(key) for door in self._crowds[proxy]))
 
     async def _update(self, key: bytes) -> None:
