@@ -144,7 +144,7 @@ def service_at(world: World, server: GroupServer, name: str = "gateway:1") -> KV
     """The service of one replica. Its gateway has the address `name`, and ends with the simulation."""
     rng = Random(world.rng.random())
     return KVService(
-        server, Gateway(world.controllers, Limits(), lambda _: SimDialer(world.network, name), rng)
+        server, Gateway(world.controllers, world.settings.limits, lambda _: SimDialer(world.network, name), rng)
     )
 
 

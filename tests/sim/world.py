@@ -53,6 +53,7 @@ from shardkv.shardctrler.server import ControllerServer
 from shardkv.state.machine import ShardMachine, recovery_command
 from shardkv.storage.memory import MemoryEngine
 from shardkv.wire.calls import Code, Unreachable
+from shardkv.wire.kv.frames import Limits
 from shardkv.wire.security.secrets import Secrets
 from tests.sim import loop
 from tests.sim.checks.durability import DurabilityChecker
@@ -255,12 +256,13 @@ class World(Inspection):
             process.configured,
             self.settings.shards,
             FREE_BYTES[Space.LOW] + 1,
-            limits=self.settings.limits,
             migration=self.settings.migration,
             raft=self.replica_options,
             auto=self.settings.auto,
             reports=bool(self.settings.auto),
         )
+        if self.settings.limits != Limits():  # Otherwise the servers' own defaults apply.
+            settings = replace(settings, limits=self.settings.limits)
         replica, _ = await open_replica(identity, identity.disks(first), interfaces, settings)
         if process.gid == CONTROLLER:
             server = build_controller_server(replica, CLUSTER, interfaces, settings, SimControllerHost())
