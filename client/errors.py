@@ -268,8 +268,9 @@ class TransactionClosed(ShardKVError):
 class TransactionTooLarge(ShardKVError):
     """The transaction has too many keys, shards or bytes. It had no effect.
 
-    A transaction that is large or spans groups is sent in at most 64 parts. Each part has up to 256 keys of one
-    group. A new part also begins when its keys and values exceed half of the servers' limit for one value.
+    A transaction that is large or spans groups is sent in at most 64 parts. Each part has up to 256 reads and
+    writes of one group. A new part also begins when its keys and values exceed twice the servers' limit for one
+    value, or 7 MiB including the stored values that it expires or appends to.
     """
 
 

@@ -15,6 +15,7 @@ from math import inf
 from shardkv.client.errors import (
     PermissionDenied,
     ShardKVError,
+    TransactionTooLarge,
     Unavailable,
     ValueTooLarge,
     with_certificate_reason,
@@ -23,7 +24,8 @@ from shardkv.client.errors import (
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
-from shardkv.wire.kv.frames import MAX_VALUE_BYTES, Limits
+from shardkv.wire.kv.frames import MAX_VALUE_BYTES, PUT, Limits
+from shardkv.wire.kv.transactions import PREPARES, largest_value
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 
 DEFAULT_LIMITS = Limits()
@@ -158,7 +160,13 @@ class LimitLearner:
             self._refreshing = self._loop.create_task(self._refresh())
         return True
 
-    def too_large(self) -> ValueTooLarge:
+    def too_large(self, kind: int = PUT, value: bytes = b"") -> ShardKVError:
+        """Return the error for an operation that exceeds `max_operation_bytes`."""
+        if kind in PREPARES and largest_value(kind, value) <= self._known.value_bytes:
+            return TransactionTooLarge(
+                f"a part of the transaction has {len(value)} bytes, including the first and last keys of all "
+                f"parts: it may have at most {self.max_operation_bytes}"
+            )
         return ValueTooLarge(f"a value may have at most {self._known.value_bytes} bytes")
 
     async def _refresh(self) -> None:

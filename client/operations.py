@@ -26,6 +26,7 @@ from math import inf
 from typing import Literal, Protocol
 
 from shardkv.client.errors import Claim, ShardKVError
+from shardkv.client.txn._part_sizes import fits_one_operation
 from shardkv.raft.protocol.clock import EstimatedClock
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.calls import Rejection
@@ -339,12 +340,12 @@ class TransactionOperation(Operation):
         self.wants_results = wants_results
         super().__init__(self._kind_of(body), body.primary_key, b"", deadline, waiter)
         self.body, self.max_bytes = body, max_bytes
+        size, has_few = body.size, body.count <= MAX_PART_KEYS
+        # A small transaction fits into one part together with the participant list.
+        self.is_small = size <= min(max_bytes, MAX_PART_BYTES) // 2 and has_few
         # A scattered transaction must be split whatever the shard map shows: it is too large for one operation,
         # or a group has replied that it does not serve all keys.
-        size, has_few = body.size, body.count <= MAX_PART_KEYS
-        self.is_scattered = size > max_bytes or not has_few
-        # A small transaction fits into one part together with the participant list.
-        self.is_small = size <= max_bytes // 2 and has_few
+        self.is_scattered = not self.is_small and not fits_one_operation(body, max_bytes)
         if size > MAX_SMALL_BYTES or body.count > MAX_SMALL_CALL_OPERATIONS:
             self.lane_bits = BULK_LANE
         # This is an ordered set, because `link` chooses by its order the write whose lane the transaction

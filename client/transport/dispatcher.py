@@ -146,7 +146,7 @@ class Dispatcher:
             operation.reason = "the servers have not reported their size limits"
             self._loop.call_later(REROUTE_SECONDS, self.route_all, [operation])
         else:
-            self.operations.fail(operation, self._limits.too_large())
+            self.operations.fail(operation, self._limits.too_large(operation.kind, operation.value))
 
     def _locate(self, operation: Operation) -> tuple[Shard, Gid] | None:
         """Return where to send a multi-key operation, or None if it must wait or goes to the coordinator."""

@@ -9,6 +9,7 @@ Begin with `api.py`. An interactive transaction passes these files in order:
     reservations.py     queues for its keys after a conflict, in the ranges of `covers.py`
     _pollers.py         lets only a few transactions of a clerk poll for one key
 
+`_scanned_ranges.py` keeps the buffer's ranges, and `_part_sizes.py` has the servers' limits for parts.
 `idempotent.py` runs a transaction under its caller's identity, and `interruptions.py` handles the exceptions of
 signal handlers.
 """

@@ -7,7 +7,7 @@ decision from the participants' durable votes.
 The coordinator sends each shard its part in parallel, and each shard votes. When all have voted yes, the caller
 returns, after one round of consensus. The coordinator then sends the decision to all shards, which release
 their locks. A *part* is the share of one participant: normally the keys of one shard, or all the keys of a
-group if the transaction spans very many shards.
+group if the transaction spans very many shards. `_part_sizes.py` has the limits that parts must stay within.
 
 `participants.py` derives the decision from the votes. `shardkv/state/txn/participant.py` is the
 participant side. The servers also resolve the transactions of a clerk that has died.
@@ -25,11 +25,12 @@ keys do not stay locked.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from hashlib import blake2b
 from math import inf
 from random import Random
 from typing import Any, NamedTuple, Protocol
@@ -53,6 +54,7 @@ from shardkv.client.errors import (
 from shardkv.client.operations import (
     BULK_LANE,
     DETACHED,
+    READ_TRAFFIC,
     GroupClocks,
     IdempotentTransaction,
     Operation,
@@ -63,15 +65,18 @@ from shardkv.client.operations import (
 )
 from shardkv.client.requests import quoted
 from shardkv.client.transport.router import Router
+from shardkv.client.txn._part_sizes import PART_FILL_BYTES, ValueSizes, find_excess, keys_of_kept_values
 from shardkv.client.txn.participants import Attempt, Decision, PartSession, merge_bodies, span_of, split_to_fit
 from shardkv.client.txn.reservations import Reservation, ReservationClient, footprint_of
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Reason, Rejection
-from shardkv.wire.kv.frames import FIRST_KEY, PREPARE, PREPARE_FULL, SETTLE, MalformedFrame, Status
+from shardkv.wire.kv.frames import FIRST_KEY, GET, PREPARE, PREPARE_FULL, SETTLE, MalformedFrame, Status
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.kv.transactions import (
     MAX_PART_KEYS,
+    MAX_PARTICIPANT_BYTES,
     MAX_PARTS,
+    MAX_SHARD_BYTES,
     PREPARES,
     Body,
     ParticipantStatus,
@@ -118,6 +123,8 @@ OPTIONS = CoordinatorOptions()
 
 KEYS_LOCKED_REASON = "other transactions held its keys"
 MAX_UNACKED = 4096  # With more unacknowledged sequence numbers than this, the coordinator starts a new session.
+# Each part carries the participant list. If these copies exceed this size together, fewer parts are preferred.
+MAX_LISTS_BYTES = MAX_SHARD_BYTES // 2
 
 Span = tuple[bytes, bytes]
 # A shard's share of a body: its expectations, its ranges and its writes, with the items of `Body`.
@@ -142,13 +149,26 @@ def _make_part(piece: Body, spans: tuple[Span, ...]) -> Part:
     return Part(kind, pack(piece), spans)
 
 
+def _with_digest(part: Part) -> Part:
+    """Extend the span of a part over several shards by a digest of its content.
+
+    Processes that route a shard to different groups put its keys into different parts. The parts' first and
+    last keys may be equal nevertheless. If the participant lists were equal too, the parts of two processes
+    could together commit the transaction without that shard.
+    """
+    if len(part.spans) == 1:
+        return part
+    *others, (start, end) = part.spans
+    return part._replace(spans=(*others, (start, end + blake2b(part.packed, digest_size=16).digest())))
+
+
 class CoordinatorOwner(Protocol):
     """What the coordinator needs from its clerk."""
 
     clocks: GroupClocks
     reservations: ReservationClient
 
-    def submit_internal(self, operation: Operation) -> None: ...
+    def submit_internal(self, operation: Operation, traffic_class: int = ...) -> None: ...
 
     def time_out_part(self, part: Operation) -> None: ...
 
@@ -277,7 +297,7 @@ class Coordinator:
         if self._must_queue(transaction.body):
             return False
         try:
-            parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small)
+            parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small, {})
         except TransactionTooLarge:
             return False
         if isinstance(parts, bytes):  # A range that it has read no longer lies in one shard.
@@ -338,12 +358,14 @@ class Coordinator:
         """
         delay = OPTIONS.conflict_backoff_seconds[0]
         deadline = state.deadline
+        value_sizes: ValueSizes = {}  # They are read only if an attempt may have failed because of them.
         if not is_started and self._must_queue(transaction.body):
             await self._wait_for_turn(state, transaction, has_lost=False)
         # Stop if the caller already has an error that says that nothing was applied.
         while is_started or not state.is_notified():
             if not is_started:
-                parts = self._split(transaction.body, transaction.max_bytes, transaction.is_small)
+                is_small = transaction.is_small and not value_sizes
+                parts = self._split(transaction.body, transaction.max_bytes, is_small, value_sizes)
                 if isinstance(parts, bytes):  # The range that begins at this key cannot be validated.
                     self._router.refresh()  # The group may have merged shards that the clerk keeps apart.
                     return Status.CAS_FAILED, parts
@@ -353,6 +375,10 @@ class Coordinator:
                 self._send_parts(state, parts)
             is_started = False
             decision = await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds)
+            if not value_sizes and self._may_have_overflowed(state):
+                value_sizes = await self._read_value_sizes(transaction, deadline)
+                if value_sizes:
+                    continue
             outcome = self._outcome(state, decision)
             if outcome is not None:
                 return outcome
@@ -369,6 +395,49 @@ class Coordinator:
             delay = next_delay(delay, OPTIONS.conflict_backoff_seconds)
         late = DeadlineExceeded(f"the transaction was not done before the timeout: {state.reason}")
         raise with_certificate_reason(late, state.reason)
+
+    def _may_have_overflowed(self, state: CommitState) -> bool:
+        """Return whether the attempt may have been aborted because its parts held too many stored values."""
+        status = state.attempt.first_rejection()[:1]
+        if status == bytes([Status.LOCKED]):
+            starts = [start for spans in state.attempt.spans for start, _ in spans]
+            parts_by_shard = Counter(map(self._shard_of, starts))
+            return max(parts_by_shard.values()) > MAX_SHARD_BYTES // MAX_PARTICIPANT_BYTES
+        return status == bytes([Status.VALUE_TOO_LARGE])
+
+    async def _read_value_sizes(
+        self, transaction: TransactionOperation | IdempotentTransaction, deadline: float
+    ) -> ValueSizes:
+        """Read the sizes of the values that the transaction expires or appends to.
+
+        They only guide the split, so they need not be current. Reading stops once the split is impossible.
+        Raises DeadlineExceeded.
+        """
+
+        async def read_size(key: bytes) -> int:
+            future: asyncio.Future[tuple[int, bytes]] = self._loop.create_future()
+            self._owner.submit_internal(Operation(GET, key, b"", deadline, future), READ_TRAFFIC)
+            try:
+                _, value = await future
+            except DeadlineExceeded:
+                raise
+            except ShardKVError:
+                return 0  # If the rejection concerns the prepare too, that reports it.
+            return len(value)
+
+        keys = keys_of_kept_values(transaction.body)
+        value_sizes: dict[bytes, int] = {}
+        for first in range(0, len(keys), MAX_PART_KEYS):
+            batch = keys[first : first + MAX_PART_KEYS]
+            value_sizes.update(zip(batch, await asyncio.gather(*map(read_size, batch)), strict=True))
+            if sum(value_sizes.values()) > MAX_SHARD_BYTES:
+                try:
+                    self._split(
+                        transaction.body, transaction.max_bytes, is_small=False, value_sizes=value_sizes
+                    )
+                except TransactionTooLarge:
+                    break
+        return value_sizes
 
     async def _probe_unreachable_groups(self, state: CommitState, parts: list[Part], deadline: float) -> None:
         """Before locking any key, wait for a reply from each group whose last request went unanswered.
@@ -411,11 +480,11 @@ class Coordinator:
         """
         first = 1  # The sequence number of the attempt's first part.
         delay = OPTIONS.conflict_backoff_seconds[0]
+        # An abort is final for these numbers, so the sizes must be known before the first attempt.
+        value_sizes: ValueSizes = {}
+        needs_sizes = len(keys_of_kept_values(transaction.body)) * transaction.max_bytes > PART_FILL_BYTES
         while True:
-            parts = self._split(transaction.body, transaction.max_bytes, is_small=False)
-            assert not isinstance(parts, bytes), (
-                "an idempotent transaction has no ranges, so its split cannot fail"
-            )
+            parts, too_large = self._split_idempotent(transaction, value_sizes)
             session = PartSession(transaction.part_session_id)
             session.next_seq = first
             issued_ms = transaction.issued_ms or self._owner.clocks.highest_ms
@@ -424,6 +493,9 @@ class Coordinator:
             state.begin(attempt)
             try:
                 await self._probe_unreachable_groups(state, parts, deadline)
+                if needs_sizes and not value_sizes:
+                    value_sizes = await self._read_value_sizes(transaction, deadline)
+                    continue
             except DeadlineExceeded:
                 raise state.outcome_unknown_error() from None  # Another process may have committed it.
             status, detail = await self._prepare_first_part(state, parts[0], deadline)
@@ -447,12 +519,30 @@ class Coordinator:
         else:
             state.decide()
         decision = await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds)
+        if too_large is not None and decision is Decision.ABORT:
+            raise too_large
         outcome = self._outcome(state, decision)
         if outcome is None:
             raise TransactionConflict(
                 "other transactions held its keys: nothing was done, run the transaction again"
             )
         return outcome
+
+    def _split_idempotent(
+        self, transaction: IdempotentTransaction, value_sizes: ValueSizes
+    ) -> tuple[list[Part], TransactionTooLarge | None]:
+        """Return the parts, and the error to raise after their abort. Raises TransactionTooLarge.
+
+        Stored values that are too large do not prove a failure: another process may have committed the
+        transaction while they were smaller. So it is sent all the same, and the votes decide.
+        """
+        split = partial(self._split, transaction.body, transaction.max_bytes, False)
+        try:
+            parts, too_large = split(value_sizes), None
+        except TransactionTooLarge as error:
+            parts, too_large = split({}), error
+        assert not isinstance(parts, bytes), "an idempotent transaction has no ranges, so its split cannot fail"
+        return [_with_digest(part) for part in parts], too_large
 
     async def _prepare_first_part(
         self, state: CommitState, part: Part, deadline: float
@@ -511,8 +601,8 @@ class Coordinator:
         error = error_for_status(status)
         raise type(error)(f"key {quoted(key)}, in a transaction: {error}")
 
-    def _split(self, body: Body, max_bytes: int, is_small: bool) -> list[Part] | bytes:
-        """Split a body into parts by shard, or by group if there are too many shards.
+    def _split(self, body: Body, max_bytes: int, is_small: bool, value_sizes: ValueSizes) -> list[Part] | bytes:
+        """Split a body into parts by shard, or by group if those would be too many.
 
         If a range was read from one shard that has since been split, this returns the range's start key
         instead. `is_small` means that each part is known to fit into one operation. Raises TransactionTooLarge.
@@ -551,38 +641,53 @@ class Coordinator:
                 span = min(keys), max(keys) + b"\0"
                 parts.append(Part(PREPARE, pack_fields(expected, (), writes), (span,)))
             return parts
-        return self._fit_into_parts(by_shard, max_bytes, is_small)
+        return self._fit_into_parts(by_shard, max_bytes, is_small, value_sizes)
 
-    def _fit_into_parts(self, by_shard: dict[bytes, Share], max_bytes: int, is_small: bool) -> list[Part]:
-        """Turn the shards' shares into at most `MAX_PARTS` parts. Raises TransactionTooLarge."""
+    def _fit_into_parts(
+        self, by_shard: dict[bytes, Share], max_bytes: int, is_small: bool, value_sizes: ValueSizes
+    ) -> list[Part]:
+        """Turn the shards' shares into parts that the servers can hold. Raises TransactionTooLarge."""
         bodies = {
             shard_start: Body(tuple(expected), tuple(ranges), tuple(writes))
             for shard_start, (expected, ranges, writes) in sorted(by_shard.items())
         }
-        pieces = list(bodies.values())
-        if not is_small:
-            pieces = [piece for shard_body in pieces for piece in split_to_fit(shard_body, max_bytes)]
-        parts = [_make_part(piece, (span_of(piece),)) for piece in pieces]
-        if len(parts) <= MAX_PARTS:
-            return parts
+        if is_small and len(bodies) <= MAX_PARTS:
+            return [_make_part(piece, (span_of(piece),)) for piece in bodies.values()]
+        usable: list[Body] = []
+        for pieces in self._divisions(bodies, max_bytes, value_sizes):
+            list_bytes = sum(len(bound) for piece in pieces for bound in span_of(piece))
+            excess = find_excess(pieces, list_bytes, value_sizes, max_bytes, self._shard_of)
+            if excess is None:
+                usable = pieces
+                if len(pieces) * list_bytes <= MAX_LISTS_BYTES:
+                    break
+        if not usable:
+            raise TransactionTooLarge(excess)
+        return [_make_part(piece, self._spans_of(piece)) for piece in usable]
 
-        # There are too many shards, so the shards of each group share their parts.
+    def _divisions(
+        self, bodies: dict[bytes, Body], max_bytes: int, value_sizes: ValueSizes
+    ) -> Iterator[list[Body]]:
+        """Yield ways to divide the shards' bodies into parts, each with fewer and larger ones than the last."""
+        yield [piece for body in bodies.values() for piece in split_to_fit(body, max_bytes, value_sizes)]
+
+        # The shards of each group share their parts.
         by_group = defaultdict[Gid, list[Body]](list)
         for shard_start, body in bodies.items():
             # During a migration the map names the target, while the source still serves the shard. If the
             # router does not know that yet, the attempt is aborted, and the shard's abort brings the redirect.
             _, serving_gid = self._router.lookup(shard_start or FIRST_KEY)
             by_group[serving_gid].append(body)
-        pieces = []
-        for group_bodies in by_group.values():
-            pieces += split_to_fit(merge_bodies(group_bodies), max_bytes)
-        parts = [_make_part(piece, self._spans_of(piece)) for piece in sorted(pieces, key=span_of)]
-        if len(parts) > MAX_PARTS:
-            raise TransactionTooLarge(
-                f"the transaction has {len(parts)} parts in {len(by_group)} groups: it may have at most "
-                f"{MAX_PARTS}, each with {MAX_PART_KEYS} keys of one group"
-            )
-        return parts
+        merged = [merge_bodies(group_bodies) for group_bodies in by_group.values()]
+        # Servers limit each value of a prepare, and its frame to at least four times that. `split_to_fit` fills
+        # half of the size that it gets.
+        for size in max_bytes, min(4 * max_bytes, 2 * PART_FILL_BYTES):
+            pieces = [piece for body in merged for piece in split_to_fit(body, size, value_sizes)]
+            yield sorted(pieces, key=span_of)
+
+    def _shard_of(self, key: bytes) -> int:
+        shard, _ = self._router.lookup(key)
+        return shard.id
 
     def _spans_of(self, piece: Body) -> tuple[Span, ...]:
         """Return, for each shard, the smallest range that contains the part's keys there."""

@@ -19,6 +19,7 @@ from itertools import chain
 
 from shardkv.client.errors import TransactionTooLarge
 from shardkv.client.operations import Session
+from shardkv.client.txn._part_sizes import PART_FILL_BYTES, ValueSizes, kept_bytes
 from shardkv.shardctrler.shard_map import inside, quote_key
 from shardkv.wire.kv.frames import FIRST_KEY
 from shardkv.wire.kv.transactions import (
@@ -31,14 +32,15 @@ from shardkv.wire.kv.transactions import (
 )
 
 
-def split_to_fit(body: Body, max_bytes: int) -> list[Body]:
+def split_to_fit(body: Body, max_bytes: int, value_sizes: ValueSizes | None = None) -> list[Body]:
     """Split a body in key order, so that each piece fits into one operation. Raises TransactionTooLarge.
 
     `max_bytes` is the size limit of an operation. Half of it is reserved for the participant list.
+    With `value_sizes`, a piece also has room for the stored values that it expires or appends to.
     """
-    if body.fits(max_bytes // 2):
+    if not value_sizes and body.fits(max_bytes // 2):
         return [body]
-    pieces, pending, count, size = list[Body](), list[Body](), 0, 0
+    pieces, pending, count, size, held = list[Body](), list[Body](), 0, 0, 0
     for unit in _indivisible_units(body):
         if unit.count > MAX_PART_KEYS and not unit.ranges:
             raise TransactionTooLarge(
@@ -51,11 +53,13 @@ def split_to_fit(body: Body, max_bytes: int) -> list[Body]:
                 f"{unit.count - 1} expectations and writes in this range: it may have at most "
                 f"{MAX_PART_KEYS - 1}"
             )
-        if pending and (count + unit.count > MAX_PART_KEYS or size + unit.size > max_bytes // 2):
+        unit_held = unit.size + kept_bytes(unit, value_sizes) if value_sizes else 0
+        is_full = count + unit.count > MAX_PART_KEYS or size + unit.size > max_bytes // 2
+        if pending and (is_full or held + unit_held > PART_FILL_BYTES):
             pieces.append(merge_bodies(pending))
-            pending, count, size = [], 0, 0
+            pending, count, size, held = [], 0, 0, 0
         pending.append(unit)
-        count, size = count + unit.count, size + unit.size
+        count, size, held = count + unit.count, size + unit.size, held + unit_held
     return [*pieces, merge_bodies(pending)]
 
 

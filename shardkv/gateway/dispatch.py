@@ -82,6 +82,7 @@ class Call:
     # From this time on, a replica without a leader stops retrying, so that the caller has time for another one.
     leaderless_deadline: float
     read_bytes: int = 0  # The size of the values that it has read so far.
+    max_read_bytes: int = OPTIONS.reply_bytes
     # Only a batch with an identity has this: the keys of its writes that have failed without a record, with
     # their errors. A repetition may still apply such a write, so no later write to its key may be applied now.
     blocked_keys: dict[bytes, CallFailed] | None = None
@@ -547,7 +548,7 @@ class _Execution:
             if not target.is_local and len(members) <= MAX_SMALL_CALL_OPERATIONS:
                 self._learn_sizes(members)
             self._limit_reply(members, reply)
-            report_read_bytes(min(self._call.read_bytes, OPTIONS.reply_bytes))
+            report_read_bytes(min(self._call.read_bytes, self._call.max_read_bytes))
 
     def _learn_sizes(self, reads: list[KeyOperation]) -> None:
         by_kind = self._dispatcher.result_sizes
@@ -595,13 +596,13 @@ class _Execution:
         """Fail the reads whose values do not fit into the call's reply. The first value always fits."""
         call = self._call
         size = call.read_bytes + sum(map(len, reply.values))
-        if size <= OPTIONS.reply_bytes:
+        if size <= call.max_read_bytes:
             call.read_bytes = size
             return
         error = CallFailed(ErrorCode.TOO_LARGE, "the values do not fit into one reply: read fewer keys at once")
         for operation in members:
             is_first = not call.read_bytes
             call.read_bytes += len(operation.result)
-            if not is_first and call.read_bytes > OPTIONS.reply_bytes:
+            if not is_first and call.read_bytes > call.max_read_bytes:
                 operation.result = b""
                 operation.fail(error)

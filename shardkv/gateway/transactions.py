@@ -26,7 +26,8 @@ import grpc
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.unary import is_condition
-from shardkv.client.errors import CounterOverflow, NotANumber, ValueTooLarge
+from shardkv.client.errors import CounterOverflow, NotANumber, TransactionTooLarge, ValueTooLarge
+from shardkv.client.txn._part_sizes import fits_one_operation
 from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.dispatch import OPTIONS, Call, Dispatcher, KeyOperation, WriteIdentity
@@ -78,8 +79,10 @@ IMPOSSIBLE_WRITES: dict[type, Status] = {
     NotANumber: Status.NOT_A_NUMBER,
     CounterOverflow: Status.OVERFLOW,
     ValueTooLarge: Status.VALUE_TOO_LARGE,
+    TransactionTooLarge: Status.VALUE_TOO_LARGE,  # It can depend on the sizes of stored values.
 }
 TTL_NOT_ALLOWED = "only put, add and expire take a `ttl_ms`"
+MAX_READ_BYTES = 16 << 20  # The limit for the values that one attempt reads. It bounds a call's memory.
 MAX_KEPT_REPLY_BYTES = 1024  # A register keeps the reads and results of a reply up to this size.
 # A verdict's step, the status and the index of the key that failed, and the digest of the reads.
 VERDICT = struct.Struct("<BBH16s")
@@ -326,9 +329,12 @@ class Transaction:
         await self._finds_mismatch()
         operations = [KeyOperation(GET, key) for key in self._keys_to_read()]
         # With a copy of the call, the bytes of earlier reads do not count against the size limit.
-        await self.dispatcher.read(replace(self.call), operations)
+        await self.dispatcher.read(replace(self.call, max_read_bytes=MAX_READ_BYTES), operations)
         values: Values = {}
         for operation in operations:
+            if operation.error is not None and operation.error.code is ErrorCode.TOO_LARGE:
+                text = f"the values that the transaction reads exceed {MAX_READ_BYTES} bytes: use fewer keys"
+                raise CallFailed(ErrorCode.TOO_LARGE, text)
             operation.check()
             values[operation.key] = operation.result if operation.status == Status.OK else None
         return values
@@ -385,7 +391,7 @@ class Transaction:
             # An earlier call may have applied it in one group. The gateway checks that too, but only before a
             # two-phase commit under the same identity, and a transaction with results gets other identities.
             is_in_doubt = wants_results and identity is not None
-            is_worth_trying = body.fits(dispatcher.limits.value_bytes)
+            is_worth_trying = fits_one_operation(body, dispatcher.limits.value_bytes)
             if is_worth_trying and can_forward:  # Any other caller has no alternative to this attempt.
                 is_worth_trying = not dispatcher.spans_groups(body.keys)
             if is_worth_trying:

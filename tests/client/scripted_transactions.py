@@ -19,7 +19,7 @@ from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import Reservation, ReservationClient, footprint_of
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.calls import ok_reply
-from shardkv.wire.kv.frames import PUT, Status
+from shardkv.wire.kv.frames import GET, PUT, Status
 from shardkv.wire.kv.reservations import Action, Outcome, Request, pack_reply, unpack_request
 from shardkv.wire.kv.transactions import PREPARES, Body, ParticipantStatus, ResolveAction
 from tests.client.one_group import NOW_MS
@@ -141,7 +141,7 @@ class Caller:
 class Message(NamedTuple):
     """A request to a participant. It does not keep the operation alive."""
 
-    name: str  # "PREPARE", or the name of a `ResolveAction`.
+    name: str  # "PREPARE", "GET", or the name of a `ResolveAction`.
     key: bytes
     seq: int
     time: float
@@ -160,6 +160,7 @@ class ScriptedClerk:
         self.clocks = GroupClocks(now)
         self.votes = defaultdict(lambda: [YES])  # The script for prepares and queries, by a part's first key.
         self.acks = defaultdict(lambda: [SETTLED])  # The script for decisions.
+        self.values = defaultdict(lambda: [b""])  # The script for reads.
         self.sweep_delay_seconds = 0  # Requests time out this long after their deadlines.
         self.messages = []
         self.finished = 0  # The number of transactions for which later writes no longer wait.
@@ -195,11 +196,11 @@ class ScriptedClerk:
 
     # ---- `CoordinatorOwner`
 
-    def submit_internal(self, operation):
+    def submit_internal(self, operation, traffic_class=None):
         key, kind, value = operation.key, operation.kind, operation.value
-        name = "PREPARE" if kind in PREPARES else ResolveAction(value[0]).name
+        name = "GET" if kind == GET else "PREPARE" if kind in PREPARES else ResolveAction(value[0]).name
         self.messages.append(Message(name, key, operation.seq, now(), kind, value, operation.session))
-        scripts = self.acks if name in ("COMMIT", "ABORT") else self.votes
+        scripts = {"GET": self.values, "COMMIT": self.acks, "ABORT": self.acks}.get(name, self.votes)
         reply = _next_reply(scripts[key]) if now() < operation.deadline else UNSENT
         operation.sent = reply is not UNSENT
         if reply in (LOST, UNSENT):

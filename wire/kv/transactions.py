@@ -78,6 +78,8 @@ MAX_PART_BYTES = Limits().value_bytes
 # more than `MAX_PART_KEYS` into several parts.
 MAX_KEYS = 8192
 MAX_RANGE_PAIRS = 1000  # The maximum number of pairs in one range that a transaction reads.
+# The limit for one range in a read set, without its last pair. It is part of the format.
+MAX_RANGE_BYTES = 2 << 20
 MAX_RANGES_BYTES = 16 << 20  # The maximum total size of the ranges that a transaction reads.
 
 # Simple transactions as four columns: expected keys, their values, written keys, and their new values.
@@ -364,6 +366,10 @@ PREPARE_HEADER = struct.Struct("<QQHI")
 RESOLVE_REQUEST = struct.Struct("<BQ")  # The fields are the resolve action and issued_ms.
 # The maximum number of participants in one transaction.
 MAX_PARTS = 64
+# The next three decide votes, so they are part of the format.
+MAX_SHARD_BYTES = 64 << 20  # Once the participants of one shard exceed this many bytes, new ones vote no.
+MAX_PARTICIPANT_BYTES = 8 << 20  # The limit for one participant, including the new values of its keys.
+PARTICIPANT_OVERHEAD_BYTES = 1000  # A fixed overhead that is added to the size of each participant.
 PREPARES = frozenset((PREPARE, PREPARE_FULL))  # The kinds of operation that prepare a participant.
 # All kinds of operation of two-phase commit.
 TWO_PHASE_KINDS = PREPARES | {SETTLE}
@@ -492,6 +498,12 @@ def packed_body_of(kind: int, value: bytes) -> bytes:
     # The participant list is skipped unchecked, because a server does not need it before the part is in the
     # log.
     return value[PREPARE_HEADER.size + PREPARE_HEADER.unpack_from(value)[3] :]
+
+
+def largest_value(kind: int, value: bytes) -> int:
+    """Return the size of the largest value that an operation's body writes. Raises MalformedFrame."""
+    writes = unpack(packed_body_of(kind, value)).writes
+    return max((len(without_ttl(write, argument)[1]) for write, _, argument in writes), default=0)
 
 
 def keys_in_body(kind: int, value: bytes) -> list[bytes]:

@@ -24,6 +24,7 @@ from shardkv.wire.kv.frames import (
     MAX_KIND_BY_VERSION,
     NO_GROWTH_KINDS,
     READ,
+    TRANSACTIONS,
     VERSION,
     WITH_TTL,
     FrameHeader,
@@ -37,10 +38,9 @@ from shardkv.wire.kv.transactions import (
     KINDS_WITH_BODY,
     PREPARES,
     keys_in_body,
+    largest_value,
     longest_key,
     packed_body_of,
-    unpack,
-    without_ttl,
 )
 from shardkv.wire.kv.ttl import unpack_with_ttl
 from shardkv.wire.kv.versions import is_conditional_delete, needs_versions, unpack_if_version
@@ -173,12 +173,11 @@ def _keys(kind: int, key: bytes, value: bytes) -> list[bytes]:
 
 def _value_bytes(kind: int, value: bytes) -> int:
     """The size of the largest value in an operation."""
-    if kind not in (CAS_OP, WITH_TTL, IF_VERSION, *PREPARES):
+    if kind not in (CAS_OP, WITH_TTL, IF_VERSION, *PREPARES, *TRANSACTIONS):
         return len(value)
     try:
-        if kind in PREPARES:
-            writes = unpack(packed_body_of(kind, value)).writes
-            return max((len(without_ttl(write, argument)[1]) for write, _, argument in writes), default=0)
+        if kind in PREPARES or kind in TRANSACTIONS:
+            return largest_value(kind, value)
         if kind == IF_VERSION:
             return _value_bytes(*unpack_if_version(value)[1:])
         if kind == WITH_TTL:

@@ -36,6 +36,9 @@ from shardkv.state.write_context import OK_PREFIX
 from shardkv.wire.kv.frames import FIRST_KEY, Status
 from shardkv.wire.kv.transactions import (
     FINAL_STATUSES,
+    MAX_PARTICIPANT_BYTES,
+    MAX_SHARD_BYTES,
+    PARTICIPANT_OVERHEAD_BYTES,
     Body,
     ParticipantList,
     ParticipantStatus,
@@ -48,9 +51,6 @@ from shardkv.wire.kv.ttl import NO_EXPIRY, TTL, pack_ttl, unpack_ttl
 # The header of a stored participant: its state, `issued_ms`, the number of the transaction's first participant,
 # and the counts of participants, writes, reads and ranges.
 HEADER = struct.Struct("<BQQHHHH")
-MAX_SHARD_BYTES = 64 << 20  # Once the participants of one shard exceed this many bytes, new ones vote no.
-MAX_PARTICIPANT_BYTES = 8 << 20  # The limit for one participant, including the new values of its keys.
-PARTICIPANT_OVERHEAD_BYTES = 1000  # A fixed overhead that is added to the size of each participant.
 # How a stored participant tags each written key: a new value without a TTL, a deletion, a new value that keeps
 # the key's deadline, or a new value that is preceded by its TTL.
 NO_TTL, DELETED, KEEPS_DEADLINE, HAS_TTL = range(4)

@@ -37,6 +37,7 @@ from shardkv.wire.kv.frames import (
 )
 from shardkv.wire.kv.short_ttls import body_has_short_ttl
 from shardkv.wire.kv.transactions import (
+    MAX_RANGE_BYTES,
     MAX_RANGE_PAIRS,
     MAX_RANGES_BYTES,
     Body,
@@ -58,8 +59,6 @@ VersionLookup = Callable[[bytes], int]  # Returns the version of a key.
 READ_MODIFY_WRITE = frozenset((APPEND, INCR))  # The result of these writes depends on the previous value.
 # A fixed charge to the work budget for reading a range, in addition to its contents.
 RANGE_COST_BYTES = 64 << 10
-# The limit for one range in a read set; scan pages are smaller. It is part of the format.
-MAX_RANGE_BYTES = 2 << 20
 MAX_BATCHED_TRANSACTIONS = 4  # Up to this many simple transactions may share one read of the engine.
 MAX_BATCHED_VALUES = 16  # One shared read fetches at most this many values, which may be large.
 
