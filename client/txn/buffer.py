@@ -15,7 +15,7 @@ import inspect
 import sys
 import threading
 from abc import abstractmethod
-from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from random import Random
@@ -49,6 +49,8 @@ from shardkv.client.requests import (
     with_ttl,
 )
 from shardkv.client.runtime import forks
+from shardkv.client.txn._part_sizes import PART_FILL_BYTES
+from shardkv.client.txn._scanned_ranges import ScannedRanges
 from shardkv.client.txn.blocks import Block, current_owner
 from shardkv.client.txn.participants import split_to_fit
 from shardkv.shardctrler.shard_map import inside
@@ -80,7 +82,6 @@ from shardkv.wire.kv.transactions import (
     LogPosition,
     fingerprint,
     fingerprint_of_entry,
-    fingerprint_of_pairs,
     pack,
     pack_comparison,
     unpack_as_expected,
@@ -284,16 +285,16 @@ class TransactionBase(AsyncTransactionBase):
 # ---- The read set and write buffer
 
 
-# A range that was read is split so that each piece has at most this many keys that the transaction uses. Each
-# piece then fits into one part of a two-phase commit.
-RANGE_SPLIT_KEYS = MAX_PART_KEYS // 2
+# In a large transaction, a range that was read is split so that each piece has at most this many reads and
+# writes of keys. Four pieces, each with the expectation of its range, then fill one part of a two-phase commit.
+RANGE_SPLIT_KEYS = MAX_PART_KEYS // 4 - 1
 Pair = tuple[bytes, bytes]
 
 
 class TransactionBuffer:
     """What a transaction has read and written so far. It does no I/O.
 
-    Each read becomes an expectation: one per key that was looked up, and one per page of a range, which also
+    Each read becomes an expectation: one per key that was looked up, and one per scanned range, which also
     covers absent keys. Reads are repeatable, and see the transaction's own writes.
     """
 
@@ -301,9 +302,9 @@ class TransactionBuffer:
         self._limits = limits
         self._read: dict[bytes, bytes | None] = {}  # The keys that were looked up.
         self._scanned: dict[bytes, bytes] = {}  # The keys that were seen in a range.
-        # The ranges that were read, each with all its pairs.
-        self._pages: list[tuple[bytes, bytes, list[Pair]]] = []
-        self._scanned_bytes = 0
+        self._ranges = ScannedRanges()
+        self._page_count = 0
+        self._scanned_bytes = 0  # A key counts once, however often it was scanned.
         self._entries: dict[bytes, WireEntry | None] = {}  # Keys in `_read` whose TTL was read too.
         # The keys of required locks. Only their values are validated, because a renewal changes the deadline.
         self.required: set[bytes] = set()
@@ -414,8 +415,9 @@ class TransactionBuffer:
 
     def record_page(self, start: bytes, end: bytes, pairs: list[Pair]) -> None:
         """Record that `pairs` are all the pairs from `start` to `end`."""
-        self._pages.append((start, end, pairs))
-        self._scanned_bytes += sum(len(key) + len(value) for key, value in pairs)
+        self._page_count += 1
+        self._ranges.add(start, end, pairs)
+        self._scanned_bytes += sum(len(key) + len(value) for key, value in pairs if key not in self._scanned)
         if self._scanned_bytes > MAX_RANGES_BYTES:
             raise TransactionTooLarge(
                 f"the transaction has read {self._scanned_bytes} bytes of ranges: it may read "
@@ -446,23 +448,14 @@ class TransactionBuffer:
                 expected[key] = fingerprint_of_entry(value, stamp)
         writes = [(kind, key, value) for key, of_key in self._writes.items() for kind, value in of_key]
         expectations = (*expected.items(), *self.conditions.expected)
-        return Body(expectations, tuple(self._ranges()), tuple(writes))
-
-    def _ranges(self) -> Iterator[tuple[bytes, bytes, bytes]]:
-        """Yield the expectations of the ranges. A range with many used keys is split to fit into a part."""
-        used: list[bytes] = []  # With few used keys no range is split, so they need not be sorted.
-        if len(self._writes) + len(self._read) > RANGE_SPLIT_KEYS:
-            used = sorted({*self._writes, *self._read})
-        for start, end, pairs in self._pages:
-            first = bisect_left(used, start)
-            last = bisect_left(used, end) if end else len(used)
-            split_keys = used[first + RANGE_SPLIT_KEYS : last : RANGE_SPLIT_KEYS]
-            offset = 0
-            for split_key in split_keys:
-                index = bisect_left(pairs, (split_key,), offset)
-                yield start, split_key, fingerprint_of_pairs(pairs[offset:index])
-                start, offset = split_key, index
-            yield start, end, fingerprint_of_pairs(pairs[offset:])
+        if not self._page_count:
+            return Body(expectations, (), tuple(writes))
+        body = Body(expectations, tuple(self._ranges.expectations()), tuple(writes))
+        max_bytes = min(self._limits.value_bytes, PART_FILL_BYTES)
+        if body.fits(max_bytes):
+            return body
+        cuts = list(_range_cuts(body, max_bytes))
+        return replace(body, ranges=tuple(self._ranges.expectations(cuts)))
 
     def read_set(self) -> Body:
         """Return the expectations without the writes."""
@@ -480,7 +473,24 @@ class TransactionBuffer:
     @property
     def is_single_read(self) -> bool:
         """Whether there was at most one read, so that everything read comes from one point in time."""
-        return len(self._read) + len(self._pages) + self._second_reads <= 1
+        return len(self._read) + self._page_count + self._second_reads <= 1
+
+
+def _range_cuts(body: Body, max_bytes: int) -> Iterator[bytes]:
+    """Yield the keys at which to split the body's ranges, so that few reads and writes lie in each piece."""
+    counts = Counter(key for key, _ in body.expected)
+    sizes = Counter[bytes]()
+    for _, key, value in body.writes:
+        counts[key] += 1
+        sizes[key] += len(value)
+    count = size = 0
+    for key in sorted(counts):
+        key_size = counts[key] * len(key) + sizes[key]
+        if count + counts[key] > RANGE_SPLIT_KEYS or size + key_size > max_bytes // 2:
+            yield key
+            count = size = 0
+        count += counts[key]
+        size += key_size
 
 
 def _replaces(kind: int, argument: bytes) -> bool:

@@ -152,6 +152,7 @@ def test_all_ranges_together_have_a_size_limit(buffer, monkeypatch):
     monkeypatch.setattr("shardkv.client.txn.buffer.MAX_RANGES_BYTES", 4)
     buffer.record_page(b"a", b"b", [(b"a", b"1")])
     buffer.record_page(b"b", b"c", [(b"b", b"2")])
+    buffer.record_page(b"a", b"c", [(b"a", b"1"), (b"b", b"2")])  # A key counts once.
     with pytest.raises(TransactionTooLarge):
         buffer.record_page(b"c", b"d", [(b"c", b"")])
 
@@ -159,13 +160,14 @@ def test_all_ranges_together_have_a_size_limit(buffer, monkeypatch):
 @pytest.mark.parametrize(
     ("end", "pieces"),
     [
-        (b"d", [(b"b", b"d")]),
-        (b"e", [(b"b", b"d"), (b"d", b"e")]),
-        (b"", [(b"b", b"d"), (b"d", b"f"), (b"f", b"")]),
+        (b"c", [(b"b", b"c")]),
+        (b"d", [(b"b", b"c"), (b"c", b"d")]),
+        (b"", [(b"b", b"c"), (b"c", b"e"), (b"e", b"")]),
     ],
 )
 def test_a_range_with_many_written_keys_is_expected_in_pieces(buffer, monkeypatch, end, pieces):
     monkeypatch.setattr("shardkv.client.txn.buffer.RANGE_SPLIT_KEYS", 2)
+    monkeypatch.setattr("shardkv.wire.kv.transactions.MAX_PART_KEYS", 6)
     keys = [b"a", b"b", b"c", b"d", b"e", b"f"]
 
     def stored(start, end):
@@ -175,6 +177,31 @@ def test_a_range_with_many_written_keys_is_expected_in_pieces(buffer, monkeypatc
     for key in keys:
         buffer.write(PUT, key, b"new")
     assert list(buffer.body().ranges) == [(*piece, fingerprint_of_pairs(stored(*piece))) for piece in pieces]
+
+
+@pytest.mark.parametrize(("writes", "pieces"), [(255, 1), (256, 5)])
+def test_a_range_stays_whole_if_the_transaction_fits_into_one_operation(buffer, writes, pieces):
+    buffer.record_page(b"", b"", [])
+    for number in range(writes):
+        buffer.write(PUT, b"%03d" % number, b"")
+    assert len(buffer.body().ranges) == pieces
+
+
+@pytest.mark.parametrize(("excess_bytes", "starts"), [(0, [b"", b"c", b"e"]), (1, [b"", b"b", b"d"])])
+def test_the_writes_in_a_piece_of_a_range_fill_at_most_half_of_an_operation(excess_bytes, starts):
+    buffer = TransactionBuffer(Limits(value_bytes=400))
+    buffer.record_page(b"", b"", [])
+    buffer.write(PUT, b"a", bytes(99 + excess_bytes))
+    for key in (b"b", b"c", b"d", b"e"):
+        buffer.write(PUT, key, bytes(99))
+    assert [start for start, _ in ranges_of(buffer)] == starts
+
+
+def test_two_scans_of_one_range_are_two_reads(buffer):
+    buffer.record_page(b"a", b"b", [])
+    assert buffer.is_single_read
+    buffer.record_page(b"a", b"b", [])
+    assert not buffer.is_single_read
 
 
 @pytest.mark.parametrize(("end", "limit"), [(b"a", None), (b"b", None), (b"c", 0)])
@@ -200,7 +227,7 @@ def test_a_reverse_scan_expects_each_page_in_its_own_range(buffer):
     read.on_page(pack_page(False, b"m", [(b"n", b"1")]))
     read.on_page(pack_page(True, b"", [(b"b", b"2")]))
     assert read.pairs == [(b"n", b"1"), (b"b", b"2")]
-    assert ranges_of(buffer) == [(b"m", b"z"), (b"a", b"m")]
+    assert ranges_of(buffer) == [(b"a", b"m"), (b"m", b"z")]
 
 
 def test_each_group_confirms_the_keys_and_ranges_that_it_has_compared():
