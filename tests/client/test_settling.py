@@ -111,7 +111,7 @@ async def test_execute_has_an_unknown_outcome_only_if_it_has_sent_its_writes(wor
     for atomic in (clerk.atomic().expect(LOW, "1"), clerk.atomic().expect_version(LOW, version)):
         lose_replies_to_writes(world)
         with pytest.raises(DeadlineExceeded) as raised:
-            await atomic.put(HIGH, "order").execute(timeout=2)
+            await atomic.append(HIGH, "order").execute(timeout=2)
         assert not isinstance(raised.value, OutcomeUnknown)
         world.network.hold_back = None
         await asyncio.sleep(10)
