@@ -2,32 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
-from shardkv.shardctrler.shardctrler_pb2 import AdminRequest
 from shardkv.wire.kv.transactions import MAX_PARTS
+from tests.client.wide_cluster import begin_slow_move, key_in_each_shard
 from tests.cluster.grpc_world import Context, leader, request, service_at
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly
-
-
-async def key_in_each_shard(world: World) -> list[bytes]:
-    return [(shard.start or b"!") + b"/counter" for shard in (await world.config()).in_order]
-
-
-async def begin_slow_move(world: World, key: bytes, gid: int) -> None:
-    """Begin to move the shard of `key`, which then takes over a minute."""
-    shard = (await world.config()).lookup(key)
-    assert shard.gid != gid
-    async with world.clerk().batch() as batch:
-        for number in range(700):
-            batch.put(key + b"/%d" % number, world.rng.randbytes(10_000))
-    await world.controller.admin(AdminRequest(set_move_rate={"bytes_per_second": 100_000}), 10.0)
-    await world.move(shard.id, gid)
-    await asyncio.sleep(1)
 
 
 @in_world(groups=(1, 2, 3), replicas=1, controllers=1, shards=MAX_PARTS + 2)

@@ -8,16 +8,25 @@ from shardkv.cli.main import main
 from shardkv.client.core import MAX_OUTSTANDING
 from shardkv.client.queues.options import MAX_PAYLOAD_BYTES
 from shardkv.client.requests import MAX_OUTSTANDING_PER_CALL
+from shardkv.client.txn._part_sizes import MAX_UNSPLIT_BYTES
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
 from shardkv.gateway.open_calls import LIMITS as CALL_LIMITS
+from shardkv.gateway.transactions import MAX_READ_BYTES
 from shardkv.http.connection import HttpLimits
 from shardkv.resp.session import MAX_WATCHED
 from shardkv.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.server.snapshots.options import SnapshotOptions
 from shardkv.shardctrler.access.accounts import MAX_PREFIXES, MAX_USERS
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
-from shardkv.wire.kv.transactions import MAX_KEYS, MAX_PART_KEYS, MAX_PARTS, MAX_RANGES_BYTES
+from shardkv.wire.kv.transactions import (
+    MAX_KEYS,
+    MAX_PART_KEYS,
+    MAX_PARTICIPANT_BYTES,
+    MAX_PARTS,
+    MAX_RANGES_BYTES,
+    MAX_SHARD_BYTES,
+)
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
 from shardkv.wire.rpc.acceptor import AcceptorOptions
 from tests.check.sources import ROOT
@@ -54,6 +63,9 @@ def test_each_documented_limit_is_that_of_the_code():
         "Transaction's reads and writes": [MAX_KEYS, MAX_REDIS_OPERATIONS, MAX_PART_KEYS],
         "Transaction's size": [MAX_SIZE_IN_VALUES, MAX_RANGES_BYTES],
         "Transaction's groups": [MAX_PARTS],
+        "Transaction's data in one shard": [MAX_SHARD_BYTES],
+        "Value in a transaction": [MAX_PARTICIPANT_BYTES, MAX_UNSPLIT_BYTES],
+        "Values that a gRPC `Txn` reads": [MAX_READ_BYTES],
         "Clerk's batch": [MAX_OUTSTANDING_PER_CALL],
         "gRPC batch": [MAX_OPERATIONS],
         "Requests of a gRPC channel's waiting calls": [CALL_LIMITS.parked_bytes_per_connection],
