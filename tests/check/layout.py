@@ -68,7 +68,7 @@ CLERK_CORE = (
     *("client/core.py", "client/deadlines.py", "client/operation_table.py", "client/operations.py"),
     *("client/errors.py", "client/legacy.py", "client/limits.py", "client/pipelining.py", "client/requests.py"),
     *("client/runtime/", "client/transport/"),
-    *("client/txn/coordinator.py", "client/txn/covers.py"),
+    *("client/txn/coordinator.py", "client/txn/covers.py", "client/txn/_part_sizes.py"),
     *("client/txn/participants.py", "client/txn/reservations.py", "client/txn/_pollers.py"),
 )
 # These files belong to no layer. Only clients may import them, and `shardkv` itself imports the client lazily.
@@ -132,6 +132,7 @@ PROTOCOL_TYPES = {
 PURE = {
     "client/errors.py",
     "client/operations.py",
+    "client/txn/_part_sizes.py",
     "client/txn/participants.py",
     "raft/errors.py",
     "raft/sessions.py",
