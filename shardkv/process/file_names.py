@@ -10,6 +10,7 @@ A replica's directory has these files. `docs/formats.md` lists the versions of t
                                 the archiver's periods and unfinished groups
     founding                    the nodes that founded the cluster, on the first controllers
     rocks/, rocks/DEAD          a group's database, and its number of deleted bytes at a clean stop
+    rocks/TRIAL                 the free space with which a compaction was tried that may not fit
     accounts, audit.log         the copy of the users and revocations, and the audit log
     oldest-member               the level of the oldest version that a member was seen to run, if that is older
                                 than the replica's own

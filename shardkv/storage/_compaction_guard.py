@@ -7,14 +7,18 @@ failed compaction's input fits, or the database is opened again. rocksdict hides
 cancellations, but RocksDB counts them, whoever has started the compaction.
 
     state     automatic compactions   what ends the state
-    paused    off                     Those that are due fit on the disk. A database is opened in this state.
-    running   on                      RocksDB counts an error.
+    paused    off                     Those that are due fit on the disk, or get a trial. A database opens so.
+    running   on                      RocksDB counts an error that is not a flush's.
     failed    off                     The replica restarts, once that can help.
 
 RocksDB stalls no write or flush while its automatic compactions are off. Manual ones still run (`reclaim.py`).
 
+A compaction of overwritten data needs far less space than its input has, but often only running it shows how
+much. So a pause also ends for a *trial*, unless the output is known to be too large.
+
 **Restarts cannot loop.** A restart needs either space for the input of any compaction, or deletes since the
-database was opened. So a compaction that has failed is not tried again under the same conditions.
+database was opened. A trial is recorded in a file until it has succeeded, and the next one needs twice the free
+space. So a compaction that has failed is not tried again and again under the same conditions.
 """
 
 from __future__ import annotations
@@ -22,7 +26,9 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 from time import monotonic
 
 from rocksdict import WriteBatch
@@ -35,6 +41,7 @@ from shardkv.storage.reclaim import (
     CompactionLimit,
     compact,
     largest_compaction_bytes,
+    may_compaction_fit,
     merge_level_0,
 )
 from shardkv.storage.tables import WITHOUT_WAL
@@ -43,24 +50,37 @@ from shardkv.storage.tables import WITHOUT_WAL
 # together. So do replicas that share a disk, whose compactions would then compete again.
 RESTART_DELAY_SECONDS = (1.0, 10.0)
 USABLE_FRACTION = 1 - 1 / FULL_RESERVE_DIVISOR  # A compaction leaves the rest of the free space to the log.
+TRIAL = "TRIAL"  # This file has the free bytes at the start of a trial that has not succeeded.
 
 
 class CompactionGuard:
     """Pauses and resumes the automatic compactions of one database. Its methods raise RocksDB's errors."""
 
-    def __init__(self, limit: CompactionLimit, free_bytes: Callable[[], int], is_paused: bool) -> None:
+    def __init__(
+        self, limit: CompactionLimit, free_bytes: Callable[[], int], is_paused: bool, directory: Path
+    ) -> None:
         self._limit, self._database, self._free_bytes = limit, limit.database, free_bytes
         self.is_paused = is_paused
         self.needed_bytes = 0  # The free space that ends the pause, or 0 if the pause waits for none.
         self.deleted_bytes = 0  # The engine counts what was deleted since the database was opened.
         self._tried_free_bytes = 0  # The free space at the last attempt to compact everything.
         self._restart_at: float | None = None
+        self._flush_errors = 0  # RocksDB's count of errors when a flush last failed.
+        self._trial_path = directory / TRIAL
+        self._trial_free_bytes = 0  # The number in that file, or 0 without it.
+        with suppress(OSError, ValueError):
+            self._trial_free_bytes = int(self._trial_path.read_bytes())
         # Listing the tables takes time, so the estimate is kept until RocksDB's version of them changes.
         self._largest_bytes = lru_cache(1)(lambda version: largest_compaction_bytes(self._database))
 
     @property
     def has_failed(self) -> bool:
-        return bool(self._property("background-errors"))
+        return self._property("background-errors") > self._flush_errors
+
+    @property
+    def needs_polling(self) -> bool:
+        """Whether `poll` has anything to do."""
+        return self.is_paused or bool(self._trial_free_bytes)
 
     @property
     def is_level_0_crowded(self) -> bool:
@@ -69,6 +89,10 @@ class CompactionGuard:
 
     def pause_if_failed(self) -> None:
         """Call this on the event loop, because the other threads may wait in a stall that only this ends."""
+        # A failed flush is counted too, and stays pending. RocksDB repeats it once there is space, and then
+        # cancels no compaction. If it does cancel one, that is counted anew.
+        if self._property("mem-table-flush-pending"):
+            self._flush_errors = self._property("background-errors")
         if self.has_failed and not self.is_paused:
             self.is_paused = True
             self._database.set_options({"disable_auto_compactions": "true"})
@@ -78,31 +102,55 @@ class CompactionGuard:
         if not self.is_paused:
             return
         is_due = self._property("compaction-pending")
-        if is_due and not self._has_space():
-            return
+        if not is_due or self._has_space():
+            self._resume()
+
+    def _resume(self) -> None:
         if self.is_level_0_crowded:
             merge_level_0(self._database)  # Otherwise writes would block the event loop until that is done.
         if not self.has_failed:
             self._database.set_options({"disable_auto_compactions": "false"})
             self.is_paused, self.needed_bytes = False, 0
 
-    def try_to_end_pause(self, is_disk_full: bool, check: Callable[[int], None]) -> None:
+    def poll(self, is_disk_full: bool, check: Callable[[int], None]) -> None:
         """Call this regularly on the background thread. Raises OSError if the replica must restart."""
-        if self.has_failed:
+        if not self.is_paused:
+            self._end_successful_trial()
+        elif self.has_failed:
             self._restart_if_it_helps(is_disk_full)
         else:
             self.resume_if_fitting()
-            self._compact_live_data(check)
+            self._compact_live_data(is_disk_full, check)
 
-    def _compact_live_data(self, check: Callable[[int], None]) -> None:
+    def _compact_live_data(self, is_disk_full: bool, check: Callable[[int], None]) -> None:
         """Compact what is mostly overwritten or deleted, so that its output fits although its input does not.
 
         Finding that out takes a long scan, so it is repeated only once the free space has doubled.
         """
         free_bytes = self._free_bytes()
-        if self.is_paused and free_bytes > 2 * self._tried_free_bytes:
-            self._tried_free_bytes = free_bytes
-            compact(self._limit, EVERYTHING, free_bytes // 2, check)
+        if not self.is_paused or free_bytes <= 2 * self._tried_free_bytes:
+            return
+        self._tried_free_bytes = free_bytes
+        if compact(self._limit, EVERYTHING, free_bytes // 2, check):
+            return
+        may_try = not is_disk_full and free_bytes > 2 * self._trial_free_bytes
+        if may_try and may_compaction_fit(self._database, free_bytes, check):
+            self._begin_trial(free_bytes)
+
+    def _begin_trial(self, free_bytes: int) -> None:
+        try:
+            self._trial_path.write_text(str(free_bytes))
+        except OSError:
+            return  # Without its record, a trial could fill the disk at every start.
+        self._trial_free_bytes = free_bytes
+        self._resume()
+
+    def _end_successful_trial(self) -> None:
+        # A compaction is pending, then runs, and may then have failed. So reading in this order misses none.
+        if self._property("compaction-pending") or self._property("num-running-compactions") or self.has_failed:
+            return
+        self._trial_path.unlink(missing_ok=True)
+        self._trial_free_bytes = 0
 
     def _restart_if_it_helps(self, is_disk_full: bool) -> None:
         can_help = self._has_space() or self.deleted_bytes >= MIN_DEAD_BYTES

@@ -245,6 +245,20 @@ def largest_compaction_bytes(database: Rdict) -> int:
     return max((sum(table["size"] for table in each) for each in inputs), default=0)
 
 
+def may_compaction_fit(database: Rdict, free_bytes: int, check: Callable[[int], None]) -> bool:
+    """False if merging level 0 is known to need more space. Raises errors of RocksDB and of `check`.
+
+    Its output is all live data, unless there are tables below the base level.
+    """
+    tables, base = _tables_as_rewritten(database), _base_level(database)
+    if any(table["level"] > base for table in tables):
+        return True
+    # Even an uncompressed table is smaller than its pairs if their keys share long prefixes.
+    ratio = _compression_ratio(database, 0)
+    input_bytes = sum(table["size"] for table in tables)
+    return _fits(database, int(input_bytes * ratio), EVERYTHING, int(free_bytes * ratio), check)
+
+
 def rewrite(database: Rdict, span: Range) -> None:
     """Compact a range, including its tables in the last level. Raises RocksDB's errors."""
     options = _beside_others()
@@ -279,6 +293,11 @@ def _base_level(database: Rdict) -> int:
     return database.property_int_value("rocksdb.base-level") or 0
 
 
+def _compression_ratio(database: Rdict, level: int) -> float:
+    """The size of a level's pairs, divided by that of its tables. The result is at least 1."""
+    return max(1.0, float(database.property_value(f"rocksdb.compression-ratio-at-level{level}") or 1))
+
+
 def _tables_as_rewritten(database: Rdict) -> list[Table]:
     """The tables, each with the size that it may have after a compaction.
 
@@ -286,7 +305,7 @@ def _tables_as_rewritten(database: Rdict) -> list[Table]:
     shrinks, and then has compressed tables.
     """
     base = _base_level(database)
-    ratio = max(1.0, float(database.property_value(f"rocksdb.compression-ratio-at-level{base}") or 1))
+    ratio = _compression_ratio(database, base)
     return [t | {"size": int(t["size"] * ratio)} if t["level"] == base else t for t in database.live_files()]
 
 

@@ -15,7 +15,7 @@ import pytest
 from bench.live import LiveCluster
 from shardkv.client.errors import BatchError, OutcomeUnknown, OutOfSpace
 from shardkv.raft.protocol.messages import SnapshotMeta
-from shardkv.storage.database import STOP_TABLES
+from shardkv.storage.database import STOP_TABLES, RocksOptions
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tombstones import OPTIONS
 from tests.helpers.waiting import until
@@ -189,6 +189,34 @@ def test_flushes_end_although_live_data_does_not_fit_into_a_compaction(small_dis
         until(lambda: engine.property("background-errors") >= 2)
         asyncio.run(add_tables(engine, STOP_TABLES, 1))
         assert engine.needed_free_bytes() > shutil.disk_usage(small_disk).free
+
+
+def test_a_trial_that_fills_the_disk_is_not_repeated_at_the_next_start(small_disk, monkeypatch):
+    monkeypatch.setattr("shardkv.storage._compaction_guard.may_compaction_fit", lambda *_: True)
+    with closing(RocksEngine(small_disk)) as engine:
+        engine._db.set_options({"disable_auto_compactions": "true"})
+        asyncio.run(add_tables(engine, 4, 2000_000))
+    with closing(RocksEngine(small_disk)) as engine:
+        until(lambda: engine.check_space() or engine.property("background-errors"))
+    with closing(RocksEngine(small_disk)) as engine:
+        engine.check_space()
+        engine._background.submit(lambda: None).result()
+        assert engine._guard.is_paused and not engine.property("background-errors")
+
+
+def test_compactions_go_on_after_a_flush_has_run_out_of_space(small_disk):
+    with closing(RocksEngine(small_disk, RocksOptions(write_buffer_bytes=1 << 20))) as engine:
+        filler = small_disk / "filler"
+        filler.write_bytes(bytes(shutil.disk_usage(small_disk).free - 200_000))
+        while not engine.property("background-errors") and engine.property("num-immutable-mem-table") < 16:
+            index = engine.applied.index + 1
+            engine.write([], {b"d%d" % index: os.urandom(70_000)}, SnapshotMeta(index, 1))
+        until(lambda: engine.property("background-errors"))
+        engine.check_space()
+        filler.unlink()
+        until(lambda: engine.check_space() or engine.property("live-sst-files-size"))
+        engine.check_space()
+        assert not engine._guard.is_paused
 
 
 @pytest.mark.parametrize("seed", range(8))

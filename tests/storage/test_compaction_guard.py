@@ -13,7 +13,7 @@ import pytest
 
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage import _compaction_guard
-from shardkv.storage._compaction_guard import RESTART_DELAY_SECONDS, CompactionGuard
+from shardkv.storage._compaction_guard import RESTART_DELAY_SECONDS, TRIAL, CompactionGuard
 from shardkv.storage.database import STALL_TABLES, RocksOptions
 from shardkv.storage.reclaim import MIN_DEAD_BYTES, largest_compaction_bytes
 from shardkv.storage.rocks import RocksEngine
@@ -129,6 +129,7 @@ def test_compressed_tables_count_with_the_size_that_a_compaction_gives_them(disk
 
 
 def test_the_pause_of_an_idle_database_ends_with_the_space_that_it_has_asked_for(disk):
+    (disk.directory / TRIAL).write_text(str(PLENTY))  # So no trial ends the pause sooner.
     disk.reopen_with(DUE_TABLES, LITTLE)
     needed_bytes = disk.engine.needed_free_bytes()
     assert 1.3 < needed_bytes / disk.engine.property("live-sst-files-size") < 1.4
@@ -147,6 +148,84 @@ def test_overwritten_data_is_compacted_although_its_input_does_not_fit(disk):
     assert disk.level_0 == 0
     disk.poll()
     assert not disk.is_paused
+
+
+def pretend(monkeypatch, properties):
+    """Let guards read these values of RocksDB's properties."""
+    read = CompactionGuard._property
+    monkeypatch.setattr(CompactionGuard, "_property", lambda self, name: properties.get(name, read(self, name)))
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "earlier_trial", "is_disk_full", "is_tried"),
+    [
+        (22_000, None, False, True),
+        (19_000, None, False, False),
+        (22_000, None, True, False),
+        (22_000, "11000", False, False),
+        (22_000, "10999", False, True),
+        (22_000, "", False, True),
+    ],
+    ids=["fits", "too large", "FULL", "tried before", "space has doubled", "torn record"],
+)
+def test_a_compaction_that_may_fit_gets_one_trial(disk, free_bytes, earlier_trial, is_disk_full, is_tried):
+    if earlier_trial is not None:
+        (disk.directory / TRIAL).write_text(earlier_trial)
+    disk.reopen_with(DUE_TABLES, free_bytes, overwrites=True)
+    disk.engine.is_disk_full = lambda: is_disk_full
+    disk.poll()
+    assert disk.is_paused is not is_tried
+    if is_tried:
+        assert (disk.directory / TRIAL).read_text() == str(free_bytes)
+        until(lambda: disk.poll() or not (disk.directory / TRIAL).exists())
+        assert disk.level_0 == 0 and not disk.engine._guard.needs_polling
+
+
+def test_a_trial_that_cannot_be_recorded_does_not_begin(disk):
+    disk.reopen_with(DUE_TABLES, 22_000, overwrites=True)
+    (disk.directory / TRIAL).mkdir()
+    disk.poll()
+    assert disk.is_paused and not disk.faults
+
+
+@pytest.mark.parametrize("name", ["compaction-pending", "num-running-compactions", "background-errors"])
+def test_a_trial_stays_recorded_until_it_has_succeeded(disk, monkeypatch, name):
+    disk.reopen_with(DUE_TABLES, 22_000, overwrites=True)
+    disk.poll()
+    until(lambda: disk.level_0 == 0 and not disk.engine.property("num-running-compactions"))
+    pretend(monkeypatch, {name: 1})
+    disk.engine._guard.poll(False, lambda count: None)
+    assert (disk.directory / TRIAL).exists()
+
+
+def test_live_data_below_the_base_level_does_not_prevent_a_trial(disk, monkeypatch):
+    disk.add_tables(DUE_TABLES - 1)
+    disk.engine._db.compact_range(None, None)
+    monkeypatch.setattr("shardkv.storage.reclaim._base_level", lambda database: 5)
+    disk.reopen_with(DUE_TABLES, 22_000, overwrites=True)
+    disk.poll()
+    assert (disk.directory / TRIAL).exists()
+
+
+def test_keys_with_a_long_common_prefix_count_with_their_size_in_a_table(disk):
+    disk.engine._db.set_options({"disable_auto_compactions": "true"})
+    pairs = {b"d" * 1000 + b"%03d" % number: b"" for number in range(200)}
+    for index in range(1, DUE_TABLES + 1):
+        disk.engine.write([], pairs, SnapshotMeta(index, 1))
+        disk.engine._db.flush()
+    disk.reopen_with(0, disk.engine.property("live-sst-files-size") // 2)
+    assert disk.is_paused and disk.free_bytes < sum(map(len, pairs))
+    disk.poll()
+    assert not disk.is_paused
+
+
+def test_a_failed_flush_pauses_nothing_but_a_later_error_does(disk, monkeypatch):
+    disk.reopen_with(DUE_TABLES - 1, LITTLE)
+    pretend(monkeypatch, properties := {})
+    for errors, is_flush_pending, is_paused in (2, 1, False), (2, 0, False), (3, 0, True):
+        properties |= {"background-errors": errors, "mem-table-flush-pending": is_flush_pending}
+        disk.poll()
+        assert disk.is_paused is is_paused
 
 
 def test_live_data_is_counted_again_only_once_the_free_space_has_doubled(disk, monkeypatch):
