@@ -4,6 +4,7 @@ RaftError
 ├── NotLeader         This replica does not lead. Try `leader` (0 if unknown).
 ├── Busy              A limit was reached. Nothing was queued; retry later.
 ├── OutOfSpace        The disks of a quorum are nearly full. Nothing was queued.
+├── EntryTooLarge     No message could carry the entry to a follower. Nothing was queued.
 ├── Transferring      A leadership transfer is in progress. Nothing was queued.
 ├── EntryOverwritten  Another leader's entry replaced this one, which will never be applied.
 ├── OutcomeUnknown    Leadership was lost with the entry in flight. It may still be applied.
@@ -56,6 +57,10 @@ class Busy(RaftError):
 
 class OutOfSpace(RaftError):
     """The disks are nearly full, so operations that grow the state are rejected. Nothing was queued."""
+
+
+class EntryTooLarge(RaftError):
+    """No message could carry the entry to a follower, so it would block the log. Nothing was queued."""
 
 
 class Transferring(RaftError):

@@ -9,6 +9,7 @@ from typing import Any
 from shardkv.raft.errors import (
     Busy,
     EntryOverwritten,
+    EntryTooLarge,
     NotLeader,
     OutcomeUnknown,
     OutOfSpace,
@@ -45,6 +46,8 @@ def reply_for_error(error: RaftError, replica: Replica) -> bytes:
             return reject(Code.BUSY, str(error))
         case OutOfSpace():
             return reject(Code.OUT_OF_SPACE, str(error))
+        case EntryTooLarge():
+            return reject(Code.BAD_REQUEST, str(error))
         case EntryOverwritten() | OutcomeUnknown() | Transferring():
             return reject(Code.RETRY, str(error))
         case Stopped():

@@ -13,6 +13,7 @@ from shardkv.raft.machine import InMemoryMachine
 from shardkv.raft.membership.reconfigure import MAX_LEARNER_LAG_ENTRIES, reconfigure
 from shardkv.raft.membership.recover import force_single_voter
 from shardkv.raft.protocol.membership import Membership
+from shardkv.raft.protocol.message_checks import MAX_MEMBERS
 from shardkv.raft.protocol.messages import (
     AppendEntries,
     Entry,
@@ -301,6 +302,16 @@ def test_while_joint_both_majorities_must_store_an_entry() -> None:
     raft.acknowledge(3)
     raft.work()
     assert raft.commit_index == raft.log.last_index
+
+
+def test_a_leader_logs_no_membership_that_its_followers_would_reject_as_too_large() -> None:
+    raft, learners = lone_leader(), frozenset(range(2, MAX_MEMBERS + 1))
+    last_index = raft.log.last_index
+    with pytest.raises(ValueError, match="at most 64 replicas"):
+        raft.change_membership(Membership(frozenset({1}), learners=learners | {MAX_MEMBERS + 1}))
+    assert raft.log.last_index == last_index
+    raft.change_membership(Membership(frozenset({1}), learners=learners))
+    assert len(raft.membership.members()) == MAX_MEMBERS
 
 
 def test_a_learner_neither_votes_nor_counts() -> None:
