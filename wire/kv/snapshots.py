@@ -77,9 +77,10 @@ class SnapshotRequest:
         return REQUEST.pack(self.action, self.id, self.barrier, self.hold_ms) + self.ranges.pack()
 
     @classmethod
-    def unpack(cls, data: bytes) -> SnapshotRequest:
-        """Raises MalformedFrame."""
-        if not REQUEST.size <= len(data) <= MAX_REQUEST_BYTES:
+    def unpack(cls, data: bytes, *, is_logged: bool = False) -> SnapshotRequest:
+        """Raises MalformedFrame. Leaders up to release 0.16 have logged requests of any size."""
+        is_too_large = len(data) > MAX_REQUEST_BYTES and not is_logged
+        if len(data) < REQUEST.size or is_too_large:
             raise MalformedFrame(f"a snapshot request cannot have {len(data)} bytes")
         action, id, barrier, hold_ms = REQUEST.unpack_from(data)
         if not min(Action) <= action <= max(Action):

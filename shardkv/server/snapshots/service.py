@@ -31,7 +31,7 @@ from shardkv.state.txn.participant import PREPARED
 from shardkv.wire.calls import BUCKETS, ok_reply
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.key_ranges import NO_KEYS, KeyRanges
-from shardkv.wire.kv.snapshots import Action, Outcome, Peer, SnapshotReply, SnapshotRequest
+from shardkv.wire.kv.snapshots import MAX_REQUEST_BYTES, Action, Outcome, Peer, SnapshotReply, SnapshotRequest
 from shardkv.wire.rpc.fairness import OWNER
 from shardkv.wire.status import ReadSnapshots, ReplicaStatus
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
@@ -43,6 +43,7 @@ class _HeldBarrier:
 
     owner: str
     proposed_at: float
+    ranges: KeyRanges  # The ranges that the clerk has requested.
     timer: asyncio.TimerHandle | None = None
     report: SnapshotReply | None = None  # The reply that the clerk got once the transactions had drained.
 
@@ -200,7 +201,7 @@ class SnapshotService(Service):
             return SnapshotReply(Outcome.NOT_ADMITTED)
         self._check_capacity()
         hold_seconds = min(request.hold_ms / 1000, self._options.max_hold_seconds)
-        held = self._held[id] = _HeldBarrier(OWNER.get(), now)
+        held = self._held[id] = _HeldBarrier(OWNER.get(), now, request.ranges)
         self._budget.begin(id, now, 2 * hold_seconds)  # The commit may take as long as the hold.
         try:
             index = (await self._propose(request)).index
@@ -227,6 +228,11 @@ class SnapshotService(Service):
             if held is None or held.report is None or held.report.index != request.barrier:
                 return SnapshotReply(Outcome.RELEASED)
             request = replace(request, ranges=held.report.ranges)
+            if len(request.pack()) > MAX_REQUEST_BYTES:
+                # The shards' boundaries have enlarged the entry, and would stop a replica of release 0.16. The
+                # barrier's ranges fit. They may add a shard that has arrived since the report, but the clerk
+                # reads each key only at the group that has reported it.
+                request = replace(request, ranges=held.ranges)
             self._stop_holding(id)
         elif id in self._held or id in self._opening or not self._budget.has_ticket(id):
             return SnapshotReply(Outcome.NOT_ADMITTED)
