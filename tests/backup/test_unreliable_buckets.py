@@ -175,3 +175,28 @@ def test_the_latest_restore_point_is_refused_if_the_listing_hides_the_archive(ar
 
 def test_a_series_that_has_just_been_pruned_is_no_fault_of_the_store(archive):
     assert asyncio.run(archive.store.check_listing("archive/c/1-a/", "archive/c/1-a/watermark")) == 0
+
+
+class BucketThatLosesCompletions(Bucket):
+    """It has forgotten each multipart upload at its last request, as if that were repeated."""
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers["Content-Length"] or 0))
+        if "uploadId" in self.path:
+            self._answer(404, b"<Error><Code>NoSuchUpload</Code></Error>")
+        else:
+            self._answer(200, b"<R><UploadId>1</UploadId></R>")
+
+
+def test_a_large_upload_survives_the_loss_of_its_last_reply():
+    kept, data = {}, bytes(6 << 20)
+    with serving(kept, bucket=BucketThatLosesCompletions) as port:
+        asyncio.run(store_at(port).put(NAMES[0], data))
+    assert list(map(len, kept.values())) == [len(data)]
+
+
+@pytest.mark.parametrize("method", ["put", "put_new"])
+def test_an_upload_to_a_missing_bucket_fails_with_the_reason(method):
+    errors = [(404, "NoSuchBucket")] * 2
+    with serving({}, errors=errors) as port, pytest.raises(BackupError, match=r"not written: .*NoSuchBucket"):
+        asyncio.run(getattr(store_at(port), method)(NAMES[0], b""))

@@ -79,7 +79,12 @@ class ObjectStore(Store):
         self._has_replied = False
 
     async def put(self, name: str, data: bytes) -> None:
-        await self._upload(name, data)
+        try:
+            await self._request_upload(name, data)
+        except MISSING:
+            # If the reply to the last request of a multipart upload is lost, obstore repeats that request, and
+            # the store no longer knows the upload. A single request can be repeated safely.
+            await self._upload(name, data, use_multipart=False)
 
     async def put_new(self, name: str, data: bytes) -> bool:
         try:
@@ -90,6 +95,13 @@ class ObjectStore(Store):
         return True
 
     async def _upload(self, name: str, data: bytes, **options: Any) -> None:
+        """Like `_request_upload`, but a missing bucket raises BackupError."""
+        try:
+            await self._request_upload(name, data, **options)
+        except MISSING as error:
+            raise BackupError(f"{self.url}: {name} was not written: {cause_of(error)}") from None
+
+    async def _request_upload(self, name: str, data: bytes, **options: Any) -> None:
         def put() -> Awaitable[Any]:
             return obstore.put_async(self._inner, name, data, **options)
 
