@@ -41,9 +41,9 @@ class ArchiveJob:
     _spared: set[str] | None = field(default=None, init=False)  # The store is listed only in the first session.
 
     async def try_start(self, session: Session) -> None:
-        """Raise the error with which the archiver would fail at its start, if any."""
+        """Raise the error with which the archiver would reject its store, if any. This lists no segments."""
         runner = self._new_runner(session, await create_store(session, self.open_store))
-        await runner.archiver.start()
+        await runner.archiver.check_store()
 
     async def run_plain(self, session: Session, once: bool) -> None:
         """Archive without a schedule, until the first failure."""
@@ -63,9 +63,10 @@ class ArchiveJob:
             return Backup(controller, dialer, store, Random(), rate, on_note=on_note, login=login)
 
         try:
-            await runner.start_or_announce(plan.every_seconds)
-            if self._spared is None:
-                self._spared = await backups_to_spare(store, plan)
+            async with runner.archiver.retaining_logs():
+                await runner.start_or_announce(plan.every_seconds)
+                if self._spared is None:
+                    self._spared = await backups_to_spare(store, plan)
             schedule = Schedule(
                 controller=controller,
                 dialer=dialer,

@@ -57,23 +57,21 @@ class ArchiveRunner:
 
     async def run_once(self) -> None:
         """Start the archiver, and run one round. If a group fails, this raises after archiving the others."""
-        await self.archiver.start()
         async with self.archiver.retaining_logs():
+            await self.archiver.start()
             await self._run_round()
         if self.archiver.round_failure is not None:
             raise self.archiver.round_failure
 
     async def run_until_failure(self) -> None:
         """Start the archiver, and run rounds without retrying any."""
-        await self.archiver.start()
         periods = {"archive": self._interval}
-        async with (
-            self.archiver.retaining_logs(),
-            announcing_periods(self._session.dialer, self._session.controller, periods),
-        ):
-            while True:
-                await self._run_round(self._interval)
-                await self._wait_for_next_round()
+        async with self.archiver.retaining_logs():
+            await self.archiver.start()
+            async with announcing_periods(self._session.dialer, self._session.controller, periods):
+                while True:
+                    await self._run_round(self._interval)
+                    await self._wait_for_next_round()
 
     async def start_or_announce(self, backup_every: float) -> None:
         """Start the archiver. If the store fails and will be retried, make sure that `status` reports it."""

@@ -118,7 +118,7 @@ class ForeignArchive(BackupError):
 class Archiver:
     """Copies new log entries of all groups to the store.
 
-    Call `start` once, and then `run_round` repeatedly, inside `retaining_logs`.
+    Call `start` once, and then `run_round` repeatedly, both inside `retaining_logs`.
     """
 
     def __init__(
@@ -149,14 +149,22 @@ class Archiver:
         self._handing_over: set[ArchivedGroup] = set()
         self._unread: set[ArchivedGroup] = set()  # These groups were gone before their logs were read.
         self._continued: Manifest | None = None  # The archive had no gap after this backup, when last checked.
-        self._leases = ArchiverLeases(controller, dialer, self._roster)
+        self._leases = ArchiverLeases(controller, dialer, self._roster, is_starting=True)
         # Each group has at most one task, until a round has collected its outcome.
         self._tasks: dict[ArchivedGroup, asyncio.Task[RoundResult | None]] = {}
         self._transfers = asyncio.Semaphore(MAX_TRANSFERS)
         self._slow_transfers = asyncio.Semaphore(MAX_TRANSFERS)
 
     async def start(self) -> None:
-        """Find the end of the existing archive. Raises BackupError, ControllerUnavailable.
+        """Find the end of the existing archive, by listing all of it. Raises like `check_store`."""
+        ends = await self.check_store()
+        read_extent = partial(self._read_extent, asyncio.Lock())
+        async for extent in read_ahead(read_extent, ends, READ_AHEAD_OBJECTS):
+            self._resume_series(extent)
+        self._leases.is_starting = False
+
+    async def check_store(self) -> list[SeriesEnd]:
+        """Check the store, and return the archive's watermarks. Raises BackupError, ControllerUnavailable.
 
         All objects must have the same encryption key, or none (WrongKey). Two clusters with the same name must
         not share an archive.
@@ -169,10 +177,11 @@ class Archiver:
         archived = await read_all_ends(self._store, self._cluster)
         if archived:
             self._check_same_cluster(archived.keys(), incarnations)
-            ends = [end for of_group in archived.values() for end in of_group]
-            read_extent = partial(self._read_extent, asyncio.Lock())
-            async for extent in read_ahead(read_extent, ends, READ_AHEAD_OBJECTS):
-                self._resume_series(extent)
+        ends = [end for of_group in archived.values() for end in of_group]
+        for end in ends:
+            if end.corruption is not None:
+                raise end.corruption
+        return ends
 
     def _check_same_cluster(
         self, archived: Collection[ArchivedGroup], incarnations: Set[tuple[int, int]]
@@ -333,6 +342,9 @@ class Archiver:
         renewing = asyncio.create_task(self._leases.renew_forever())
         try:
             yield
+        except BackupError:
+            await self._leases.renew()  # A store that is down can fail each start before its first renewal.
+            raise
         finally:
             await cancel_and_wait(renewing)
             await self._cancel_tasks()

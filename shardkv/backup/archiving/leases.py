@@ -6,6 +6,10 @@ names the last entry that it has stored, so that log compaction spares the later
 The leases are renewed independently of the rounds. So they last through a long interval or a slow store, and
 reach a new group before the next round does. Every replica gets one, because any may be the next leader, which
 slows migrations for the archiver, or the only one left with the entries (`server/log_readers.py`).
+
+The renewals begin before the store is read, which may be down or take minutes. But a replica remembers for ever
+that it has had a lease (`server/archive_retention.py`), and a command with a wrong store must not cause that.
+So until the archiver has started, only the replicas that know of an earlier archiver get one.
 """
 
 from __future__ import annotations
@@ -19,7 +23,8 @@ from shardkv.backup.archiving.roster import Roster, Stage
 from shardkv.backup.history.archive import ArchivedGroup
 from shardkv.backup.source import MAX_INDEX, SourceLost, call_replica
 from shardkv.shardctrler.client import AccessDenied, ControllerClient, ControllerUnavailable
-from shardkv.wire.calls import Dialer
+from shardkv.wire.calls import WITHOUT_SIZES, Dialer
+from shardkv.wire.rpc.status import fetch_status
 
 # The interval between two renewals, and the timeout of their calls. Three times this must be well below
 # `raft/catch_up/retention.py::ACTIVE_SECONDS`.
@@ -29,8 +34,11 @@ RENEW_SECONDS = 2.0
 class ArchiverLeases:
     """Reports one archiver's position in each group's log to that group's replicas."""
 
-    def __init__(self, controller: ControllerClient, dialer: Dialer, roster: Roster) -> None:
+    def __init__(
+        self, controller: ControllerClient, dialer: Dialer, roster: Roster, is_starting: bool = False
+    ) -> None:
         self._controller, self._dialer, self._roster = controller, dialer, roster
+        self.is_starting = is_starting  # Whether the archiver has yet to find the end of the archive.
         self._id = secrets.randbits(64)
         # The last archived entry of each group, by its first series. Any other group keeps its whole log.
         self.positions: dict[ArchivedGroup, int] = {}
@@ -49,13 +57,26 @@ class ArchiverLeases:
         }
         with suppress(ControllerUnavailable, AccessDenied):
             config = await self._controller.query_groups(RENEW_SECONDS)
+            if self.is_starting:  # The roster is still empty.
+                groups = dict.fromkeys(await self._departed_addresses())
             for gid, group in config.groups.items():
                 claim = config.claims.get(gid)
                 for address in group.addresses:
                     groups[address] = ArchivedGroup(gid, f"{claim:016x}") if claim else groups.get(address)
         await asyncio.gather(*(self._renew(group, address) for address, group in groups.items()))
 
+    async def _departed_addresses(self) -> list[str]:
+        """The replicas of the groups that have left the map but still run, and so may still serve shards."""
+        status = await fetch_status(self._dialer, self._controller.last_address, "ctl.status", RENEW_SECONDS)
+        if status is None:
+            return []
+        return [address for gid in status.running_departed for address in status.departed.get(gid, [])]
+
     async def _renew(self, group: ArchivedGroup | None, address: str) -> None:
+        if self.is_starting:
+            status = await fetch_status(self._dialer, address, "kv.status", RENEW_SECONDS, WITHOUT_SIZES)
+            if status is None or not status.is_archived:
+                return
         lease = pb.ArchiverLease(archiver=self._id)
         if group is not None and group in self.positions:
             lease.incarnation, lease.archived_index = int(group.incarnation, 16), self.positions[group]

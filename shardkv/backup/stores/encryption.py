@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from shardkv.backup.manifest import BackupError, Damaged, Missing, check_hex
-from shardkv.backup.stores.store import ObjectInfo, Store
+from shardkv.backup.stores.store import ObjectInfo, Store, is_backup_object
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.extras import install_advice
 from shardkv.wire.util.files import sync_parent
@@ -123,10 +123,20 @@ async def _key_id_of_store(plain: Store) -> str | None:
 async def _key_id_of_objects(plain: Store) -> str | None:
     """Find the key's id in any object. encryption.json may be lost, and older versions did not write it."""
     async for prefix in _encrypted_directories(plain):
-        async for item in plain.list(prefix):
+        async for name in _names_in(plain, prefix):
             with suppress(Missing):  # `backup delete` has just removed it.
-                return key_id_of(plain.url, item.name, await plain.get(item.name)) or ""
+                return key_id_of(plain.url, name, await plain.get(name)) or ""
     return None
+
+
+async def _names_in(plain: Store, prefix: str) -> AsyncIterator[str]:
+    """Yield the names of a directory's objects. A log may have very many, so its first needs no listing."""
+    if prefix.startswith("archive/"):
+        first = await plain.first_name_after(prefix, prefix)
+        if is_backup_object(first):
+            yield first
+    async for item in plain.list(prefix):
+        yield item.name
 
 
 async def _encrypted_directories(plain: Store) -> AsyncIterator[str]:
