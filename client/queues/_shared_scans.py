@@ -15,18 +15,24 @@ from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.store import ListedJob
 from shardkv.wire.util.tasks import resolve
 
+# A call waits for a running scan for this share of its timeout at most. The rest is for its own requests.
+MAX_WAIT_SHARE = 0.1
+
 # A call gets its jobs, the error of the scan, or None if it must ask again.
 Share = list[ListedJob] | ShardKVError | None
 
 
 class SharedScans:
-    """The first call of a loop iteration is the *leader*, which scans for itself and its *followers*."""
+    """As in group commit, calls gather while a scan runs. The first is the *leader* of the next scan, which it
+    makes for itself and its *followers*.
+    """
 
     def __init__(self, pick: Callable[[int, float], Awaitable[list[ListedJob]]]) -> None:
         """`pick(count, timeout)` scans for up to `count` free jobs."""
         self._pick = pick
         # For each timeout, the followers of the next scan, with the number of jobs that each wants.
         self._followers: dict[float, dict[asyncio.Future[Share], int]] = {}
+        self._last_scan: asyncio.Future[None] | None = None  # It is done when the latest scan has ended.
 
     async def pick(self, count: int, timeout: float) -> list[ListedJob]:
         """Return up to `count` free jobs, which no other call of the same scan gets. Raises ShardKVError."""
@@ -43,12 +49,14 @@ class SharedScans:
     async def _lead(self, count: int, timeout: float) -> list[ListedJob]:
         followers = self._followers[timeout] = {}
         failure: ShardKVError | None = None  # If the leader is cancelled, one of its followers takes over.
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
             try:
-                await asyncio.sleep(0)
+                waited = await self._let_followers_gather(MAX_WAIT_SHARE * timeout)
             finally:
                 del self._followers[timeout]  # A later call must also see the jobs that are put from now on.
-            jobs = iter(await self._pick(count + sum(followers.values()), timeout))
+            self._last_scan = ended
+            jobs = iter(await self._pick(count + sum(followers.values()), timeout - waited))
             own = list(islice(jobs, count))
             for future, wanted in followers.items():
                 resolve(future, list(islice(jobs, wanted)))
@@ -57,5 +65,16 @@ class SharedScans:
             failure = error
             raise
         finally:
+            resolve(ended)
             for future in followers:
                 resolve(future, failure)
+
+    async def _let_followers_gather(self, max_seconds: float) -> float:
+        """Wait for the end of the running scan, or else of this loop iteration. Return the seconds waited."""
+        now = asyncio.get_running_loop().time
+        began = now()
+        if self._last_scan is None or self._last_scan.done():
+            await asyncio.sleep(0)
+        else:
+            await asyncio.wait([self._last_scan], timeout=max_seconds)
+        return min(now() - began, max_seconds)

@@ -39,12 +39,21 @@ async def test_calls_get_their_shares_in_the_order_of_their_arrival():
 
 
 @in_virtual_time
-async def test_a_call_shares_no_scan_that_has_begun_or_has_another_timeout():
+async def test_calls_with_different_timeouts_share_no_scan():
     scanner = Scanner()
-    calls = [scanner.start(1), scanner.start(2, timeout=5)]
-    await asyncio.sleep(0.5)
-    await asyncio.gather(*calls, scanner.start(3))
-    assert scanner.requests == [(1, 10), (2, 5), (3, 10)]
+    await asyncio.gather(scanner.start(1), scanner.start(2, timeout=5))
+    assert scanner.requests == [(1, 10), (2, 5)]
+
+
+@pytest.mark.parametrize(("timeout", "later_scans"), [(10, [(5, 9.25)]), (1, [(2, 0.9), (3, 0.9)])])
+@in_virtual_time
+async def test_calls_gather_during_a_scan_for_a_tenth_of_their_timeout_at_most(timeout, later_scans):
+    scanner, calls = Scanner(), []
+    for count in (1, 2, 3):
+        calls.append(scanner.start(count, timeout))
+        await asyncio.sleep(0.25)
+    await asyncio.gather(*calls)
+    assert scanner.requests[1:] == list(map(pytest.approx, later_scans))
 
 
 @in_virtual_time
