@@ -19,6 +19,7 @@ from shardkv.wire.kv.frames import (
     CAS_OP,
     FIRST_BUSY,
     FORBIDDEN,
+    HOLD,
     IF_VERSION,
     KEY_VERSIONS_VERSION,
     MAX_KIND_BY_VERSION,
@@ -33,6 +34,7 @@ from shardkv.wire.kv.frames import (
     Section,
     SectionStatus,
     Status,
+    unpack_fields,
 )
 from shardkv.wire.kv.transactions import (
     KINDS_WITH_BODY,
@@ -42,7 +44,7 @@ from shardkv.wire.kv.transactions import (
     longest_key,
     packed_body_of,
 )
-from shardkv.wire.kv.ttl import unpack_with_ttl
+from shardkv.wire.kv.ttl import MAY_EXPIRE, WITH_TTL_HEADER, unpack_hold
 from shardkv.wire.kv.versions import is_conditional_delete, needs_versions, unpack_if_version
 
 ACCEPTED = Status.OK
@@ -173,7 +175,7 @@ def _keys(kind: int, key: bytes, value: bytes) -> list[bytes]:
 
 def _value_bytes(kind: int, value: bytes) -> int:
     """The size of the largest value in an operation."""
-    if kind not in (CAS_OP, WITH_TTL, IF_VERSION, *PREPARES, *TRANSACTIONS):
+    if kind not in (CAS_OP, WITH_TTL, IF_VERSION, HOLD, *PREPARES, *TRANSACTIONS):
         return len(value)
     try:
         if kind in PREPARES or kind in TRANSACTIONS:
@@ -181,7 +183,12 @@ def _value_bytes(kind: int, value: bytes) -> int:
         if kind == IF_VERSION:
             return _value_bytes(*unpack_if_version(value)[1:])
         if kind == WITH_TTL:
-            return _value_bytes(*unpack_with_ttl(value)[1:])
+            # `apply` rejects a TTL that is out of range, with that as the reason.
+            _, inner_kind = unpack_fields(WITH_TTL_HEADER, value, "a write without its ttl", has_tail=True)
+            argument = value[WITH_TTL_HEADER.size :]
+            return _value_bytes(inner_kind, argument) if inner_kind in MAY_EXPIRE else len(value)
+        if kind == HOLD:
+            return len(unpack_hold(value)[2])  # `apply` checks the text again, with its fencing token.
         expected, new = frames.unpack_cas(value)
     except MalformedFrame:
         return len(value)  # If it is small, `apply` rejects it as malformed.
