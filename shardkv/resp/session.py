@@ -309,7 +309,8 @@ class Session:
     async def _watch(self, arguments: list[bytes]) -> Reply:
         if self.queue is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
-        new = [self.prefix + key for key in arguments if self.prefix + key not in self.watched.states]
+        keys = [self.prefix + key for key in dict.fromkeys(arguments)]
+        new = [key for key in keys if key not in self.watched.states]
         if len(new) + len(self.watched.states) > MAX_WATCHED:
             raise CommandError(f"ERR at most {MAX_WATCHED} keys can be watched")
         entries = await self._require_clerk().read_watched(new)
