@@ -28,8 +28,8 @@ log = logger_of(__name__)
 MAX_SERVERS = 8
 # A server holds two file descriptors, so the pool has at most one server per this many of the process's limit.
 DESCRIPTOR_LIMIT_PER_SERVER = 128
-# The size limit of a request, which is that of a whole transaction, unless single values may be larger. One MiB
-# is added for keys and fields.
+# The size limit of a request, which is that of a whole transaction, unless the two values of a `Cas` may be
+# larger. One MiB is added for keys and fields.
 MAX_REQUEST_BYTES = 16 << 20
 # A connection has room for its running calls, all the parked calls of a user, and its streams.
 MAX_OPEN_CALLS = LIMITS.calls_per_connection + LIMITS.calls_per_owner + LIMITS.streams_per_connection
@@ -102,7 +102,7 @@ class GrpcServer:
         argument, as to a server. All servers of the pool share the services and the interceptor.
         """
         self._interceptor, self._add_services, self._max_servers = interceptor, add_services, max_servers
-        self._max_request_bytes = max(MAX_REQUEST_BYTES, value_bytes) + (1 << 20)
+        self._max_request_bytes = max(MAX_REQUEST_BYTES, 2 * value_bytes) + (1 << 20)
         self._starting = asyncio.Lock()
         self._pool: deque[tuple[grpc.aio.Server, PrivateSocket]] = deque()  # The most recently used is last.
         self._stopped = False

@@ -95,8 +95,8 @@ class ConnectMethod:
         Query(exchange.query)  # This rejects all parameters.
         if exchange.header("Connect-Protocol-Version") not in (None, "1"):
             raise invalid("the only supported Connect-Protocol-Version is 1")
-        # Twice the size of the largest value leaves room for its base64.
-        data = await exchange.read_body(max(MAX_REQUEST_BYTES, 2 * exchange.clerk.known_limits.value_bytes))
+        # Three times the size of the largest value leaves room for the two values of a `Cas` in base64.
+        data = await exchange.read_body(max(MAX_REQUEST_BYTES, 3 * exchange.clerk.known_limits.value_bytes))
         if self.is_stream:
             exchange.check_not_compressed("Connect-Content-Encoding")
             envelope, data = data[: ENVELOPE.size], data[ENVELOPE.size :]

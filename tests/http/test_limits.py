@@ -132,7 +132,7 @@ def b64(data):
 # ---- Sizes
 
 
-@pytest.mark.parametrize(("value_bytes", "connect_bytes"), [(MIB, 16 * MIB), (9 * MIB, 18 * MIB)])
+@pytest.mark.parametrize(("value_bytes", "connect_bytes"), [(MIB, 16 * MIB), (6 * MIB, 18 * MIB)])
 def test_the_limits_of_bodies_follow_the_servers_limit_for_a_value(monkeypatch, value_bytes, connect_bytes):
     if value_bytes != MIB:
         monkeypatch.setenv("SHARDKV_GROUP_MAX_VALUE_BYTES", str(value_bytes))
