@@ -36,6 +36,9 @@ from shardkv.wire.util.tasks import cancel
 MAX_USERS_WAIT_SECONDS = 2.0
 # It waits for at most this fraction of the caller's timeout, of which the checks may have used the most.
 USERS_WAIT_FRACTION = 0.25
+# Replicas fetch the accounts in one message of at most 64 MiB. The remainder is for its encryption, for later
+# quotas and revocations, and for concurrent changes, which are all checked against the same version.
+MAX_ACCOUNTS_BYTES = 63 << 20
 
 
 def rejection_reply(code: RejectionCode, reason: str) -> bytes:
@@ -103,6 +106,8 @@ class AdminRequests:
         try:
             if request.HasField("revoke") and self._machine.plan_revocation(request) is self._machine.accounts:
                 return self._unchanged_reply()  # All of these certificates are revoked already.
+            if request.HasField("set_user"):
+                self._check_accounts_size(request.set_user)
             if request.HasField("relocate") and not await self._allow_relocation(request):
                 return self._unchanged_reply()
             await self._redistributor.add_placement(request)
@@ -133,6 +138,24 @@ class AdminRequests:
             if failure:
                 warning = f"{failure}; then run `shardkv admin access renew-secret`"
         return await self._propose(request, warning)
+
+    def _check_accounts_size(self, request: pb.SetUser) -> None:
+        """Raise AdminRejection if this user would make the accounts too large for the replicas to fetch.
+
+        They would keep their last copy, and so ignore all later changes, such as a user's removal.
+        """
+        accounts = self._machine.accounts
+        try:
+            size = len(accounts.with_user(request).encode())
+        except AdminRejection:
+            return  # The state machine rejects the request, and records that for its retries.
+        # Accounts that are too large already may still shrink.
+        if size > MAX_ACCOUNTS_BYTES and size > len(accounts.encode()):
+            raise AdminRejection(
+                RejectionCode.TOO_LARGE,
+                f"the users would have {size:,} bytes, but the limit is {MAX_ACCOUNTS_BYTES >> 20} MiB: "
+                "remove some users, or give them fewer or shorter prefixes",
+            )
 
     def _unchanged_reply(self) -> bytes:
         """The reply to a request that succeeds without a log entry."""
