@@ -11,6 +11,7 @@ from shardkv.client.requests import MAX_OUTSTANDING_PER_CALL
 from shardkv.client.txn._part_sizes import MAX_UNSPLIT_BYTES
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.gateway.batch import MAX_OPERATIONS
+from shardkv.gateway.dispatch import OPTIONS as DISPATCH_OPTIONS
 from shardkv.gateway.open_calls import LIMITS as CALL_LIMITS
 from shardkv.gateway.transactions import MAX_READ_BYTES
 from shardkv.http.connection import HttpLimits
@@ -18,6 +19,7 @@ from shardkv.resp.session import MAX_WATCHED
 from shardkv.resp.transaction import MAX_OPERATIONS as MAX_REDIS_OPERATIONS
 from shardkv.server.snapshots.options import SnapshotOptions
 from shardkv.shardctrler.access.accounts import MAX_PREFIXES, MAX_USERS
+from shardkv.shardctrler.admin_requests import MAX_ACCOUNTS_BYTES
 from shardkv.wire.kv.lock_queue import MAX_SEMAPHORE_SLOTS
 from shardkv.wire.kv.transactions import (
     MAX_KEYS,
@@ -67,7 +69,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Value in a transaction": [MAX_PARTICIPANT_BYTES, MAX_UNSPLIT_BYTES],
         "Values that a gRPC `Txn` reads": [MAX_READ_BYTES],
         "Clerk's batch": [MAX_OUTSTANDING_PER_CALL],
-        "gRPC batch": [MAX_OPERATIONS],
+        "gRPC batch": [MAX_OPERATIONS, DISPATCH_OPTIONS.reply_bytes],
         "Requests of a gRPC channel's waiting calls": [CALL_LIMITS.parked_bytes_per_connection],
         "Clerk's outstanding operations": [MAX_OUTSTANDING],
         "Open snapshots per group": [snapshots.max_open, snapshots.max_open_per_user],
@@ -76,7 +78,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Overwritten data that a snapshot keeps": [snapshots.max_held_bytes],
         "HTTP request line": [HttpLimits().line_bytes],
         "Keys that a Redis client watches": [MAX_WATCHED],
-        "Users": [MAX_USERS],
+        "Users": [MAX_USERS, MAX_ACCOUNTS_BYTES],
         "A user's key prefixes": [MAX_PREFIXES],
         "Clients' connections to a replica": [AcceptorOptions().max_clients],
     }
