@@ -38,6 +38,14 @@ PATTERNS = (
     r"shardctrler/test_lost_map.py::test_the_map_is_rebuilt_from_the_groups\[[3-5]\]",
     r"sim/suite/test_backups.py::test_restores_match_the_model\[[2-5]\]",
     r"sim/suite/test_old_machines.py::test_random_histories_with_old_machines_lose_no_write\[[12]\]",
+    # The limits that take many megabytes or operations to reach, and further shapes of the others.
+    r"limits/test_keys_and_values.py::\w+\[(long_keys|highest|frozen)",
+    r"limits/test_real_processes.py::\w+\[(highest|1024|4096|20000)",
+    r"limits/test_batches.py::test_a_(clerk_completes|full_page|small_|full_grpc|larger_batch\w+\[200001)",
+    r"limits/test_coordination.py::(test_all_1000_slots|\w+\[raised)",
+    r"limits/test_proxies.py::test_(a_transaction_depends|watched_keys_count)",
+    r"limits/test_ttls.py::test_ttls_of_ten_years\w+\[connect",
+    r"limits/test_users.py::test_(the_last_of|the_users_must_fit|a_user_works)",
     # Checks of the simulations, the benchmarks and the mutation tool.
     r"mutants/test_liveness.py::test_the_\w+_is_found",
     r"mutants/test_mutants.py::test_the_mutant_is_found",

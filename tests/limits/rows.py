@@ -1,23 +1,15 @@
-"""The decorators that tie a test to a row of `docs/limits.md`, which they name by its first cell."""
+"""The decorators that tie a test to a row of `docs/limits.md`, which they name by its first cell.
 
-from collections import defaultdict
-
-TESTS = {"below": defaultdict(list), "above": defaultdict(list)}  # The tests' names, by side and by row.
+They leave the test as it is. `test_rows.py` finds them in the source, because the quick tier does not import
+the files of slow tests. So a row must be a string, or a constant of the test's module.
+"""
 
 
 def below(row):
     """Declare that a test makes calls just within the limit of `row`, and that they work."""
-    return _register("below", row)
+    return lambda test: test
 
 
 def above(row):
-    """Declare that a test makes calls just beyond the limit of `row`, and that they are refused."""
-    return _register("above", row)
-
-
-def _register(side, row):
-    def decorate(test):
-        TESTS[side][row].append(f"{test.__module__}::{test.__name__}")
-        return test
-
-    return decorate
+    """Declare that a test makes calls just beyond the limit of `row`, and checks what the manual promises."""
+    return lambda test: test
