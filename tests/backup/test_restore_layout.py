@@ -19,6 +19,7 @@ from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from tests.backup.busy_cluster import simulated_backups
 from tests.backup.restoring import everything, restore
 from tests.backup.small_disks import keys_by_group, separate_disks, small_cluster, user_pairs
+from tests.compat.stored_clusters import unpack
 from tests.sim import loop
 from tests.sim.backups.writers import true_ms
 from tests.sim.processes import CONTROLLER
@@ -380,3 +381,35 @@ def test_the_layout_follows_the_data_of_the_restored_time(tmp_path):
 
     run_in(separate_disks(1, 0), fill_and_archive, compact_bytes=1 << 20)
     run_in(separate_disks(3, 200_000), restore_latest, seed=1)
+
+
+def test_an_upgrade_from_0_1_that_cannot_fit_adds_no_users(tmp_path):
+    old = str(unpack("f3823ff", "data", tmp_path))
+
+    async def scenario(world):
+        done = await Console(world).type("upgrade", old)
+        assert done.exit_code == 1 and "the data does not fit" in done.stderr, done.output
+        assert not world.of(CONTROLLER)[0].controller.machine.accounts.users
+
+    run_in(separate_disks(2, 1500), scenario)
+
+
+def test_put_back_fills_several_groups_if_the_shards_are_spread_first(tmp_path):
+    """These are the steps of "Large loads" in docs/load-dump.md."""
+
+    async def fill_and_back_up(world):
+        await asyncio.gather(*map(world.clerk().put, *zip(*PAIRS, strict=True)))
+        assert (await Console(world).type("backup", "create", str(tmp_path))).exit_code == 0
+
+    async def put_back(world):
+        for key in (b"user/00133", b"user/00266"):
+            await split_at(world, key)
+        for gid, key in enumerate((b"user/00000", b"user/00133", b"user/00266"), 1):
+            await move_to(world, key, gid)
+        done = await Console(world).type("backup", "put-back", str(tmp_path))
+        assert done.exit_code == 0, done.output
+        assert await everything(world) == dict(PAIRS)
+        assert max(world.used_bytes(world.of(gid)[0]) for gid in (1, 2, 3)) < 200_000
+
+    run_in(separate_disks(1, 0), fill_and_back_up)
+    run_in(separate_disks(3, 200_000), put_back, seed=1)

@@ -172,6 +172,13 @@ def test_data_is_refused_only_if_it_does_not_fit_when_compressed(room_kb, expect
     assert _choose_owners(disks_of(["A", "B"], dict.fromkeys("AB", room_kb)), slices, [1, 1]) == expected
 
 
+@pytest.mark.parametrize(("room_kb", "expected"), [(200, [1, 1]), (199, [1, 2])])
+def test_with_a_full_disk_in_every_group_the_majorities_decide(room_kb, expected):
+    disks = disks_of(["ABC", "ADE"], {"A": 0} | dict.fromkeys("BCDE", room_kb))
+    slices = [Slice(start, 100 * KB, 100 * KB) for start in (b"", b"m")]
+    assert _choose_owners(disks, slices, [1, 1]) == expected
+
+
 def test_a_refusal_names_only_the_worst_of_many_disks():
     disks = disks_of("ABCDEFG", dict.fromkeys("ABCDEFG", 10))
     text = disks.describe_shortage({gid: (9 + gid) * KB for gid in range(1, 8)})

@@ -129,6 +129,8 @@ def _choose_owners(disks: Disks, slices: Sequence[Slice], mapped: list[Gid]) -> 
             return mapped
         if disks.fullest_share(planned_sizes) <= 1:
             return planned
+    if disks.fits_majorities(mapped_sizes, counts_logs=True):
+        return mapped
     if disks.fits_majorities(planned_sizes, counts_logs=True):
         return planned
     if disks.fits_majorities(mapped_sizes, counts_logs=False):
