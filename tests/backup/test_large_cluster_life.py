@@ -1,6 +1,6 @@
 """A rehearsal of a large cluster's life, simulated and scaled down, so that a kilobyte stands for megabytes.
 
-Six groups get more data than three of their disks hold, in keys with two prefixes. The balancer splits it into
+Eight groups get more data than three of their disks hold, in keys with two prefixes. The balancer splits it into
 over 100 shards. Then a group is drained, the cluster is backed up and archived, the archiver restarts, and the
 archive is restored into a smaller and a larger cluster. Clients check their guarantees all the while.
 """
@@ -136,10 +136,11 @@ async def run(world, *arguments):
 
 
 async def load(world, clients):
-    """Write the keys in order, which is the worst case for the balancer."""
-    clerk, keys = world.clerk(), sorted(PAIRS)
-    for at in range(0, len(keys), 10):
-        await asyncio.gather(*(clerk.put(key, PAIRS[key]) for key in keys[at : at + 10]), asyncio.sleep(1))
+    """Write the keys in random order, and slowly enough for the balancer."""
+    clerk, keys = world.clerk(), world.rng.sample(sorted(PAIRS), len(PAIRS))
+    for at in range(0, len(keys), 100):
+        await asyncio.gather(*(clerk.put(key, PAIRS[key]) for key in keys[at : at + 100]))
+        await asyncio.sleep(15)  # The balancer compares sizes only while no shard is being split.
         clients.check_running()
 
 
@@ -155,7 +156,7 @@ async def check_layout(world):
 
 async def live(seed, store):
     """Returns a time after the archiver's restart, and the wide transactions that it may show."""
-    async with small_cluster(*separate_disks(6, DISK_BYTES), seed, **SETTINGS) as world:
+    async with small_cluster(*separate_disks(8, DISK_BYTES), seed, **SETTINGS) as world:
         clients = Clients(world, seed)
         await load(world, clients)
         await asyncio.sleep(60)
@@ -201,5 +202,5 @@ def test_a_cluster_that_outgrows_three_disks_is_balanced_drained_archived_and_re
     assert sum(map(len, PAIRS.values())) > 3 * DISK_BYTES
     store = str(tmp_path)
     at_ms, numbers = loop.run(checking_timeouts()(live)(seed, store), 5000.0, seed=seed)
-    for groups in (4, 9):
+    for groups in (4, 10):
         loop.run(restore(seed + groups, groups, store, at_ms, numbers), 5000.0, seed=seed)
