@@ -1,6 +1,6 @@
 """A rehearsal of a large cluster's life, simulated and scaled down, so that a kilobyte stands for megabytes.
 
-Eight groups get more data than three of their disks hold, in keys with two prefixes. The balancer splits it into
+Eight groups get more data than three of their disks hold, under two prefixes. The balancer splits it into
 over 100 shards. Then a group is drained, the cluster is backed up and archived, the archiver restarts, and the
 archive is restored into a smaller and a larger cluster. Clients check their guarantees all the while.
 """
