@@ -10,14 +10,19 @@ import pytest
 
 from shardkv import BadRequest, OutcomeUnknown
 from shardkv import shardkv_pb2 as pb
-from shardkv.wire.calls import CALLS, Code, parse_reply
+from shardkv.wire.calls import CALLS, Code, ok_reply, parse_reply
+from shardkv.wire.rpc import server_stream
 from shardkv.wire.rpc._message_size import READ_ONLY_CALLS, sendable_reply
-from shardkv.wire.rpc.stream import MAX_PAYLOAD_BYTES
+from shardkv.wire.rpc.handshake import Authenticator
+from shardkv.wire.rpc.stream import CALL, MAX_PAYLOAD_BYTES, RECORD, Parser
+from shardkv.wire.security.secrets import Secrets
 from tests.cluster.grpc_world import FrontEnd, RpcFailure, leader, service_at
 from tests.sim.loop import run
 from tests.sim.world import in_world
 from tests.wire.batched_client import Client
-from tests.wire.streams import Server, dialled, node, run_scenario
+from tests.wire.raw_records import anonymous_hello
+from tests.wire.streams import A, Memory, Server, dialled, node, run_scenario
+from tests.wire.untracked import untracked_stream
 
 TOO_LARGE = bytes(MAX_PAYLOAD_BYTES + 1)
 CAUSE = "has 67,108,865 bytes, but a message may have at most 64 MiB"
@@ -45,6 +50,37 @@ def test_a_stream_carries_the_largest_message_and_survives_larger_ones():
         assert (len(server.calls), len(server.streams)) == (2, 1)
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize(
+    ("method", "excess_bytes", "codes"),
+    [
+        ("kv.history", 0, [Code.OK, Code.OK, Code.BUSY]),
+        ("kv.history", 1, [Code.OK, Code.BUSY, Code.BUSY]),
+        ("kv.history", 15_000, [Code.OK, Code.BUSY, Code.BUSY]),  # An empty queue takes any reply.
+        ("kv.write", 1, [Code.OK] * 3),  # A write has had its effect, which BUSY would deny.
+    ],
+)
+def test_reads_whose_replies_would_overfill_the_queue_are_postponed(monkeypatch, method, excess_bytes, codes):
+    large = ok_reply(bytes(10_000))
+    limit = 2 * len(large) + RECORD.size - excess_bytes
+    monkeypatch.setattr(server_stream, "MAX_QUEUED_READ_BYTES", limit)
+
+    async def scenario():
+        stream = untracked_stream(Authenticator(A, Secrets([])), mock.AsyncMock(return_value=large), None)
+        transport = Memory(stream)
+        stream.data_received(anonymous_hello())
+        transport.forget()
+        stream.pause_writing()
+        name = method.encode()
+        stream.data_received(b"".join(RECORD.pack(CALL, number, len(name), 0) + name for number in range(3)))
+        await asyncio.sleep(0.1)
+        stream.resume_writing()
+        parser = Parser()
+        parser.feed(transport.written)
+        assert [reply[0] for *_, reply in parser.records()] == codes
+
+    run(scenario())
 
 
 def test_the_reply_to_a_batched_call_is_limited_too():

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from shardkv.wire.calls import LONG_POLLS, METHODS, BatchHandler, Code, Handler, busy_text, reject
-from shardkv.wire.rpc._message_size import sendable_reply
+from shardkv.wire.rpc._message_size import READ_ONLY_CALLS, sendable_reply
 from shardkv.wire.rpc.acceptor import OVER_QUOTA, Inbound
 from shardkv.wire.rpc.fairness import CONNECTION, OWNER
 from shardkv.wire.rpc.handshake import Authenticator, Channel, Greeting
@@ -69,6 +69,8 @@ MAX_CALLS_PER_ITERATION = 32
 # Up to this size, the buffers of an authenticated caller are not counted against the server's memory.
 UNCOUNTED_BYTES = 4 << 10
 MAX_UNREAD_BYTES = 4 << 20  # With more unread replies than this, the server stops reading from the stream.
+# Replies to reads may fill this much of the send queue. The remainder is for rejections and replies to writes.
+MAX_QUEUED_READ_BYTES = MAX_QUEUED_BYTES * 7 // 8
 # The audit log's reasons for a certificate that passes the handshake, but gives no permissions.
 UNKNOWN_USER = "the cluster has no user with the name in the certificate"
 UNKNOWN_OR_REVOKED = "the cluster has no such user, or the user's certificate is revoked"
@@ -473,7 +475,7 @@ class ServerStream(Stream):
 
     def _on_batch_reply(self, number: int, method: str, size: int, reply: bytes) -> None:
         if self._transport is not None:
-            reply = sendable_reply(method, reply)
+            reply = self._within_limits(method, reply)
             if method not in self._fast_paths:  # A caller with a fast path has no quota.
                 self._authorizer.charge_reply(self.caller, len(reply))
             self._reply(number, reply)
@@ -523,7 +525,7 @@ class ServerStream(Stream):
         OWNER.set(self._inbound.owner)
         CONNECTION.set(self._held)
         try:
-            reply = sendable_reply(method, await self._handler(method, payload))
+            reply = self._within_limits(method, await self._handler(method, payload))
         except Exception:
             # A handler has a bug, because handlers reply to bad input themselves. The caller times out.
             log.exception("%s failed", method)
@@ -533,6 +535,17 @@ class ServerStream(Stream):
         if method not in self._fast_paths:
             self._authorizer.charge_reply(self.caller, len(reply))
         self._reply(number, reply)
+
+    def _within_limits(self, method: str, reply: bytes) -> bytes:
+        """The reply itself, or a rejection if it fits into no message, or if a read would overfill the queue.
+
+        A full queue closes the stream. Concurrent reads with large replies would then all fail at each retry.
+        """
+        reply = sendable_reply(method, reply)
+        would_overfill = self.queued_bytes > 0 and self.queued_bytes + len(reply) > MAX_QUEUED_READ_BYTES
+        if would_overfill and method in READ_ONLY_CALLS:
+            return reject(Code.BUSY, busy_text("earlier replies are still being sent", THROTTLE_SECONDS))
+        return reply
 
     def _reply(self, number: int, reply: bytes) -> None:
         self.send_record(REPLY, number, "", reply)
