@@ -182,7 +182,9 @@ class WatchService(Service):
             if is_due or clock() >= deadline:
                 if queued_at is None:
                     # At its deadline, a watcher needs a proof that lasts it for a good part of another wait.
-                    max_age = inf if clock() < deadline else min(wait_seconds / 2, STALL_SECONDS)
+                    # One that has asked for no wait needs a new proof, even if frozen keys extend its wait.
+                    is_early = wait_ms > 0 and clock() < deadline
+                    max_age = inf if is_early else min(wait_seconds / 2, STALL_SECONDS)
                     if backdated := self._backdate(segments, reply, max_age):
                         return backdated
                     return await self._confirm(watcher, segments, reply, wants_previous, len(payload))

@@ -178,6 +178,27 @@ def test_frozen_keys_get_no_backdated_confirmation():
     loop.run(scenario())
 
 
+def test_a_poll_without_a_wait_gets_a_new_proof_although_it_also_has_frozen_keys():
+    """That is the only confirmation for a clerk before 0.17, and the one that `Synced` relies on."""
+
+    async def scenario():
+        group = OneGroup(shards=2)
+        listing, _ = await timed_poll(group, WatchSegment(((b"!", b"#"),)), 0)  # These keys are in shard 1.
+        (segment,) = listing.segments
+        slow_down_barriers(group, 0.21)
+        await timed_poll(group, segment, 0)
+        other = group.machine.ownership.descriptors[2]
+        other.state = State.FROZEN
+        group.machine.steps += 1
+        group._log(write(1, PUT, b"!", b"new", NOW_MS))
+        frozen = replace(segment, ranges=((other.start, other.end),))
+        reply = await group.watches.poll(pack_poll(Poll(bytes(WATCHER_BYTES), 0, [segment, frozen])))
+        update, frozen_update = unpack_updates(reply[1:])
+        assert update.changes and is_plain(update) and not is_plain(frozen_update)
+
+    loop.run(scenario())
+
+
 def test_each_update_keeps_the_age_of_its_proof_in_a_reply_without_versions():
     updates = [WatchUpdate([]), WatchUpdate([], WatchCursor(1, 2, 3), proof_age_ms=50)]
     assert unpack_updates(pack_updates(updates)) == updates
