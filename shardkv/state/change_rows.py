@@ -30,19 +30,29 @@ from shardkv.wire.kv.watches import UNKNOWN_PREVIOUS, pack_previous
 MAX_PREVIOUS_BYTES = 16 << 20
 # Previous values are read this many at a time, which bounds the memory for those that exceed that limit.
 PREVIOUS_KEYS_PER_READ = 64
+# A tiny entry can also append to many large values. Protobuf supports messages of up to 2 GiB, and RocksDB
+# silently drops a value of 4 GiB. This limit for a row's new values is part of the format too.
+MAX_NEW_VALUE_BYTES = 2 * 10**9
 
 
 class RowBuilder:
     """Collects the row of the entry that is being applied."""
 
-    __slots__ = ("_batch", "_expiry", "_keys_with_previous_ttl", "_previous_bytes", "row")
+    __slots__ = ("_batch", "_expiry", "_keys_with_previous_ttl", "_new_value_bytes", "_previous_bytes", "row")
 
     def __init__(self, batch: ValueBatch, expiry: Expiry) -> None:
         self._batch = batch
         self._expiry = expiry
         self.row = pb.ChangeRow()
         self._previous_bytes = 0  # This counts against `MAX_PREVIOUS_BYTES`.
+        self._new_value_bytes = 0
         self._keys_with_previous_ttl: set[bytes] = set()
+
+    @property
+    def is_too_large(self) -> bool:
+        """Whether the row cannot be stored. It then lacks some of its values."""
+        is_limited = self._expiry.level >= Feature.BOUNDED_ROWS.level
+        return is_limited and self._new_value_bytes > MAX_NEW_VALUE_BYTES
 
     def set_event(self, event: ShardLeft | RangeRestored) -> None:
         if isinstance(event, ShardLeft):
@@ -63,7 +73,10 @@ class RowBuilder:
             first = len(row.keys)
             row.deletions.extend([at for at, value in enumerate(values, first) if value is None])
         row.keys.extend(keys)
-        row.values.extend([value or b"" for value in values])
+        new_values = [value or b"" for value in values]
+        self._new_value_bytes += sum(map(len, new_values))
+        if not self.is_too_large:
+            row.values.extend(new_values)
         row.versions.extend(versions)
         row.previous.extend(previous)
         if self._expiry.level >= Feature.PREVIOUS_TTLS.level:

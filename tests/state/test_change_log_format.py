@@ -9,10 +9,10 @@ from shardkv.state import change_log_reader, change_rows, commands, layout
 from shardkv.state.change_buffer import ChangesGone, ShardLeft
 from shardkv.state.change_log import MINUTE_MS, SLICES
 from shardkv.state.machine import ShardMachine
-from shardkv.wire.kv.frames import PUT
+from shardkv.wire.kv.frames import APPEND, PUT
 from shardkv.wire.kv.history import NOT_COVERED
 from tests.state.logged_writes import RETAINED, RULE, rows, writes
-from tests.state.one_machine import LOST, ONE, TWO, learn
+from tests.state.one_machine import LOST, ONE, TWO, learn, value_at
 from tests.state.retaining_group import NOTHING, NOW_MS, START_MS, Group, row_bytes
 
 
@@ -34,6 +34,19 @@ def test_previous_values_end_when_they_have_reached_the_limit(monkeypatch, limit
     group = Group()
     group.apply(writes(*[(PUT, b"a/1", b"%04d" % number) for number in range(3)]))
     assert [list(row.previous) for row in rows(group.machine)] == [[b"\0", b"\x010000", third]]
+
+
+@pytest.mark.parametrize(("level", "limit", "is_kept"), [(13, 23, True), (13, 22, False), (12, 22, True)])
+def test_a_row_that_is_too_large_to_store_leaves_a_gap_that_readers_see(monkeypatch, level, limit, is_kept):
+    monkeypatch.setattr(change_rows, "MAX_NEW_VALUE_BYTES", limit)
+    group = Group(level)
+    group.put(b"a/1", 10)
+    group.apply(writes((APPEND, b"a/1", b"x"), (APPEND, b"a/1", b"y")), wall_ms=5)
+    group.put(b"a/2", wall_ms=6)
+    logged_sizes = [len(value) for row in rows(group.machine) for value in row.values]
+    assert (logged_sizes, group.stored_rows()) == (([10, 11, 12, 0], 3) if is_kept else ([0], 1))
+    assert (group.log.reader.covered_from_ms(RETAINED, NOW_MS) <= START_MS + 5) == is_kept
+    assert value_at(group.machine, b"a/1") == bytes(10) + b"xy"
 
 
 @pytest.mark.parametrize(("missing_bytes", "kept"), [(0, [b"a/2"]), (1, [])])
