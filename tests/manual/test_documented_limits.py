@@ -30,6 +30,7 @@ from shardkv.wire.kv.transactions import (
     MAX_SHARD_BYTES,
 )
 from shardkv.wire.kv.ttl import MAX_TTL_MS, MIN_TTL_MS
+from shardkv.wire.rpc import stream
 from shardkv.wire.rpc.acceptor import AcceptorOptions
 from tests.check.sources import ROOT
 
@@ -78,6 +79,7 @@ def test_each_documented_limit_is_that_of_the_code():
         "Overwritten data that a snapshot keeps": [snapshots.max_held_bytes],
         "HTTP request line": [HttpLimits().line_bytes],
         "Keys that a Redis client watches": [MAX_WATCHED],
+        "One request or reply between processes": [stream.MAX_PAYLOAD_BYTES],
         "Users": [MAX_USERS, MAX_ACCOUNTS_BYTES],
         "A user's key prefixes": [MAX_PREFIXES],
         "Clients' connections to a replica": [AcceptorOptions().max_clients],

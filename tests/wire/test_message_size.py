@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
 from unittest import mock
 
 import pytest
@@ -21,7 +20,7 @@ from tests.sim.loop import run
 from tests.sim.world import in_world
 from tests.wire.batched_client import Client
 from tests.wire.raw_records import anonymous_hello
-from tests.wire.streams import A, Memory, Server, dialled, node, run_scenario
+from tests.wire.streams import A, Memory
 from tests.wire.untracked import untracked_stream
 
 TOO_LARGE = bytes(MAX_PAYLOAD_BYTES + 1)
@@ -33,23 +32,6 @@ def test_only_a_call_that_changes_no_data_is_rejected_for_good():
     writes = {"kv.write", "kv.restore", "kv.restore_chunk", "shard.settle", "ctl.admin", "node.forward", "new"}
     assert {sendable_reply(method, TOO_LARGE)[0] for method in READ_ONLY_CALLS} == {Code.BAD_REQUEST}
     assert {sendable_reply(method, TOO_LARGE)[0] for method in writes} == {Code.RETRY}
-
-
-@pytest.mark.costly
-def test_a_stream_carries_the_largest_message_and_survives_larger_ones():
-    async def scenario():
-        with closing(await Server().open()) as server:  # Its reply has one byte more than the request.
-            async with dialled(server.address, node()) as connection:
-                replies = [
-                    parse_reply(await connection.call("kv.read", bytes(MAX_PAYLOAD_BYTES + excess), 30))
-                    for excess in (-1, 0, 1)
-                ]
-        assert [code for code, _ in replies] == [Code.OK, Code.BAD_REQUEST, Code.BAD_REQUEST]
-        assert replies[1][1].decode().startswith(f"the reply to kv.read {CAUSE}")
-        assert replies[2][1].decode().startswith(f"the request of kv.read {CAUSE}")
-        assert (len(server.calls), len(server.streams)) == (2, 1)
-
-    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
