@@ -10,8 +10,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from shardkv import Change, Synced
-from shardkv.state.txn.participant import MAX_PARTICIPANT_BYTES, PARTICIPANT_OVERHEAD_BYTES
-from shardkv.wire.kv.transactions import MAX_RANGES_BYTES
+from shardkv.wire.kv.transactions import MAX_PARTICIPANT_BYTES, MAX_RANGES_BYTES, PARTICIPANT_OVERHEAD_BYTES
 from tests.limits.cluster import check_equal, listed
 from tests.limits.front_ends import HTTP_LINE_BYTES, REDIS_PREFIX, path_of
 from tests.sim.shared.http_door import bytes_of
@@ -53,7 +52,8 @@ def data_for(name, limits):
     if name == "clerk_scan_in_a_transaction":
         return Data.of(key_bytes, min(limits.value_bytes, MAX_RANGES_BYTES - key_bytes))
     if name.endswith("across_groups"):
-        overhead = 5 * key_bytes + 2 * PARTICIPANT_OVERHEAD_BYTES  # A participant has several copies of keys.
+        # A participant holds several keys besides its own, such as the bounds of all participants.
+        overhead = 7 * key_bytes + 2 * PARTICIPANT_OVERHEAD_BYTES
         return Data.of(key_bytes, min(limits.value_bytes, MAX_PARTICIPANT_BYTES - overhead))
     return Data.of(key_bytes, limits.value_bytes)
 

@@ -2,10 +2,11 @@
 
 import pytest
 
-from shardkv import KeyTooLarge, ValueTooLarge
+from shardkv import KeyTooLarge, TransactionTooLarge, ValueTooLarge
 from shardkv.client.limits import DEFAULT_LIMITS, HIGHEST_LIMITS
 from shardkv.state.ownership import State
 from shardkv.wire.kv.frames import Limits
+from shardkv.wire.kv.transactions import MAX_PARTICIPANT_BYTES
 from tests.limits.cluster import check_equal, simulate
 from tests.limits.front_ends import REDIS_PREFIX, Refused, path_of
 from tests.limits.largest_calls import CASES, Data, data_for
@@ -152,7 +153,9 @@ def test_the_largest_value_cannot_grow(limits):
         await cluster.clerk.put(data.key, data.old)
         async with cluster.refusing(ValueTooLarge):
             await cluster.clerk.append(data.key, b"x")
-        async with cluster.refusing(ValueTooLarge):
+        # Across groups, the row "Value in a transaction" applies first.
+        is_too_large_for_part = limits.value_bytes > MAX_PARTICIPANT_BYTES
+        async with cluster.refusing(TransactionTooLarge if is_too_large_for_part else ValueTooLarge):
             await cluster.clerk.atomic().put(data.far_key, b"far").append(data.key, b"x").commit()
         async with cluster.refusing(ValueTooLarge):  # A lock's value also has its fencing token.
             await cluster.clerk.lock(data.next_key, text=data.new).acquire()
