@@ -549,7 +549,9 @@ class Coordinator:
     ) -> tuple[ParticipantStatus, bytes]:
         """Return the first part's vote.
 
-        If a server rejects the prepare, query the part's status, because another process may have sent it.
+        If a server rejects the prepare, query the part's status, because another process may have sent it. A
+        query does not compare the participant lists, so its yes may belong to other parts, and counts as
+        SPREAD, as it would for a prepare.
         """
         attempt = state.attempt
         first = attempt.participants.first
@@ -566,6 +568,8 @@ class Coordinator:
                 query = pack_resolve(ResolveAction.QUERY_OR_ABORT, attempt.issued_ms)
                 _, future = self._send(attempt, first, key, SETTLE, query, deadline)
                 _, reply = await future
+                if reply[:1] == YES_REPLY:
+                    return ParticipantStatus.SPREAD, b""
             return unpack_participant_reply(reply)
         except (ShardKVError, MalformedFrame) as error:
             reason = reason_of(error) if isinstance(error, ShardKVError) else Reason.OTHER
