@@ -15,12 +15,12 @@ from math import inf
 from shardkv.client.errors import (
     PermissionDenied,
     ShardKVError,
-    TransactionTooLarge,
     Unavailable,
     ValueTooLarge,
     with_certificate_reason,
     with_reason,
 )
+from shardkv.client.txn._part_sizes import PartsTooLarge
 from shardkv.shardctrler.client import AccessDenied, ControllerUnavailable
 from shardkv.shardctrler.shard_map import Config
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer, Unreachable
@@ -160,10 +160,10 @@ class LimitLearner:
             self._refreshing = self._loop.create_task(self._refresh())
         return True
 
-    def too_large(self, kind: int = PUT, value: bytes = b"") -> ShardKVError:
+    def too_large(self, kind: int = PUT, value: bytes = b"") -> ValueTooLarge:
         """Return the error for an operation that exceeds `max_operation_bytes`."""
         if kind in PREPARES and largest_value(kind, value) <= self._known.value_bytes:
-            return TransactionTooLarge(
+            return PartsTooLarge(
                 f"a part of the transaction has {len(value)} bytes, including the first and last keys of all "
                 f"parts: it may have at most {self.max_operation_bytes}"
             )

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
+from shardkv.client.errors import TransactionTooLarge, ValueTooLarge
 from shardkv.shardctrler.shard_map import quote_key
 from shardkv.wire.kv.frames import APPEND, EXPIRE, Limits
 from shardkv.wire.kv.transactions import (
@@ -30,6 +31,13 @@ PART_FILL_BYTES = MAX_PARTICIPANT_BYTES * 7 // 8
 # A transaction that two-phase commit cannot hold is sent as one operation up to this size. Servers that allow
 # its values accept such an operation, because their limit for a frame is four times that for a value.
 MAX_UNSPLIT_BYTES = 20 << 20
+
+
+class PartsTooLarge(TransactionTooLarge, ValueTooLarge):
+    """The servers cannot hold the transaction's parts. It had no effect.
+
+    The servers themselves reject such a part as they do a large value, so programs may catch either base class.
+    """
 
 
 def keys_of_kept_values(body: Body) -> list[bytes]:

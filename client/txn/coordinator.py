@@ -65,7 +65,13 @@ from shardkv.client.operations import (
 )
 from shardkv.client.requests import quoted
 from shardkv.client.transport.router import Router
-from shardkv.client.txn._part_sizes import PART_FILL_BYTES, ValueSizes, find_excess, keys_of_kept_values
+from shardkv.client.txn._part_sizes import (
+    PART_FILL_BYTES,
+    PartsTooLarge,
+    ValueSizes,
+    find_excess,
+    keys_of_kept_values,
+)
 from shardkv.client.txn.participants import Attempt, Decision, PartSession, merge_bodies, span_of, split_to_fit
 from shardkv.client.txn.reservations import Reservation, ReservationClient, footprint_of
 from shardkv.shardctrler.shard_map import Gid
@@ -666,7 +672,8 @@ class Coordinator:
                 if len(pieces) * list_bytes <= MAX_LISTS_BYTES:
                     break
         if not usable:
-            raise TransactionTooLarge(excess)
+            has_too_many_parts = len(pieces) > MAX_PARTS and not value_sizes
+            raise TransactionTooLarge(excess) if has_too_many_parts else PartsTooLarge(excess)
         return [_make_part(piece, self._spans_of(piece)) for piece in usable]
 
     def _divisions(

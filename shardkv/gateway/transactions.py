@@ -26,8 +26,8 @@ import grpc
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.unary import is_condition
-from shardkv.client.errors import CounterOverflow, NotANumber, TransactionTooLarge, ValueTooLarge
-from shardkv.client.txn._part_sizes import fits_one_operation
+from shardkv.client.errors import CounterOverflow, NotANumber, ValueTooLarge
+from shardkv.client.txn._part_sizes import PartsTooLarge, fits_one_operation
 from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.gateway.clerks import Gateway
 from shardkv.gateway.dispatch import OPTIONS, Call, Dispatcher, KeyOperation, WriteIdentity
@@ -79,7 +79,7 @@ IMPOSSIBLE_WRITES: dict[type, Status] = {
     NotANumber: Status.NOT_A_NUMBER,
     CounterOverflow: Status.OVERFLOW,
     ValueTooLarge: Status.VALUE_TOO_LARGE,
-    TransactionTooLarge: Status.VALUE_TOO_LARGE,  # It can depend on the sizes of stored values.
+    PartsTooLarge: Status.VALUE_TOO_LARGE,  # It can depend on the sizes of stored values.
 }
 TTL_NOT_ALLOWED = "only put, add and expire take a `ttl_ms`"
 MAX_READ_BYTES = 16 << 20  # The limit for the values that one attempt reads. It bounds a call's memory.

@@ -15,6 +15,7 @@ from shardkv.client.operations import IdempotentTransaction
 from shardkv.client.txn._part_sizes import (
     MAX_UNSPLIT_BYTES,
     PART_FILL_BYTES,
+    PartsTooLarge,
     find_excess,
     fits_one_operation,
     held_bytes,
@@ -195,6 +196,17 @@ async def test_the_reads_stop_once_the_transaction_is_known_to_be_too_large():
 
 
 @in_virtual_time
+async def test_too_many_parts_are_blamed_on_values_only_if_stored_values_need_them():
+    keys = numbered_keys(MAX_PARTS + 1)
+    clerk = ScriptedClerk(split_keys=keys[1:], group_count=len(keys))
+    assert type((await clerk.run(expiring(keys))).outcome) is TransactionTooLarge
+    clerk = clerk_with_values(keys, PART_FILL_BYTES // 2)
+    clerk.votes[keys[0]] = [TOO_LARGE]
+    error = (await clerk.run(expiring(keys))).outcome
+    assert isinstance(error, ValueTooLarge) and "needs 65 parts" in str(error)
+
+
+@in_virtual_time
 async def test_a_timeout_during_the_reads_is_a_known_failure():
     clerk = ScriptedClerk()
     clerk.votes[b"k0000"] = [TOO_LARGE]
@@ -220,7 +232,7 @@ async def test_an_idempotent_transaction_reads_the_sizes_first_if_they_can_matte
     ("value", "vote", "outcome"),
     [
         (bytes(MIB), COMMITTED, tuple),
-        (bytes(MIB), TOO_LARGE, TransactionTooLarge),
+        (bytes(MIB), TOO_LARGE, PartsTooLarge),
         (PermissionDenied("not this key"), PermissionDenied("not this key"), OutcomeUnknown),
         (PermissionDenied("not this key"), YES, tuple),
         (LOST, YES, OutcomeUnknown),

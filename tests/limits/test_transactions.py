@@ -96,8 +96,8 @@ async def watched_during_move(world, keys):
 async def refused(world, reason, error=TransactionTooLarge):
     """The block must raise the error quickly, and leave no key locked."""
     began_at = asyncio.get_running_loop().time()
-    with pytest.raises(error, match=reason):
-        yield
+    with pytest.raises(error, match=reason) as raised:
+        yield raised
     assert asyncio.get_running_loop().time() - began_at < QUICK_SECONDS
     await world.decide_all(QUICK_SECONDS)
 
@@ -305,8 +305,9 @@ async def test_the_longest_keys_leave_room_for_fewer_groups(world):
     clerk = world.clerk(timeout=10)
     await clerk.limits()
     keys = keys_under(await key_in_each_shard(world), 48, 65_535)
-    async with refused(world, "a part of the transaction has .* at most 6291456"):
-        await atomic_of(clerk, "add", keys).commit()
+    for error in (TransactionTooLarge, ValueTooLarge):
+        async with refused(world, "a part of the transaction has .* at most 6291456", error):
+            await atomic_of(clerk, "add", keys).commit()
     assert await atomic_of(clerk, "add", keys[:40]).commit()
     assert await clerk.count() == 40
 
@@ -378,8 +379,9 @@ async def test_a_larger_value_is_refused_in_a_transaction_with_parts(world):
         clerk.atomic().append(HERE, b"1").put(THERE, b""),
         clerk.atomic().put(HERE, b"1" * 16 * MIB).put(HERE + b"+", bytes(4 * MIB)),
     ):
-        async with refused(world, "part with the key .* may have at most 8388608"):
+        async with refused(world, "part with the key .* may have at most 8388608") as raised:
             await atomic.commit()
+        assert isinstance(raised.value, ValueTooLarge)  # A program may catch either.
     assert await clerk.count() == 1 and await clerk.get(HERE) == bytes(8 * MIB)
 
 
