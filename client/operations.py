@@ -479,7 +479,7 @@ class IdempotentTransaction(Operation):
     So a retry by any process is recognized as the same transaction.
     """
 
-    __slots__ = ("body", "max_bytes", "part_session_id")
+    __slots__ = ("body", "max_bytes", "part_session_id", "reads_sizes")
 
     def __init__(
         self,
@@ -490,8 +490,11 @@ class IdempotentTransaction(Operation):
         deadline: float,
         waiter: Waiter,
         max_bytes: int = MAX_PART_BYTES,
+        reads_sizes: bool = True,
     ) -> None:
+        """Without `reads_sizes`, stored values that overflow a part cause a TransactionConflict."""
         super().__init__(SETTLE, body.primary_key, b"", deadline, waiter)
+        self.reads_sizes = reads_sizes
         self.body, self.issued_ms, self.max_bytes = body, issued_ms, max_bytes
         if body.size > MAX_SMALL_BYTES or body.count > MAX_SMALL_CALL_OPERATIONS:
             self.lane_bits = BULK_LANE

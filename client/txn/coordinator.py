@@ -486,9 +486,10 @@ class Coordinator:
         """
         first = 1  # The sequence number of the attempt's first part.
         delay = OPTIONS.conflict_backoff_seconds[0]
-        # An abort is final for these numbers, so the sizes must be known before the first attempt.
+        # An abort is final for these numbers. So the sizes of stored values are read before the first prepare,
+        # unless the caller can run the transaction again under other numbers.
         value_sizes: ValueSizes = {}
-        needs_sizes = len(keys_of_kept_values(transaction.body)) * transaction.max_bytes > PART_FILL_BYTES
+        sizes_matter = len(keys_of_kept_values(transaction.body)) * transaction.max_bytes > PART_FILL_BYTES
         while True:
             parts, too_large = self._split_idempotent(transaction, value_sizes)
             session = PartSession(transaction.part_session_id)
@@ -499,7 +500,7 @@ class Coordinator:
             state.begin(attempt)
             try:
                 await self._probe_unreachable_groups(state, parts, deadline)
-                if needs_sizes and not value_sizes:
+                if sizes_matter and transaction.reads_sizes and not value_sizes:
                     value_sizes = await self._read_value_sizes(transaction, deadline)
                     continue
             except DeadlineExceeded:
@@ -527,6 +528,8 @@ class Coordinator:
         decision = await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds)
         if too_large is not None and decision is Decision.ABORT:
             raise too_large
+        if sizes_matter and not transaction.reads_sizes and self._may_have_overflowed(state):
+            raise TransactionConflict("its parts may have been too large: nothing was done, run it again")
         outcome = self._outcome(state, decision)
         if outcome is None:
             raise TransactionConflict(

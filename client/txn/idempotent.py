@@ -27,11 +27,12 @@ async def transact(
     issued_ms: int,
     timeout: float,
     acked_below: int = 0,
+    reads_sizes: bool = True,
 ) -> Outcome:
     """Run the transaction and return its outcome. Without a session, a caller's retry is not deduplicated.
 
-    An `issued_ms` of 0 means now. The caller promises never to retry a number below `acked_below`. Raises
-    ShardKVError.
+    An `issued_ms` of 0 means now. The caller promises never to retry a number below `acked_below`. For
+    `reads_sizes`, see `IdempotentTransaction`. Raises ShardKVError.
     """
     internals = ClerkInternals(clerk)
     if session in (b"", NO_SESSION):
@@ -41,7 +42,8 @@ async def transact(
     outcome = await internals.send(partial(OutcomeQuery, claim, acked_below=acked_below), timeout)
     if outcome[0] != Status.ABANDONED:
         return outcome
+    max_bytes = internals.limits.value_bytes
     make_operation = partial(
-        IdempotentTransaction, body, session, seq, issued_ms, max_bytes=internals.limits.value_bytes
+        IdempotentTransaction, body, session, seq, issued_ms, max_bytes=max_bytes, reads_sizes=reads_sizes
     )
     return await internals.send(make_operation, internals.remaining(deadline))

@@ -167,7 +167,9 @@ class Gateway:
         self._max_watching_logins = max_logins // 2  # The other clerks remain for transactions and snapshots.
         self._watches = Counter[Login]()  # The number of running watches per login.
 
-    async def transact(self, body: Body, identity: WriteIdentity | None, timeout: float) -> tuple[int, bytes]:
+    async def transact(
+        self, body: Body, identity: WriteIdentity | None, timeout: float, reads_sizes: bool = True
+    ) -> tuple[int, bytes]:
         """Run a transaction for the current caller. Raises CallFailed."""
         caller = PRINCIPAL.get()
         with as_call_failed():
@@ -176,7 +178,9 @@ class Gateway:
             session, seq, issued_ms, acked_below = identity or WriteIdentity(NO_SESSION, 0)
             with self._pool.use(_login_of(caller)) as clerk:
                 session = caller.forwarded_session(session)
-                return await transact(clerk, body, session, seq, issued_ms, _checked(timeout), acked_below)
+                return await transact(
+                    clerk, body, session, seq, issued_ms, _checked(timeout), acked_below, reads_sizes
+                )
 
     def should_wait_first(self, body: Body) -> bool:
         """Whether a transaction of the current caller should wait for a turn before its first attempt."""

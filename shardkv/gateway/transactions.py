@@ -210,7 +210,8 @@ class Transaction:
         await self._begin_commit(self.body)
         try:
             identity = self._attempt_identity(number) if number else self.identity
-            status, key = await self._commit_across_groups(self.body, identity)
+            # Stored values rarely overflow a part, so the first attempt does not spend reads on their sizes.
+            status, key = await self._commit_across_groups(self.body, identity, reads_sizes=number > 0)
             if status == Status.OK:
                 return pb.TxnReply(done=True)
             verdict = self._failure(status, key)
@@ -417,10 +418,12 @@ class Transaction:
             if identity is None:
                 dispatcher.return_session(numbers, 1)
 
-    async def _commit_across_groups(self, body: Body, identity: WriteIdentity | None) -> Outcome:
+    async def _commit_across_groups(
+        self, body: Body, identity: WriteIdentity | None, reads_sizes: bool = True
+    ) -> Outcome:
         await self._bind_login()
         self.call.principal.recheck()
-        return await self.gateway.transact(body, identity, self.call.remaining)
+        return await self.gateway.transact(body, identity, self.call.remaining, reads_sizes)
 
     async def _bind_login(self) -> None:
         """Ensure that all two-phase commits of this identity log in alike. Raises CallFailed.

@@ -8,6 +8,7 @@ from shardkv.client.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
     PermissionDenied,
+    TransactionConflict,
     TransactionTooLarge,
     ValueTooLarge,
 )
@@ -226,6 +227,25 @@ async def test_an_idempotent_transaction_reads_the_sizes_first_if_they_can_matte
     clerk = clerk_with_values(keys, MIB)
     assert (await clerk.run(expiring(keys), *IDENTITY, kind=IdempotentTransaction)).outcome == DONE
     assert (len(clerk.sent("GET")), len(clerk.sent("PREPARE"))) == (reads, parts)
+
+
+@pytest.mark.parametrize(
+    ("count", "reads_sizes", "vote", "outcome"),
+    [
+        (8, False, YES, tuple),
+        (8, False, TOO_LARGE, TransactionConflict),
+        (7, False, TOO_LARGE, ValueTooLarge),
+        (8, True, TOO_LARGE, ValueTooLarge),
+    ],
+)
+@in_virtual_time
+async def test_an_overflow_that_the_sizes_may_avoid_is_a_conflict(count, reads_sizes, vote, outcome):
+    keys = numbered_keys(count)
+    clerk = ScriptedClerk()
+    clerk.votes[keys[0]] = [vote]
+    caller = await clerk.run(expiring(keys), *IDENTITY, kind=IdempotentTransaction, reads_sizes=reads_sizes)
+    assert type(caller.outcome) is outcome
+    assert bool(clerk.sent("GET")) == reads_sizes
 
 
 @pytest.mark.parametrize(

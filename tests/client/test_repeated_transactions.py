@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.client.errors import OutOfSpace
+from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.idempotent import transact
 from shardkv.raft.protocol.space import Space
 from shardkv.wire.kv.frames import PUT
 from shardkv.wire.kv.transactions import Body
-from tests.cluster.grpc_world import HERE, SESSION, THERE
+from tests.cluster.grpc_world import HERE, SESSION, THERE, Context, Write, identity, leader, service_at
 from tests.sim.world import World, in_world
 
 pytestmark = pytest.mark.costly
@@ -48,3 +51,32 @@ async def test_a_process_whose_first_part_is_rejected_does_not_complete_the_part
     first_call.cancel()
     await world.decide_all(60)
     assert await clerk.multi_get(keys) == dict.fromkeys(keys)
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_txn_reads_the_sizes_of_values_only_after_an_overflow_and_is_applied_once(world: World):
+    await world.wait_for_levels()
+    clerk = world.clerk()
+    keys = [*[HERE + b"%d" % number for number in range(9)], THERE]
+    services = [service_at(world, leader(world, gid), f"gateway-{gid}:1") for gid in (1, 2)]
+
+    async def append_at_both(seq):
+        request = pb.TxnRequest(write=[Write(key=key, append=b"!") for key in keys], identity=identity(seq))
+        replies = await asyncio.gather(*[service.Txn(request, Context(30)) for service in services])
+        assert all(reply.done for reply in replies)
+        return request
+
+    with patch.object(Coordinator, "_read_value_sizes", side_effect=AssertionError):
+        await append_at_both(seq=1)
+    assert await clerk.multi_get(keys) == dict.fromkeys(keys, b"!")
+
+    large = bytes(1_000_000)
+    for key in keys:
+        await clerk.put(key, large)
+    request = await append_at_both(seq=2)
+    assert await clerk.multi_get(keys) == dict.fromkeys(keys, large + b"!")
+
+    await clerk.delete(keys[0])  # With these sizes, the transaction would have other parts.
+    await clerk.delete(keys[1])
+    assert (await services[0].Txn(request, Context(30))).done
+    assert await clerk.count() == len(keys) - 2
