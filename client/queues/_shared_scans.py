@@ -56,9 +56,9 @@ class SharedScans:
             finally:
                 del self._followers[timeout]  # A later call must also see the jobs that are put from now on.
             self._last_scan = ended
-            jobs = iter(await self._pick(count + sum(followers.values()), timeout - waited))
+            jobs = iter(await self._pick(count + sum(_still_waiting(followers).values()), timeout - waited))
             own = list(islice(jobs, count))
-            for future, wanted in followers.items():
+            for future, wanted in _still_waiting(followers).items():
                 resolve(future, list(islice(jobs, wanted)))
             return own
         except ShardKVError as error:
@@ -78,3 +78,8 @@ class SharedScans:
         else:
             await asyncio.wait([self._last_scan], timeout=max_seconds)
         return min(now() - began, max_seconds)
+
+
+def _still_waiting(followers: dict[asyncio.Future[Share], int]) -> dict[asyncio.Future[Share], int]:
+    """Leave out the cancelled followers, whose jobs nobody would take."""
+    return {future: wanted for future, wanted in followers.items() if not future.done()}

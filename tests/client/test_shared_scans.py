@@ -67,7 +67,7 @@ async def test_each_call_gets_its_own_copy_of_the_scans_error():
 
 
 @pytest.mark.parametrize("seconds", [0, 0.5], ids=["before the scan", "during the scan"])
-@pytest.mark.parametrize("cancelled", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("cancelled", [0, 1, 2], ids=["leader", "first follower", "last follower"])
 @in_virtual_time
 async def test_a_cancelled_call_does_not_fail_the_others(seconds, cancelled):
     scanner = Scanner()
@@ -75,6 +75,7 @@ async def test_a_cancelled_call_does_not_fail_the_others(seconds, cancelled):
     await asyncio.sleep(seconds)
     calls.pop(cancelled).cancel()
     assert await asyncio.gather(*calls) == [["a"], ["b"]]
+    assert scanner.requests[-1] == (3 if seconds and cancelled else 2, 10)
 
 
 @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
