@@ -31,6 +31,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from math import inf
 
+from shardkv.client._async.driver import try_acquire
 from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.clock import NS_PER_SECOND
 from shardkv.client.queues.keys import JobRange, Part, due_ns_of
@@ -74,7 +75,9 @@ class Search:
         # The loop's time at which a job may become free. A scan resets it before it begins, so that a hint that
         # arrives during the scan is kept.
         self._hint_at = -inf
-        self._waiters: dict[asyncio.Future[None], None] = {}
+        # Only the call that holds this lock follows the hints, so a job does not wake all idle calls.
+        self._first_waiter = asyncio.Lock()
+        self._woken: asyncio.Future[None] | None = None  # That call sleeps on this future.
         # The watch.
         self._watching: asyncio.Task[None] | None = None
         self._last_scan: ScanResult | None = None
@@ -114,7 +117,7 @@ class Search:
     def rewind(self) -> None:
         """Scan again at once, from the head, because a job may be free anywhere."""
         self._rewind_at = -inf
-        self._wake_waiters()
+        resolve(self._woken)
 
     def hint_now(self) -> None:
         """Scan again at once, because a job may be free."""
@@ -126,7 +129,7 @@ class Search:
             late_commits = self._jobs.bound(scanned_ns - int(SEARCH.late_commit_seconds * NS_PER_SECOND))
             self._cursor = min(result.resume_at, late_commits)
         if self._last_scan is None:
-            self._wake_waiters()  # They can open a watch now.
+            resolve(self._woken)  # The waiting call can open a watch now.
         self._last_scan = result
         if result.has_more:
             self.hint_now()
@@ -136,7 +139,19 @@ class Search:
     # ---- Waiting
 
     async def wait(self, deadline: float) -> bool:
-        """Wait until another scan is worthwhile, and return True, or return False at `deadline`."""
+        """Wait until another scan is worthwhile, and return True, or return False at `deadline`.
+
+        Concurrent calls return in the order of their arrival, one after the other, until a scan has begun.
+        """
+        if not await try_acquire(self._first_waiter, deadline - self._loop.time()):
+            return self._next_scan_at() <= self._loop.time()
+        try:
+            return await self._follow_hints(deadline)
+        finally:
+            if not self._loop.is_closed():  # A closed loop cannot wake the next call.
+                self._first_waiter.release()
+
+    async def _follow_hints(self, deadline: float) -> bool:
         self._unused_hints = 0
         while True:
             scan_at = self._next_scan_at()
@@ -155,7 +170,7 @@ class Search:
     def pass_turn(self) -> None:
         """Let the next idle worker look for jobs."""
         self._turns.leave()
-        self._wake_waiters()  # They join the line again.
+        resolve(self._woken)  # A waiting call joins the line again.
 
     def close(self) -> None:
         """End the watch, and wake all callers."""
@@ -181,25 +196,19 @@ class Search:
             self.hint_now()
 
     async def _sleep_until(self, time: float) -> None:
-        woken: asyncio.Future[None] = self._loop.create_future()
+        woken = self._woken = self._loop.create_future()
         timer = self._loop.call_at(time, resolve, woken)
-        self._waiters[woken] = None
         try:
             await woken
         finally:
             timer.cancel()
-            del self._waiters[woken]
+            self._woken = None
 
     def _hint(self, time: float) -> None:
         """Record that a job may be free at `time`."""
         if time < self._hint_at:
             self._hint_at = time
-            self._wake_waiters()
-
-    def _wake_waiters(self) -> None:
-        # The first one that runs begins a scan, which resets the hint. So the others go back to sleep.
-        for woken in self._waiters:
-            resolve(woken)
+            resolve(self._woken)
 
     def _loop_time_of(self, due_ns: int) -> float:
         return self._loop.time() + self._clock.seconds_until(due_ns)
@@ -244,7 +253,7 @@ class Search:
 
     def _on_freed(self, freed: set[bytes]) -> None:
         oldest = min(freed)
-        if not self._waiters:
+        if not self._first_waiter.locked():
             self._unused_hints += len(freed)
         if self._uses_cursor and oldest < self._cursor:
             self.rewind()

@@ -173,6 +173,7 @@ class Worker:
 
     async def _pick(self, count: int, timeout: float) -> list[ListedJob]:
         """Scan for a batch of `count` free jobs. It is smaller only if there are no more."""
+        self._check_open()  # A scan would reset the hint by which `close` ends the waiting calls.
         wanted = max(count, min(count * int(self._spread), MAX_TAKE))
         free = await self._search.find(wanted, self._is_skipped, timeout)
         if len(free) <= count:

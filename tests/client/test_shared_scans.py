@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
-from shardkv.client import Busy
+from shardkv.client import Busy, ClerkClosed
 from shardkv.client.queues._shared_scans import SharedScans
 from tests.sim.environment.virtual_time import in_virtual_time
+from tests.sim.loop import world_time
 from tests.sim.world import in_world
 
 
@@ -100,3 +102,62 @@ async def test_the_job_of_a_cancelled_follower_goes_to_a_waiting_call(world):
     async with asyncio.timeout(0.1):
         taken = await leader + await waiter
     assert {job.payload for job in taken} == {b"1", b"2"}
+
+
+# ---- Idle calls
+
+
+async def start_idle_calls(queue, count, **options):
+    calls = [asyncio.create_task(queue.take(**options)) for _ in range(count)]
+    await asyncio.sleep(0.5)
+    return calls
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_job_wakes_only_a_few_of_the_idle_calls(world):
+    queue = world.clerk().queue("work")
+    calls = await start_idle_calls(queue, 100)
+    scans = queue._workers.worker_for(queue._clerk._queue_store())._scans
+    scans.pick = Mock(wraps=scans.pick)
+    await queue.put(b"")
+    await asyncio.sleep(0.1)
+    assert [call.done() for call in calls] == [True] + [False] * 99
+    assert scans.pick.call_count <= 10
+    await queue.close()
+    await asyncio.gather(*calls, return_exceptions=True)
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_burst_reaches_all_idle_calls_even_if_the_first_ones_have_left(world):
+    queue = world.clerk().queue("work")
+    (timed_out,) = await start_idle_calls(queue, 1, wait=0.75)
+    cancelled, *calls = await start_idle_calls(queue, 31)
+    cancelled.cancel()
+    await asyncio.gather(*(queue.put(b"") for _ in calls))
+    async with asyncio.timeout(0.5):
+        assert list(map(len, await asyncio.gather(*calls))) == [1] * 30
+    assert await timed_out == []
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_call_behind_idle_ones_ends_on_time(world):
+    queue = world.clerk().queue("work")
+    (first,) = await start_idle_calls(queue, 1)
+    began = world_time()
+    assert not await queue.wait(0.2)
+    assert world_time() - began == pytest.approx(0.2, abs=0.01)
+    queue._workers.worker_for(queue._clerk._queue_store()).rewind()
+    assert await queue.wait(0)
+    first.cancel()
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_closing_the_queue_ends_all_idle_calls_although_a_scan_was_about_to_begin(world):
+    queue = world.clerk().queue("work")
+    calls = await start_idle_calls(queue, 20)
+    calls.append(asyncio.create_task(queue.take()))
+    await asyncio.sleep(0)
+    await queue.close()
+    async with asyncio.timeout(0.1):
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+    assert set(map(type, errors)) == {ClerkClosed}
