@@ -874,9 +874,16 @@ class AsyncTransaction(AsyncTransactionBase):
 
     async def _reserve(self, footprint: Footprint, deadline: float) -> bool:
         timeout = self._clerk._remaining(deadline)
+        # With a total deadline, waiting between two attempts would gain no time, so it waits longer here.
+        total_timeout = timeout if self._final_deadline < inf else None
         reservation = self._own_reservation()
-        has_turn = await self._clerk._at_reservations(partial(reservation.wait, footprint, timeout))
+        wait = partial(reservation.wait, footprint, timeout, total_timeout=total_timeout)
+        has_turn = await self._clerk._at_reservations(wait)
         self._is_crowded_out = reservation.is_crowded and not has_turn
+        if self._is_crowded_out and self._clerk._remaining(deadline) <= 0:
+            raise DeadlineExceeded(
+                "the transaction was not done before the timeout: too many others were waiting for its keys"
+            )
         return has_turn
 
     async def _notify(self, method: Callable[[], None]) -> None:

@@ -129,7 +129,7 @@ class ReservationClient:
         self.rejects_until: dict[Gid, float] = {}  # See `RECHECK_SECONDS`.
         # A reservation needs one slot of the clerk. Until its turn, it also needs one of a hot key.
         self.slots = asyncio.Semaphore(MAX_RESERVATIONS)
-        self.slots_by_key = WeakValueDictionary[tuple[bytes, frozenset[Gid]], Pollers]()
+        self.slots_by_key = WeakValueDictionary[tuple[bytes, frozenset[Gid], bool], Pollers]()
         self.active: dict[Reservation, None] = {}  # The reservations that have a slot.
         # The keys that each waiting wide transaction writes. It is replaced, never changed, because other
         # threads read it. A commit to one of them must queue: the wide one would have to let it go first.
@@ -217,8 +217,8 @@ class Reservation:
         """Wait for the turn, and return whether it has come.
 
         It polls for at most half of `timeout`, which leaves time to try without a turn. Before that, it may
-        wait behind the clerk's other transactions while their line advances. The whole wait takes at most
-        half of `total_timeout`, which is `timeout` by default.
+        wait behind the clerk's other transactions. By default, both together take that half at most. With
+        `total_timeout`, which may be infinite, the wait in the clerk may last that long if the line advances.
 
         If the last attempt has outlasted its turn, this returns False at once, because the next would only
         delay the others.
@@ -242,7 +242,7 @@ class Reservation:
             # An attempt without a turn may have been slow only because a crowd ran at once, so it queues again.
             if not (is_slow and had_turn) and timeout > 0:
                 with suppress(TimeoutError, ShardKVError):  # The attempt itself reports the reason.
-                    poll_seconds = await self._become_poller(timeout, total_timeout or timeout)
+                    poll_seconds = await self._become_poller(timeout, total_timeout)
                     async with asyncio.timeout(poll_seconds):
                         self.has_turn = await self._wait()
                         if self.has_turn and has_lost_twice:
@@ -394,29 +394,39 @@ class Reservation:
                 parts = self._parts()
         return False
 
-    async def _become_poller(self, timeout: float, total_timeout: float) -> float:
+    async def _become_poller(self, timeout: float, total_timeout: float | None) -> float:
         """Wait behind the clerk's other transactions, and return how long to poll. Raises TimeoutError."""
-        deadline = self._loop.time() + total_timeout / 2
+        now = self._loop.time
+        deadline = now() + (total_timeout or timeout)
+        halfway = now() + (total_timeout or timeout) / 2
         await self._client.load_map(timeout / 2)
         # An active reservation is in line already. One for a commit holds up the clerk's later writes to its
         # keys, so it must not wait behind them.
         if self not in self._client.active and not self._is_for_commit:
-            pollers = self._find_pollers()
-            self.has_waited = self.is_crowded = pollers.locked()
-            await pollers.wait_for_slot(timeout / 2, deadline)
+            pollers = self._find_pollers(is_overdue=False)
+            self.has_waited = self.is_crowded = pollers.is_full
+            try:
+                await pollers.acquire(timeout / 2, halfway)
+            except TimeoutError:
+                if total_timeout in (None, inf):
+                    raise
+                pollers = self._find_pollers(is_overdue=True)
+                await pollers.acquire((deadline - now()) / 2, deadline)
             self._pollers = pollers
-        return min(timeout / 2, deadline - self._loop.time())
+        if total_timeout is None:
+            return halfway - now()
+        return min(timeout, deadline - now()) / 2
 
-    def _find_pollers(self) -> Pollers:
+    def _find_pollers(self, is_overdue: bool) -> Pollers:
         """Return the slots of the first hot key for which others poll, or else new ones for the first key.
 
         Transactions share slots only if they need the same groups, so a dead group holds up no others.
         """
         client, footprint = self._client, self.footprint
         gids = frozenset(client.router.lookup(key)[1] for key in chain(footprint.hot_keys, footprint.reads))
-        names = [(key, gids) for key in footprint.hot_keys] or [(b"", gids)]
+        names = [(key, gids, is_overdue) for key in footprint.hot_keys] or [(b"", gids, is_overdue)]
         in_use = next(filter(None, map(client.slots_by_key.get, names)), None)
-        return in_use or client.slots_by_key.setdefault(names[0], Pollers(MAX_RESERVATIONS_PER_KEY))
+        return in_use or client.slots_by_key.setdefault(names[0], Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue))
 
     async def _acquire_slot(self) -> None:
         """Wait inside the clerk until it may have one more reservation at the servers. Raises TimeoutError.

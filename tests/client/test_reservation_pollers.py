@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from math import inf
 
 import pytest
 
+from shardkv.client.txn._pollers import Pollers
 from shardkv.client.txn.reservations import MAX_RESERVATIONS_PER_KEY, Reservation, footprint_of
 from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.reservations import NO_TICKET, TURN_SECONDS
@@ -76,14 +78,13 @@ async def test_a_transaction_that_has_lost_in_its_turn_needs_no_slot_again():
 @pytest.mark.parametrize(
     ("body", "reply", "total_timeout", "seconds"),
     [
-        (ONE_KEY, WAITING, 1.0, 0.5),
+        (ONE_KEY, WAITING, inf, 0.5 + 0.1),
         (ONE_KEY, WAITING, None, 0.1),
-        (ONE_KEY, WAITING, 0.1, 0.05),
-        (ONE_KEY, LOST, 1.0, 0.1),
-        (ONE_KEY, reject(Code.NOT_LEADER), 1.0, 0.1),
-        (BOTH, reject(Code.NOT_LEADER), 1.0, 0.1),
+        (ONE_KEY, LOST, inf, 0.1),
+        (ONE_KEY, reject(Code.NOT_LEADER), inf, 0.1),
+        (BOTH, reject(Code.NOT_LEADER), inf, 0.1),
     ],
-    ids=["advancing", "no total", "short total", "silent leader", "no leader", "no leader in one group"],
+    ids=["advancing", "no total", "silent leader", "no leader", "no leader in one group"],
 )
 @in_virtual_time
 async def test_a_wait_outlasts_half_of_the_timeout_only_while_the_line_advances(
@@ -91,10 +92,55 @@ async def test_a_wait_outlasts_half_of_the_timeout_only_while_the_line_advances(
 ):
     queues = Queues()
     queues.replies[1], queues.replies[2] = [reply], [WAITING]
-    await occupy_slots(queues, body)
+    first, *_ = await occupy_slots(queues, body)
     began = now()
+    asyncio.get_running_loop().call_later(0.5, first.cancel)
     assert not await Reservation(queues.client).wait(footprint_of(body), 0.2, total_timeout=total_timeout)
     assert now() - began == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(
+    ("reply", "last_seconds"), [(WAITING, 1.0), (LOST, 0.75)], ids=["advancing", "stalled"]
+)
+@in_virtual_time
+async def test_overdue_calls_have_slots_of_their_own_and_wait_for_them_while_the_line_advances(
+    reply, last_seconds
+):
+    queues = Queues()
+    queues.replies[1] = [reply]
+    await occupy_slots(queues)
+
+    async def wait(timeout):
+        began = now()
+        assert not await Reservation(queues.client).wait(footprint_of(ONE_KEY), timeout, total_timeout=timeout)
+        return now() - began
+
+    ahead = asyncio.gather(*(wait(20) for _ in range(MAX_RESERVATIONS_PER_KEY)))
+    await asyncio.sleep(10.1)
+    assert len(contenders(queues)) == 2 * MAX_RESERVATIONS_PER_KEY
+    assert await wait(1) == pytest.approx(last_seconds)
+    assert await ahead == pytest.approx([15] * MAX_RESERVATIONS_PER_KEY)
+
+
+@pytest.mark.parametrize(("is_lifo", "expected"), [(False, [0, 1, 2]), (True, [2, 1, 0])])
+@pytest.mark.parametrize("is_cancelled_first", [True, False])
+@in_virtual_time
+async def test_a_slot_passes_on_in_order_and_past_cancelled_waiters(is_lifo, expected, is_cancelled_first):
+    pollers, order = Pollers(1, is_lifo), []
+
+    async def use_slot(number):
+        await pollers.acquire(LONG, inf)
+        order.append(number)
+        pollers.release()
+
+    await pollers.acquire(LONG, inf)
+    first, *others, last = (asyncio.create_task(use_slot(number)) for number in range(-1, 4))
+    await asyncio.sleep(1)
+    steps = [first.cancel, last.cancel, pollers.release]
+    for step in steps if is_cancelled_first else reversed(steps):
+        step()
+    await asyncio.gather(*others)
+    assert order == expected and not pollers.is_full
 
 
 @pytest.mark.parametrize(("replies", "has_polled"), [([FREE, FREE], True), ([WAITING, DROPPED], False)])
@@ -105,12 +151,12 @@ async def test_turns_show_that_the_line_advances_but_joining_and_being_dropped_d
     queues.replies[1] = (first + second) * callers
     ahead = asyncio.gather(*(queues.reserve(BOTH, timeout=LONG) for _ in range(callers)))
     await asyncio.sleep(RTT / 2)
-    await Reservation(queues.client).wait(footprint_of(BOTH), 10 * RTT, total_timeout=LONG)
+    await Reservation(queues.client).wait(footprint_of(BOTH), 10 * RTT, total_timeout=inf)
     await ahead
     assert len(contenders(queues)) == callers + has_polled
 
 
-@pytest.mark.parametrize(("total_timeout", "seconds"), [(LONG, 0.15 + 0.1), (0.4, 0.2)])
+@pytest.mark.parametrize(("total_timeout", "seconds"), [(inf, 0.15 + 0.1), (0.32, 0.15 + 0.17 / 2)])
 @in_virtual_time
 async def test_the_time_for_polling_begins_with_the_slot_but_ends_within_the_total(total_timeout, seconds):
     queues = Queues()

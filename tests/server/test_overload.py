@@ -14,6 +14,7 @@ import pytest
 
 from shardkv.client import DeadlineExceeded, OutcomeUnknown
 from shardkv.client.queues.store import JobScan
+from shardkv.client.txn.api import UNLIMITED_ATTEMPTS
 from shardkv.wire.kv import reservations
 from tests.helpers.cases import cases
 from tests.sim.loop import world_time
@@ -200,6 +201,29 @@ async def test_a_crowd_queues_again_after_an_outage_has_made_all_of_it_try_at_on
         assert await load.lowest_rate(3) >= peak / 2
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("clerks", cases([1, 10], fast=1))
+def test_a_crowd_with_total_deadlines_completes_half_of_the_peak_although_many_time_out(clerks):
+    completed = Counter()
+
+    async def increment_or_time_out(clerk):
+        """This retries as `pop` does, but always writes."""
+        with suppress(DeadlineExceeded):
+            await clerk._retry(count_up, UNLIMITED_ATTEMPTS, None, clerk._deadline(None))
+            completed["calls"] += 1
+
+    @in_one_group
+    async def scenario(world):
+        peak = await peak_rate(world, increment_or_time_out)
+        async with Load(world, increment_or_time_out, clerks):
+            await asyncio.sleep(3)
+            completed.clear()
+            await asyncio.sleep(10)
+            assert completed["calls"] / 10 >= peak / 2
+
+    scenario()
+
+
 # ---- A line that is longer than the timeout
 
 
@@ -231,7 +255,7 @@ async def test_a_transaction_waits_between_two_attempts_so_that_its_calls_end_on
 
 
 @pytest.mark.parametrize("way", ["one attempt", "total deadline"])
-def test_a_transaction_that_cannot_wait_on_tries_without_a_turn(way):
+def test_a_transaction_that_cannot_wait_on_overtakes_the_line(way):
     @in_one_group
     async def scenario(world):
         clerk = world.clerk(timeout=1.0)
@@ -245,6 +269,18 @@ def test_a_transaction_that_cannot_wait_on_tries_without_a_turn(way):
         await asyncio.gather(*ahead)
 
     scenario()
+
+
+@in_one_group
+async def test_calls_with_a_total_deadline_use_all_of_it_and_the_rest_time_out_without_an_effect(world):
+    clerk = world.clerk(timeout=1.0)
+    await asyncio.gather(*(clerk.transact(increment_slowly) for _ in range(3)))  # This makes the key hot.
+    began = world_time()
+    calls = [clerk._retry(increment_slowly, UNLIMITED_ATTEMPTS, None, clerk._deadline(None)) for _ in range(40)]
+    errors = list(filter(None, await asyncio.gather(*calls, return_exceptions=True)))
+    assert world_time() - began < 1.2 and all(isinstance(error, DeadlineExceeded) for error in errors)
+    assert int(await clerk.get("hot")) - 3 == 40 - len(errors) >= 8
+    assert any("too many others were waiting" in str(error) for error in errors)
 
 
 @in_one_group
