@@ -204,7 +204,7 @@ class AsyncTransactions(AsyncSnapshots):
 
         - A reservation lasts at most 0.5 s. After an attempt that outlasted one, the next does not queue.
         - A call in the transaction queues for at most half of `timeout`. Between two attempts, a transaction
-          waits behind the others of its clerk for as long as their queue advances.
+          waits in a long queue for as long as that advances.
         - Plain reads and writes do not queue, and wait for a few commits at most. But once a plain write has
           made a transaction fail, the leader holds back such writes during that transaction's next reservation.
           The commit then overtakes the writes of its own clerk that were called after the transaction.
@@ -559,7 +559,7 @@ class AsyncTransaction(AsyncTransactionBase):
         self._read_calls = 0  # The calls that have read from the servers.
         self._has_read_in_turn = False  # Whether it had its turn at the first of those calls.
         self._has_yielded = False  # Whether it gave up its commit, because others had their turns first.
-        self._is_crowded_out = False  # Whether one of its calls has waited in vain behind others of its clerk.
+        self._is_crowded_out = False  # Whether one of its calls has given up its wait behind a crowd.
         self._read_ahead: dict[bytes, bytes | None] = {}  # Values that were fetched, but not yet used.
 
     async def __aenter__(self) -> Self:

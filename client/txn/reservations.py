@@ -40,6 +40,7 @@ from shardkv.shardctrler.shard_map import NO_GROUP, Gid
 from shardkv.wire.calls import Code, StartCall, Unreachable
 from shardkv.wire.kv.frames import FIRST_KEY
 from shardkv.wire.kv.reservations import (
+    LONG_POLL_SECONDS,
     METHOD,
     NO_TICKET,
     POLL_SECONDS,
@@ -127,6 +128,7 @@ class ReservationClient:
         self.loop = asyncio.get_running_loop()
         self.hot: dict[bytes, Footprint] = {}  # Each hot key has the footprint of its last transaction.
         self.rejects_until: dict[Gid, float] = {}  # See `RECHECK_SECONDS`.
+        self.short_polls_until: dict[Gid, float] = {}  # The same for groups that have rejected a long poll.
         # A reservation needs one slot of the clerk. Until its turn, it also needs one of a hot key.
         self.slots = asyncio.Semaphore(MAX_RESERVATIONS)
         self.slots_by_key = WeakValueDictionary[tuple[bytes, frozenset[Gid], bool], Pollers]()
@@ -198,7 +200,7 @@ class Reservation:
         self.footprint = Footprint((), ())
         self.has_turn = False  # It stays True after a turn has run out.
         self.has_waited = False  # Whether others were ahead of it in the last `wait`.
-        self.is_crowded = False  # Whether it has had to wait behind its clerk's pollers.
+        self.is_crowded = False  # Whether it has had to wait behind its clerk's pollers, or in a long line.
         self.is_rejected = False  # Whether a group gives this clerk no reservations.
         self.body: Body | None = None  # What it is committing.
         self.may_overtake = False  # Whether that commit goes before the clerk's unfinished writes.
@@ -218,7 +220,7 @@ class Reservation:
 
         It polls for at most half of `timeout`, which leaves time to try without a turn. Before that, it may
         wait behind the clerk's other transactions. By default, both together take that half at most. With
-        `total_timeout`, which may be infinite, the wait in the clerk may last that long if the line advances.
+        `total_timeout`, which may be infinite, it may wait that long while the line advances.
 
         If the last attempt has outlasted its turn, this returns False at once, because the next would only
         delay the others.
@@ -243,8 +245,8 @@ class Reservation:
             if not (is_slow and had_turn) and timeout > 0:
                 with suppress(TimeoutError, ShardKVError):  # The attempt itself reports the reason.
                     poll_seconds = await self._become_poller(timeout, total_timeout)
-                    async with asyncio.timeout(poll_seconds):
-                        self.has_turn = await self._wait()
+                    async with asyncio.timeout(poll_seconds) as limit:
+                        self.has_turn = await self._wait(poll_seconds, limit if total_timeout == inf else None)
                         if self.has_turn and has_lost_twice:
                             await self._let_rivals_back_off()
         finally:
@@ -345,8 +347,12 @@ class Reservation:
             payload = pack_request(Request(Action.LEAVE, self._id))
             self._client.send_request(address, METHOD, payload, TURN_SECONDS, lambda reply: None)
 
-    async def _wait(self) -> bool:
-        """Poll the leaders of the footprint's groups until all give it the turn at once, or one drops it."""
+    async def _wait(self, poll_seconds: float, renewable_limit: asyncio.Timeout | None) -> bool:
+        """Poll the leaders of the footprint's groups until all give it the turn at once, or one drops it.
+
+        The caller cancels this after `poll_seconds`. A `renewable_limit` starts again after each full long
+        poll, which shows that the transaction waits only for others, whose waits and turns are bounded.
+        """
         client = self._client
         if self not in client.active:
             await self._acquire_slot()
@@ -354,6 +360,8 @@ class Reservation:
             client.wide_writes = client.wide_writes | {self: frozenset(self._writes)}
         unreachable: list[Gid] = []  # The groups in which no leader has replied to the last request.
         retries = Retries(inf, BACKOFF_SECONDS, client.rng)  # The caller cancels the wait.
+        has_time_for_long_polls = poll_seconds > LONG_POLL_SECONDS + TURN_SECONDS
+        found: set[Outcome | None] = set()  # The outcomes of the last request.
         parts = self._parts()
         while parts and not (self.has_left or client.is_closed):
             if any(self._loop.time() < client.rejects_until.get(gid, 0.0) for gid in parts):
@@ -367,11 +375,19 @@ class Reservation:
                 action = Action.JOIN  # It waits only once it has one ticket for all groups, and all reply.
             elif self._is_guarded:
                 action = Action.GUARD
+            elif found == {Outcome.WAITING} and has_time_for_long_polls and self._may_poll_long(parts):
+                action = Action.LONG_WAIT
             else:
                 action = Action.WAIT
+            sent_at = self._loop.time()
             outcomes = await self._request(action, requested)
 
             found = set(outcomes.values())
+            was_held_long = self._loop.time() - sent_at > LONG_POLL_SECONDS / 2  # A short poll times out first.
+            if found == {Outcome.WAITING} and was_held_long:
+                self.is_crowded = True
+                if renewable_limit is not None and not renewable_limit.expired():
+                    renewable_limit.reschedule(self._loop.time() + poll_seconds)
             if Outcome.DROPPED in found:
                 break
             if Outcome.WAITING in found or Outcome.TURN in found:
@@ -394,6 +410,10 @@ class Reservation:
                 parts = self._parts()
         return False
 
+    def _may_poll_long(self, parts: dict[Gid, bytes]) -> bool:
+        gid, *other_gids = parts
+        return not other_gids and self._loop.time() >= self._client.short_polls_until.get(gid, 0.0)
+
     async def _become_poller(self, timeout: float, total_timeout: float | None) -> float:
         """Wait behind the clerk's other transactions, and return how long to poll. Raises TimeoutError."""
         now = self._loop.time
@@ -410,12 +430,19 @@ class Reservation:
             except TimeoutError:
                 if total_timeout in (None, inf):
                     raise
-                pollers = self._find_pollers(is_overdue=True)
-                await pollers.acquire((deadline - now()) / 2, deadline)
+                return await self._become_overdue_poller(deadline)
             self._pollers = pollers
         if total_timeout is None:
             return halfway - now()
         return min(timeout, deadline - now()) / 2
+
+    async def _become_overdue_poller(self, deadline: float) -> float:
+        """Like `_become_poller`. One that gets its slot late polls until the deadline, and spoils no turn."""
+        poll_seconds = (deadline - self._loop.time()) / 2
+        pollers = self._find_pollers(is_overdue=True)
+        await pollers.acquire(poll_seconds, deadline)
+        self._pollers = pollers
+        return min(poll_seconds, deadline - self._loop.time())
 
     def _find_pollers(self, is_overdue: bool) -> Pollers:
         """Return the slots of the first hot key for which others poll, or else new ones for the first key.
@@ -467,6 +494,7 @@ class Reservation:
         The timeout is fixed: a later reply would announce a turn that has run out already.
         """
         client = self._client
+        timeout = action.max_poll_seconds + TURN_SECONDS
         self._replies = []
         for gid, packed in parts.items():
             addresses = client.router.addresses(gid)
@@ -477,10 +505,11 @@ class Reservation:
             reply = self._loop.create_future()
             self._replies.append(reply)
             payload = pack_request(Request(action, self._id, self._ticket, packed))
-            client.send_request(address, METHOD, payload, POLL_SECONDS + TURN_SECONDS, partial(resolve, reply))
-        return {gid: self._on_reply(gid, await reply) for gid, reply in zip(parts, self._replies, strict=True)}
+            client.send_request(address, METHOD, payload, timeout, partial(resolve, reply))
+        replies = zip(parts, self._replies, strict=True)
+        return {gid: self._on_reply(gid, action, await reply) for gid, reply in replies}
 
-    def _on_reply(self, gid: Gid, reply: bytes | Unreachable) -> Outcome | None:
+    def _on_reply(self, gid: Gid, action: Action, reply: bytes | Unreachable) -> Outcome | None:
         client = self._client
         if self.has_left:
             return Outcome.DROPPED
@@ -490,6 +519,9 @@ class Reservation:
             outcome, ticket = unpack_reply(result.body)
             self._ticket = max(self._ticket, ticket)
             return outcome
+        if code is Code.BAD_REQUEST and action is Action.LONG_WAIT:  # It is still in the old server's line.
+            client.short_polls_until[gid] = self._loop.time() + RECHECK_SECONDS
+            return Outcome.WAITING
         del self._addresses[gid]
         if code is Code.BUSY:
             return Outcome.DROPPED

@@ -139,6 +139,15 @@ def test_the_jobs_that_a_queue_scans_for_each_job_taken_do_not_grow_with_the_cal
     scenario()
 
 
+@pytest.mark.costly
+@in_one_group
+async def test_a_crowd_of_clerks_with_one_caller_each_completes_half_of_the_peak(world):
+    peak = await peak_rate(world, increment)
+    async with Load(world, increment, clerks=200, callers=200) as load:
+        await asyncio.sleep(4)
+        assert await load.lowest_rate(5) >= peak / 2
+
+
 async def pause_clerk(world, load):
     world.host_of(load.clerks[0]).block(2.0)  # Its turn runs out.
     await asyncio.sleep(2.0)
@@ -273,14 +282,14 @@ def test_a_transaction_that_cannot_wait_on_overtakes_the_line(way):
 
 @in_one_group
 async def test_calls_with_a_total_deadline_use_all_of_it_and_the_rest_time_out_without_an_effect(world):
-    clerk = world.clerk(timeout=1.0)
+    clerk = world.clerk(timeout=4.0)
     await asyncio.gather(*(clerk.transact(increment_slowly) for _ in range(3)))  # This makes the key hot.
     began = world_time()
-    calls = [clerk._retry(increment_slowly, UNLIMITED_ATTEMPTS, None, clerk._deadline(None)) for _ in range(40)]
+    calls = [clerk._retry(increment_slowly, UNLIMITED_ATTEMPTS, None, clerk._deadline(None)) for _ in range(80)]
     errors = list(filter(None, await asyncio.gather(*calls, return_exceptions=True)))
-    assert world_time() - began < 1.2 and all(isinstance(error, DeadlineExceeded) for error in errors)
-    assert int(await clerk.get("hot")) - 3 == 40 - len(errors) >= 8
-    assert any("too many others were waiting" in str(error) for error in errors)
+    assert world_time() - began < 4.2 and all(isinstance(error, DeadlineExceeded) for error in errors)
+    assert int(await clerk.get("hot")) - 3 == 80 - len(errors) >= 35
+    assert sum("too many others were waiting" in str(error) for error in errors) >= len(errors) - 1
 
 
 @in_one_group

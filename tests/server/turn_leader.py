@@ -16,7 +16,7 @@ from shardkv.wire.rpc.fairness import CONNECTION
 from tests.server.sample_frames import frame_of
 from tests.state.versioned_groups import Groups
 
-JOIN, WAIT, GUARD, COMMIT, LEAVE = Action
+JOIN, WAIT, GUARD, COMMIT, LEAVE, LONG_WAIT = Action
 WAITING, TURN, FREE, DROPPED = Outcome
 
 

@@ -39,6 +39,8 @@ TURN_SECONDS = 0.5
 WIDE_TURN_SECONDS = 0.9
 # The length of a poll. A dead contender delays others by at most the sum of both times.
 POLL_SECONDS = 0.25
+# This replaces `POLL_SECONDS` for LONG_WAIT while others are ahead, so that a long line causes few polls.
+LONG_POLL_SECONDS = 2.0
 
 
 class Action(IntEnum):
@@ -47,6 +49,11 @@ class Action(IntEnum):
     GUARD = 2  # Wait for the turn, and hold back other writes to the keys during it.
     COMMIT = 3  # Let transactions pass the guard, because the contender's own follows.
     LEAVE = 4
+    LONG_WAIT = 5  # Like WAIT, with a longer poll. Servers before 0.17 reject it.
+
+    @property
+    def max_poll_seconds(self) -> float:
+        return LONG_POLL_SECONDS if self is Action.LONG_WAIT else POLL_SECONDS
 
 
 class Outcome(IntEnum):

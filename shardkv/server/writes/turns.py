@@ -13,7 +13,7 @@ here can only delay or starve callers. So a change must preserve these invariant
 1. The line is in the order of the tickets, and a contender's ticket never falls while it is in line.
 2. A poll returns the turn only if no contender ahead conflicts, and as soon as it has then settled (`Turns`).
 3. Only a contender that is first has a guard in effect, so two guards never conflict.
-4. Every wait is bounded: a poll by `POLL_SECONDS`, and a held write by the length of one turn.
+4. Every wait is bounded: a poll by its action's `max_poll_seconds`, and a held write by the length of one turn.
 5. If the clerks fall silent, timers remove every contender, guard and probation, and free their room.
 
 The rules of `turn_fairness.py` only drop contenders and move them back, so they can be tuned without breaking
@@ -41,6 +41,9 @@ A request has one of five actions. Each of the first three puts the contender in
     GUARD    The same, with a guard. A clerk asks for one after losing in its turn, or if it has very many keys.
     COMMIT   Announce the commit, so that it may pass its own guard. The commit itself is a normal write.
     LEAVE    Leave the line, which ends the turn.
+
+LONG_WAIT is a variant of WAIT whose poll lasts longer while the contender is blocked. Only a transaction in one
+group may send it, because its turns in other groups would run out meanwhile.
 
 A reply has the ticket and one of four outcomes. The reply to COMMIT and LEAVE is always DROPPED, and is unused.
 
@@ -260,7 +263,7 @@ class Turns:
 
     async def _wait(self, contender: Contender, action: Action, known_ticket: int) -> Outcome:
         """Run one poll, and then give the clerk a limited time for its next request, or drop the contender."""
-        self._expire_after(contender, POLL_SECONDS + TURN_SECONDS)
+        self._expire_after(contender, action.max_poll_seconds + TURN_SECONDS)
         outcome = await self._poll(contender, action, known_ticket)
         if contender.is_dropped:
             return Outcome.DROPPED
@@ -274,10 +277,11 @@ class Turns:
 
     async def _poll(self, contender: Contender, action: Action, known_ticket: int) -> Outcome:
         """Wait for the turn, for the end of the poll, or for a new ticket, which the other groups need."""
-        deadline = self._loop.time() + POLL_SECONDS
+        began = self._loop.time()
         was_first = contender.blocker is None
         has_waited = False
         while not self._try_to_settle(contender, wants_guard=action is Action.GUARD):
+            deadline = began + (POLL_SECONDS if contender.blocker is None else action.max_poll_seconds)
             if self._loop.time() >= deadline:
                 if was_first and contender.blocker is None:  # It has been first for a whole poll.
                     self._drop_locked()
