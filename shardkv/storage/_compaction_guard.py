@@ -17,8 +17,8 @@ A compaction of overwritten data needs far less space than its input has, but of
 much. So a pause also ends for a *trial*, unless the output is known to be too large.
 
 **Restarts cannot loop.** A restart needs either space for the input of any compaction, or deletes since the
-database was opened. A trial is recorded in a file until it has succeeded, and the next one needs twice the free
-space. So a compaction that has failed is not tried again and again under the same conditions.
+database was opened. A trial is recorded in a file until it has succeeded or is cancelled, and the next one
+needs twice the free space. So a failed compaction is not tried again and again under the same conditions.
 """
 
 from __future__ import annotations
@@ -149,6 +149,20 @@ class CompactionGuard:
         # A compaction is pending, then runs, and may then have failed. So reading in this order misses none.
         if self._property("compaction-pending") or self._property("num-running-compactions") or self.has_failed:
             return
+        self._forget_trial()
+
+    def cancel_trial(self) -> None:
+        """Call this before the database is closed. A trial that has done no harm may then be repeated."""
+        if self.is_paused or not self._trial_free_bytes:
+            return
+        with suppress(OSError):
+            # The Raft log may run out of space before the compaction does, and so cause this stop. RocksDB
+            # counts a failure before it deletes the output, so reading in this order misses neither.
+            has_filled_disk = self._free_bytes() < self._trial_free_bytes // FULL_RESERVE_DIVISOR
+            if not has_filled_disk and not self._property("background-errors"):
+                self._forget_trial()
+
+    def _forget_trial(self) -> None:
         self._trial_path.unlink(missing_ok=True)
         self._trial_free_bytes = 0
 

@@ -105,7 +105,12 @@ def test_a_scratch_database_is_never_paused(disk):
     assert not disk.is_paused
 
 
-def test_an_installed_snapshot_resumes_its_compactions(disk, tmp_path_factory):
+def test_an_installed_snapshot_cancels_a_trial_and_resumes_its_compactions(disk, tmp_path_factory):
+    disk.reopen_with(DUE_TABLES, 22_000, overwrites=True)
+    disk.poll()
+    assert (disk.directory / TRIAL).exists()
+    disk.free_bytes = PLENTY
+
     async def install(sender):
         source, sink = await sender.open_snapshot(), disk.engine.open_sink(META)
         await stream_into(source, sink, lambda data: data)
@@ -115,7 +120,7 @@ def test_an_installed_snapshot_resumes_its_compactions(disk, tmp_path_factory):
     with closing(filled(tmp_path_factory.mktemp("sender"))) as sender:
         asyncio.run(install(sender))
     disk.settle()
-    assert not disk.is_paused
+    assert not disk.is_paused and not (disk.directory / TRIAL).exists()
 
 
 def test_compressed_tables_count_with_the_size_that_a_compaction_gives_them(disk):
@@ -195,6 +200,27 @@ def test_a_trial_stays_recorded_until_it_has_succeeded(disk, monkeypatch, name):
     until(lambda: disk.level_0 == 0 and not disk.engine.property("num-running-compactions"))
     pretend(monkeypatch, {name: 1})
     disk.engine._guard.poll(False, lambda count: None)
+    assert (disk.directory / TRIAL).exists()
+
+
+@pytest.mark.parametrize(
+    ("free_bytes", "errors", "stays_recorded"),
+    [(5500, 0, False), (5499, 0, True), (22_000, 1, True)],
+    ids=["harmless", "disk nearly filled", "failed"],
+)
+def test_a_stop_cancels_a_trial_that_has_done_no_harm(disk, monkeypatch, free_bytes, errors, stays_recorded):
+    disk.reopen_with(DUE_TABLES, 22_000, overwrites=True)
+    disk.poll()
+    disk.free_bytes = free_bytes
+    pretend(monkeypatch, {"background-errors": errors})
+    disk.reopen_with(0, 22_000)
+    assert (disk.directory / TRIAL).exists() is stays_recorded
+
+
+def test_a_stop_keeps_the_record_of_an_earlier_trial(disk):
+    (disk.directory / TRIAL).write_text("22000")
+    disk.reopen_with(DUE_TABLES, 22_000, overwrites=True)
+    disk.reopen_with(0, 22_000)
     assert (disk.directory / TRIAL).exists()
 
 
