@@ -467,7 +467,11 @@ async def abort(controller: ControllerClient, dialer: Dialer) -> int:
             raise BackupError(f"shard {shard} of {target} has changed meanwhile: abort the restore again")
         insort(run.shards, LockedShard.from_reply(shard, target, reply), key=attrgetter("start"))
 
-    if places:
+    first_lock = found[0][1].fence if found else pb.RestoreFence()
+    if first_lock.sealed and first_lock.name == LAYOUT_RUN_NAME:
+        # There is no data to delete, and the shards begin to move as soon as they are open.
+        await run._finish_other_run(first_lock.run, *places[0])
+    elif places:
         await take_over(places[0])  # This lock arbitrates between runs.
         await run_each(places[1:], take_over, OPTIONS.max_steps_in_flight)
     await run._end()
