@@ -24,6 +24,7 @@ from tests.sim import loop
 from tests.sim.backups.writers import true_ms
 from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console
+from tests.sim.world import FREE_BYTES
 
 pytestmark = pytest.mark.costly
 
@@ -275,6 +276,39 @@ def test_a_restore_that_has_filled_one_group_is_repeated_in_a_new_layout():
     run_in(separate_disks(3, 200_000), scenario)
 
 
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_a_restore_that_has_run_out_of_space_despite_the_estimate_uses_added_groups(monkeypatch, is_prepared):
+    """The values compress well, but the simulator's engine stores them as they are."""
+    monkeypatch.setitem(FREE_BYTES, Space.LOW, 100_000)  # With this reserve, no disk becomes FULL.
+    pairs = [(key, bytes(len(value))) for key, value in PAIRS]
+
+    async def scenario(world):
+        await world.leave(3, 4)
+        await world.settle()
+        if is_prepared:
+            await split_at(world, pairs[20][0])
+        with pytest.raises(BackupError, match="Add machines"):
+            await restore(world, pairs=pairs, rate=RATE)
+        await world.join(3, 4)
+        await restore_all(world, pairs)
+
+    run_in(separate_disks(4, 250_000), scenario)
+
+
+def test_a_repetition_trusts_the_compressed_size_while_no_disk_is_low(monkeypatch):
+    pairs = [(key, bytes(len(value))) for key, value in PAIRS]
+
+    async def scenario(world):
+        await fail_in_the_default_map(world)
+        monkeypatch.delattr(_layout, "locked_cluster")
+        monkeypatch.setattr(cluster_writer.Installer, "install", mock.AsyncMock())
+        before = await world.config()
+        await restore(world, pairs=pairs)
+        assert await world.config() == before
+
+    run_in(separate_disks(3, 200_000), scenario)
+
+
 def test_changes_that_wait_for_the_locks_of_a_failed_restore_take_effect_first():
     async def scenario(world):
         await fail_in_the_default_map(world)
@@ -301,11 +335,16 @@ def test_a_repetition_counts_the_interrupted_data_as_free_and_keeps_clients_out(
 
 
 @pytest.mark.parametrize(
-    ("leftover_bytes", "seconds"),
-    [({0: 16 << 20}, 0), ({0: 90 << 20, 50: 40 << 20, 100: 0}, 100), ({0: 90 << 20}, 60)],
-    ids=["little", "slowly freed", "never freed"],
+    ("leftover_bytes", "disk_bytes", "seconds"),
+    [
+        ({0: 16 << 20}, 200 << 20, 0),
+        ({0: 90 << 20, 50: 40 << 20, 100: 0}, 200 << 20, 100),
+        ({0: 90 << 20}, 8900 << 20, 60),
+        ({0: 90 << 20}, 9100 << 20, 0),
+    ],
+    ids=["little", "slowly freed", "never freed", "ample space"],
 )
-def test_a_restore_writes_only_once_the_space_of_deleted_data_is_free(leftover_bytes, seconds):
+def test_a_restore_writes_only_once_the_space_of_deleted_data_is_free(leftover_bytes, disk_bytes, seconds):
     async def scenario(world):
         (process,) = world.of(1)
         began = loop.world_time()
@@ -317,7 +356,7 @@ def test_a_restore_writes_only_once_the_space_of_deleted_data_is_free(leftover_b
             await restore_all(world, PAIRS[:10])
         assert loop.world_time() - began == pytest.approx(seconds, abs=3)
 
-    run_in(separate_disks(1, 0), scenario)
+    run_in(separate_disks(1, disk_bytes), scenario)
 
 
 def test_a_restore_waits_a_minute_for_a_group_to_free_space():
@@ -344,6 +383,31 @@ def test_an_interrupted_layout_can_be_aborted():
         await world.settle()
         assert await everything(world) == {}
         await restore_all(world)
+
+    run_in(separate_disks(4, 250_000), scenario)
+
+
+def test_a_layout_that_is_interrupted_while_it_opens_the_shards_can_be_aborted():
+    async def scenario(world):
+        killing = mock.patch.object(cluster_writer.RestoreRun, "open", side_effect=BackupError("killed"))
+        with killing, pytest.raises(BackupError, match="killed"):
+            await restore(world, pairs=PAIRS)
+        assert await abort(world.controller, world._dialer) == 8
+        assert not await locks(world)
+
+    run_in(separate_disks(4, 250_000), scenario)
+
+
+def test_a_write_between_the_layout_and_the_data_fails_the_restore_and_is_kept(monkeypatch):
+    async def scenario(world):
+        async def lay_out_and_write(*arguments):
+            await _layout.lay_out(*arguments)
+            await world.clerk().put(PAIRS[200][0], b"mine")
+
+        monkeypatch.setattr("shardkv.backup.restoring.restore.lay_out", lay_out_and_write)
+        with pytest.raises(BackupError, match=HAS_DATA):
+            await restore(world, pairs=PAIRS)
+        assert await everything(world) == {PAIRS[200][0]: b"mine"}
 
     run_in(separate_disks(4, 250_000), scenario)
 

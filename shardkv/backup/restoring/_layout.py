@@ -34,12 +34,13 @@ from shardkv.shardctrler.balance.options import OPTIONS as BALANCER_OPTIONS
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.shard_map import Config, Gid, ShardId
 from shardkv.wire.calls import Dialer
-from shardkv.wire.status import reachable
+from shardkv.wire.status import ReplicaStatus, reachable
 from shardkv.wire.util.tasks import run_each
 from shardkv.wire.util.text import format_size
 
 # An empty replica whose database is larger than this still has the files of an interrupted restore.
 MAX_LEFTOVER_BYTES = 16 << 20
+MAX_LEFTOVER_SHARE = 0.01  # Files that would add less than this to a disk's free space are not worth a wait.
 
 
 async def lay_out(
@@ -61,9 +62,12 @@ async def lay_out(
     locks = await list_all_locks(controller, dialer, config)
     actual = _actual_owners(slices, mapped, locks)
     is_half_done = any(lock.fence.name == LAYOUT_RUN_NAME for _, lock in locks)
+    # The sizes are estimates. An earlier restore that has filled a disk shows that they are too low.
+    has_filled_disk = bool(locks) and any(status.space != "ENOUGH" for status in _replicas(overview))
 
     def fits(owners: Sequence[Gid]) -> bool:
-        return disks.fullest_share(sizes_by_group(owners, [each.min_bytes for each in slices])) <= 1
+        sizes = [each.max_bytes if has_filled_disk else each.min_bytes for each in slices]
+        return disks.fullest_share(sizes_by_group(owners, sizes)) <= 1
 
     if locks and not is_half_done and fits(actual):
         return  # An interrupted restore is repeated in its shards, so clients stay locked out.
@@ -87,14 +91,21 @@ async def wait_for_freed_space(controller: ControllerClient, dialer: Dialer) -> 
     now = asyncio.get_running_loop().time
     least_bytes, deadline = inf, inf
     while now() < deadline:
-        groups = (await _overview(controller, dialer)).groups.values()
-        sizes = [status.state_bytes for replicas in groups for status in reachable(replicas).values()]
-        leftover_bytes = sum(size for size in sizes if size > MAX_LEFTOVER_BYTES)
+        leftover_bytes = sum(
+            status.state_bytes
+            for status in _replicas(await _overview(controller, dialer))
+            if status.state_bytes > max(MAX_LEFTOVER_BYTES, MAX_LEFTOVER_SHARE * status.free_bytes)
+        )
         if not leftover_bytes:
             return
         if leftover_bytes < least_bytes:
             least_bytes, deadline = leftover_bytes, now() + OPTIONS.leader_timeout_seconds
         await asyncio.sleep(OPTIONS.heartbeat_seconds)
+
+
+def _replicas(overview: Overview) -> list[ReplicaStatus]:
+    """The statuses of the groups' reachable replicas."""
+    return [status for replicas in overview.groups.values() for status in reachable(replicas).values()]
 
 
 async def _overview(controller: ControllerClient, dialer: Dialer) -> Overview:
