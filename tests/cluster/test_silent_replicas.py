@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import contextmanager
 from math import inf
 from random import Random
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -162,18 +164,38 @@ def test_a_late_reading_of_a_clock_is_not_used() -> None:
     assert run(wall_clocks(Timed(script), ["1.9", "2.1"])) == [1]
 
 
-@one_group
-async def test_a_restore_skips_a_frozen_first_replica(world: World) -> None:
+async def seconds_of_restore_beside_a_frozen_replica(world: World) -> float:
     world.of(1)[0].host.pause()
     await asyncio.sleep(3)
-    assert await seconds_of(restore(world, pairs=NEW[:3], dialer=SimDialer(world.network, "restore:1"))) < 0.5
+    return await seconds_of(restore(world, pairs=NEW[:3], dialer=SimDialer(world.network, "restore:1")))
+
+
+@contextmanager
+def without_layout():
+    """Skip the steps of a restore that request the status of every replica."""
+    with patch.multiple(
+        "shardkv.backup.restoring.restore", lay_out=AsyncMock(), wait_for_freed_space=AsyncMock()
+    ):
+        yield
+
+
+@one_group
+async def test_a_restore_skips_a_frozen_first_replica(world: World) -> None:
+    with without_layout():
+        assert await seconds_of_restore_beside_a_frozen_replica(world) < 0.5
+
+
+@one_group
+async def test_the_layout_of_a_restore_waits_only_briefly_for_a_frozen_replica(world: World) -> None:
+    assert await seconds_of_restore_beside_a_frozen_replica(world) < STATUS_TIMEOUT_SECONDS + 0.5
 
 
 @one_group
 async def test_a_restore_goes_on_at_another_replica_after_a_malformed_reply(world: World) -> None:
     addresses = [process.address for process in world.of(1)]
     garbled = Scripted(lambda *call: ok_reply(b"\xff") if len(garbled.asked) == 1 else None, world._dialer)
-    await restore(world, pairs=NEW[:3], dialer=garbled)
+    with without_layout():
+        await restore(world, pairs=NEW[:3], dialer=garbled)
     assert garbled.asked[:2] == addresses[:2]
 
 

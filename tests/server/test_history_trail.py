@@ -277,5 +277,8 @@ async def test_a_listing_ends_if_a_recovery_loses_its_last_entries(world):
     ("upto", "through", "is_cut_short"), [(4, 9, True), (5, 9, True), (6, 9, False), (5, 5, False)]
 )
 def test_a_log_is_cut_short_if_an_unfinished_page_makes_no_progress(upto, through, is_cut_short):
-    request, page = SimpleNamespace(after=5, through=through), SimpleNamespace(upto=upto)
+    request, page = (
+        SimpleNamespace(after=5, through=through),
+        SimpleNamespace(upto=upto, ends_inside_entry=False),
+    )
     assert _is_cut_short(request, page) == is_cut_short

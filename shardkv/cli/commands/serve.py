@@ -345,8 +345,7 @@ def _proxy_address_options(default_port: int) -> Callable[[Callable[..., Any]], 
     default=4.0,
     show_default=True,
     help=(
-        "Timeout of each command in seconds. Keep it below the clients' socket_timeout, after which they "
-        "retry."
+        "Timeout of each command in seconds. Keep it below the clients' socket_timeout, after which they retry."
     ),
 )
 @tls_options
