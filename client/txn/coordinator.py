@@ -97,6 +97,7 @@ from shardkv.wire.kv.transactions import (
 )
 from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
+from shardkv.wire.util.text import format_mib
 
 
 @dataclass(frozen=True)
@@ -612,7 +613,11 @@ class Coordinator:
         if status == Status.CAS_FAILED:
             return status, key
         error = error_for_status(status)
-        raise type(error)(f"key {quoted(key)}, in a transaction: {error}")
+        text = f"key {quoted(key)}, in a transaction: {error}"
+        if status == Status.VALUE_TOO_LARGE:  # A participant votes so for its own size too.
+            part_limit = format_mib(MAX_PARTICIPANT_BYTES)
+            text += f". In two-phase commit, a value and its overhead must also fit into {part_limit}"
+        raise type(error)(text)
 
     def _split(self, body: Body, max_bytes: int, is_small: bool, value_sizes: ValueSizes) -> list[Part] | bytes:
         """Split a body into parts by shard, or by group if those would be too many.

@@ -99,7 +99,8 @@ REJECTIONS: dict[int, tuple[ErrorCode, str]] = {
     Status.BAD_OPERATION: (ErrorCode.INVALID, "the operation is malformed: check the range of `ttl_ms`"),
     Status.VALUE_TOO_LARGE: (
         ErrorCode.TOO_LARGE,
-        "this write would make the value larger than the server allows",
+        "this write would make the value larger than the server allows, "
+        "which across groups is at most 8 MiB with its overhead",
     ),
     Status.ABANDONED: (ErrorCode.REFUSED, "another call has used this identity: use a new `seq`"),
     Status.NOT_A_NUMBER: (ErrorCode.NOT_A_NUMBER, "the key's value is not a 64-bit decimal integer"),

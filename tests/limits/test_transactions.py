@@ -390,7 +390,7 @@ async def test_a_larger_value_is_refused_in_a_transaction_with_parts(world):
 async def test_the_limit_for_a_value_holds_in_a_transaction(world):
     clerk = world.clerk(timeout=10)
     await clerk.put(HERE, bytes(MIB))
-    async with refused(world, "would make the value larger", ValueTooLarge):
+    async with refused(world, "would make the value larger.* must also fit into 8 MiB", ValueTooLarge):
         await clerk.atomic().append(HERE, b"1").put(THERE, b"").commit()
     async with refused(world, "a value may have at most", ValueTooLarge):  # The clerk asks for the limits late.
         await world.clerk().put(THERE, bytes(7 * MIB), keep_ttl=True)
