@@ -10,7 +10,8 @@ One command must not make the others fail:
 - If it raises an error, only its own writes are undone.
 - Commands share a queue only if they need the same groups, so a dead group fails only those that need it.
 - Its other keys are read first. If one is locked or forbidden, the command leaves the queue and runs alone.
-- If the transaction is rejected, for example for its size, each of its commands runs alone.
+  A key that is locked after this check still blocks the one transaction that has it.
+- If the transaction is rejected, for example for its size, it is halved until the cause runs alone.
 - It has its own deadline, which does not end the transaction.
 """
 
@@ -20,6 +21,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Protocol
 
 from shardkv.client.errors import (
@@ -43,7 +45,7 @@ MAX_COMMANDS = 512  # Executing this many commands blocks the event loop for a f
 MAX_KEYS = MAX_PART_KEYS // 2  # A read and a write for each key still fit into one participant.
 MAX_WRITTEN_BYTES = 4 << 20  # A transaction that writes this much takes no further command.
 # The share of the timeout for which a queue waits for a lone command, or for a key that may be locked.
-PATIENCE_SHARE = 0.125
+SHORT_WAIT_SHARE = 0.125
 # The errors that a command's own arguments, or the values that it finds, can cause.
 OWN_ERRORS = (CommandError, CounterOverflow, KeyTooLarge, NotANumber, ValueTooLarge)
 
@@ -120,28 +122,36 @@ class KeyQueue:
         """Commit transactions until no command waits."""
         while commands := self._next_commands():
             Deadline.current.set(Deadline(asyncio.get_running_loop().time() + self.clerk.timeout))
-            try:
+            with suppress(ShardKVError):  # The commit then fails in the same way.
                 await self._release_blocked(commands)
-                await self._commit([command for command in commands if not command.outcome.done()])
-            except TransactionConflict:
-                pass  # The commands keep their places until their deadlines.
-            except (CommandError, ShardKVError):  # Nothing was done, and any one command may be the cause.
-                self._readable = set()
-                for command in commands:
-                    command.end(None)
+            await self._commit_or_halve(commands, may_grow=True)
 
     async def _release_blocked(self, commands: Sequence[WaitingCommand]) -> None:
         """Let the commands run alone that have another key which cannot be read promptly."""
         keys = {key for command in commands for key in command.footprint.keys}
-        unknown = sorted(keys - self._readable - {self.key})
-        unreadable = await self.clerk.find_unreadable(unknown, PATIENCE_SHARE * self.clerk.timeout)
+        unchecked = sorted(keys - self._readable - {self.key})
+        unreadable = await self.clerk.find_unreadable(unchecked, SHORT_WAIT_SHARE * self.clerk.timeout)
         for command in commands if unreadable else ():
             if not unreadable.isdisjoint(command.footprint.keys):
                 command.end(None)
         self._readable = keys - unreadable
 
-    async def _commit(self, commands: list[WaitingCommand]) -> None:
-        """Run these commands in one transaction, and later ones that need no further keys."""
+    async def _commit_or_halve(self, commands: list[WaitingCommand], may_grow: bool = False) -> None:
+        """Commit these commands. After a rejection, bisect them: too many would time out if each ran alone."""
+        commands = [command for command in commands if not command.outcome.done()]
+        try:
+            await self._commit(commands, may_grow)
+        except TransactionConflict:
+            pass  # The commands keep their places until their deadlines.
+        except (CommandError, ShardKVError):  # Nothing was done, and any one command may be the cause.
+            self._readable = set()
+            if middle := len(commands) // 2:
+                await asyncio.gather(*map(self._commit_or_halve, (commands[:middle], commands[middle:])))
+            elif commands:
+                commands[0].end(None)
+
+    async def _commit(self, commands: list[WaitingCommand], may_grow: bool) -> None:
+        """Run these commands in one transaction. With `may_grow`, add later ones that need no further keys."""
         reads: dict[bytes, bool] = {}
         for command in commands:
             for key, needs_ttl in command.footprint.reads.items():
@@ -154,13 +164,12 @@ class KeyQueue:
             await self._execute(commands, executor, outcomes)
             # The reads are older than the commands that have arrived meanwhile. A commit that writes validates
             # them later, so it can take those commands too, which saves them a whole transaction's wait.
-            if executor.written_keys():
+            if may_grow and executor.written_keys():
                 later = [command for command in self._next_commands() if command not in outcomes]
-                await self._execute(later, executor, outcomes)
+                await self._execute(takewhile(self._has_readable_keys, later), executor, outcomes)
             await executor.flush()
-            if any(
-                command.outcome.done() for command in outcomes
-            ):  # Its client was told that nothing was done.
+            # The client of a command that has ended was told that nothing was done.
+            if any(command.outcome.done() for command in outcomes):
                 raise TransactionConflict("a command has ended during the attempt")
             for command in outcomes:
                 command.tx = tx
@@ -173,9 +182,12 @@ class KeyQueue:
         for command, outcome in outcomes.items():
             command.end(outcome)
 
+    def _has_readable_keys(self, command: WaitingCommand) -> bool:
+        return command.footprint.keys <= self._readable
+
     async def _execute(
         self,
-        commands: Sequence[WaitingCommand],
+        commands: Iterable[WaitingCommand],
         executor: BufferedExecutor,
         outcomes: dict[WaitingCommand, Outcome],
     ) -> None:
@@ -188,7 +200,7 @@ class KeyQueue:
                     command.end(error)
             if command.outcome.done():
                 continue
-            if executor.written_bytes >= MAX_WRITTEN_BYTES or not command.footprint.keys <= self._readable:
+            if executor.written_bytes >= MAX_WRITTEN_BYTES:
                 return
             try:
                 outcomes[command] = await executor.do_or_undo(command.works)
@@ -260,7 +272,7 @@ class KeyQueues:
     async def _work(self, name: QueueName, lone_end: asyncio.Event) -> None:
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(PATIENCE_SHARE * self._clerk.timeout):
+                async with asyncio.timeout(SHORT_WAIT_SHARE * self._clerk.timeout):
                     await lone_end.wait()
             await self._queues[name].drain()
         finally:

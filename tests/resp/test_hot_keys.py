@@ -200,7 +200,7 @@ def test_a_transaction_takes_no_further_command_once_it_is_large(monkeypatch):
 
 
 @in_world(**ONE_GROUP, replicas=1)
-async def test_a_rejected_commit_lets_each_command_run_alone(world):
+async def test_a_rejected_commit_fails_only_the_commands_that_are_rejected_alone(world):
     proxy = await start_proxy(world)
     send = proxy.clerk._send
 
@@ -212,6 +212,36 @@ async def test_a_rejected_commit_lets_each_command_run_alone(world):
     proxy.clerk._send = accept_only_deletes
     replies = await at_once(proxy, [ADD, [["GETDEL", "a"]], ADD])
     assert list(map(kind_of, replies)) == ["-OOM", "OK", "-OOM"]
+
+
+@in_world(**ONE_GROUP)
+async def test_one_rejected_command_does_not_make_a_crowd_time_out(world):
+    proxy = await start_proxy(world)
+    send = proxy.clerk._send
+
+    async def enforce_quota(make, timeout):
+        if any(key == b"0/full" for _, key, _ in make.args[0].writes):
+            raise OutOfSpace("the quota is used up")
+        return await send(make, timeout)
+
+    proxy.clerk._send = enforce_quota
+    crowd = asyncio.ensure_future(at_once(proxy, [*[ADD] * 250, multi(*ADD, ["SET", "full", 1]), *[ADD] * 250]))
+    await rate_of(proxy, ADD, 5, 4)  # These arrive while the halves commit, and must join only one of them.
+    assert list(map(kind_of, await crowd)) == [*["OK"] * 250, "-OOM", *["OK"] * 250]
+    assert await proxy.connect()("GET", "a") == b"520"
+
+
+@in_world(**ONE_GROUP, replicas=1)
+async def test_the_waiting_commands_of_a_closed_clerk_fail_at_once(world):
+    proxy = await start_proxy(world)
+    crowd = asyncio.ensure_future(at_once(proxy, [ADD] * 5))
+    while not proxy.clerk._queues._queues:
+        await asyncio.sleep(0)
+    began = now()
+    await proxy.clerk.close()
+    assert list(map(kind_of, await crowd))[1:] == ["-ERR"] * 4 and now() - began < 0.1
+    await asyncio.sleep(0)
+    assert not proxy.clerk._queues._queues
 
 
 @pytest.mark.parametrize(
