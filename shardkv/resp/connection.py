@@ -9,9 +9,11 @@ A write with an unknown outcome may still take effect. So the commands that wait
 they could overtake it. Those behind a failed WATCH are rejected too, because they would lead to an EXEC that
 checks nothing. Either rejection ends with the pipeline: redis-py puts such a connection back into its pool.
 
-A client that closes the connection right after sending wants no replies, or still reads them, so all of its
-commands run. One that closes it later has given up waiting, and probably sends its commands again. They then
-get no further attempt after a conflict. `_deadlines.py` says how long each command may take.
+The commands that a client has sent before a clean close still run. A client that closes long after sending has
+given up waiting, and probably sends them again, so they get no further attempt after a conflict. A reset right
+after sending counts as a clean close: `close` causes one if a reply or a TLS session ticket is unread.
+
+`_deadlines.py` says how long each command may take.
 """
 
 from __future__ import annotations
@@ -114,11 +116,14 @@ class Connection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """A client like `nc` sends its commands, closes its side, and still reads the replies."""
-        self._has_ended = True
-        self._has_given_up = self._loop.time() - self._received_at > GIVE_UP_SECONDS
-        self._must_finish = not self._has_given_up
+        self._end_input(is_clean=True)
         self._loop.call_soon(self._advance)
         return self._transport.get_extra_info("ssl_object") is None
+
+    def _end_input(self, is_clean: bool) -> None:
+        self._has_ended = True
+        self._has_given_up = self._loop.time() - self._received_at > GIVE_UP_SECONDS
+        self._must_finish = is_clean or not self._has_given_up
 
     def pause_writing(self) -> None:
         self._is_client_slow = True
@@ -128,18 +133,22 @@ class Connection(asyncio.Protocol):
         self._loop.call_soon(self._advance)
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._is_transport_lost, self._is_client_slow = True, False
+        if not self._has_ended:  # With TLS, uvloop calls `eof_received` only after a close_notify alert.
+            self._end_input(is_clean=error is None)
+        self._is_transport_lost = True
         self._unwritten.clear()
-        if self._must_finish:
+        # A client with many unread replies has not closed cleanly, and its remaining reads may be very large.
+        if self._must_finish and not self._is_client_slow:
             self._advance()
         else:
             self._release()
 
-    def _abort(self) -> None:
-        self._must_finish = False
+    def abort(self) -> None:
+        """Close the connection, and drop its remaining commands."""
+        self._has_ended, self._must_finish = True, False
         if self._is_transport_lost:
             self._release()
-        else:
+        elif self._transport is not None:
             self._transport.abort()
 
     def _release(self) -> None:
@@ -261,6 +270,7 @@ class Connection(asyncio.Protocol):
             has_room = self._input_bytes <= (MAX_BUFFER_BYTES if self._is_client_slow else READ_AHEAD_BYTES)
         if has_room != self._is_reading and not self._has_ended:
             self._is_reading, self._has_paused = has_room, True
+            self._received_at = self._loop.time()  # A pause delays the EOF, which must not look like giving up.
             self._transport.resume_reading() if has_room else self._transport.pause_reading()
         self._update_sizes()
         commands = self._input_bytes + self._parsed_bytes + self._running_bytes
@@ -270,7 +280,7 @@ class Connection(asyncio.Protocol):
         """Admit a client that has sent much data without logging in, or abort if the cluster needs a login."""
         await self._session.try_anonymous()
         if self._session.clerk is None:
-            self._abort()
+            self.abort()
 
     def _close(self) -> None:
         if self._protocol_error is not None and not self._session.is_over:
@@ -308,7 +318,7 @@ class Connection(asyncio.Protocol):
         name = self._commands[0][0].upper()
         if name in HTTP_WORDS:
             self._commands.clear()
-            self._abort()
+            self.abort()
         elif rejection and (name in COMMANDS or session.queue is not None) and name not in AFTER_MULTI:
             self._commands.popleft()
             if session.queue is not None:
@@ -382,7 +392,7 @@ class Connection(asyncio.Protocol):
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._task = None
         if task.cancelled() or task.exception() is not None:
-            self._abort()
+            self.abort()
         if not task.cancelled():
             task.result()  # The loop logs an unexpected error.
             self._advance()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import count
+from weakref import WeakSet
 
 from shardkv.proxy.logins import NotVerified
 from shardkv.proxy.server import Proxy
@@ -13,7 +14,7 @@ from shardkv.resp.commands.database import KeyPrefix
 from shardkv.resp.connection import Connection
 from shardkv.resp.info import Statistics
 from shardkv.wire.calls import Dialer
-from shardkv.wire.rpc.acceptor import Acceptor
+from shardkv.wire.rpc.acceptor import Acceptor, Inbound
 from shardkv.wire.rpc.tls_handshakes import PROXY_OPTIONS
 from shardkv.wire.security.auth import Audit, Login
 from shardkv.wire.security.tls import TlsFiles
@@ -39,13 +40,14 @@ class RedisProxy(Proxy[ProxyClerk]):
         """`timeout` is in seconds per operation. Every key begins with `prefix`, then the database's number."""
         self._prefix = prefix.encode()
         self._connection_ids = count(1)
+        self._connections = WeakSet[Connection]()
         super().__init__(controllers, timeout, certificates, audit)
         self.statistics = Statistics(max_clients=self.max_clients)
 
     def _create_acceptor(self, unauthenticated: int, clients: int, audit: Audit) -> Acceptor:
         return Acceptor(
             "redis",
-            lambda inbound: Connection(self, inbound, next(self._connection_ids)),
+            self._create_connection,
             unauthenticated=unauthenticated,
             clients=clients,
             idle_seconds=IDLE_SECONDS,
@@ -56,12 +58,22 @@ class RedisProxy(Proxy[ProxyClerk]):
             handshakes=PROXY_OPTIONS,
         )
 
+    def _create_connection(self, inbound: Inbound) -> Connection:
+        connection = Connection(self, inbound, next(self._connection_ids))
+        self._connections.add(connection)
+        return connection
+
     def _create_clerk(self, dialer: Dialer) -> ProxyClerk:
         return ProxyClerk(self._controllers, self._timeout, dialer=dialer)
 
     async def open(self, host: str, port: int, is_plaintext: bool = False) -> None:
         await super().open(host, port, is_plaintext)
         self.statistics.port = self.port
+
+    async def close(self) -> None:
+        for connection in list(self._connections):
+            connection.abort()  # If it only lost its transport, it would go on with its commands.
+        await super().close()
 
     def prefix_of(self, database: int) -> KeyPrefix:
         return KeyPrefix(self._prefix, database)

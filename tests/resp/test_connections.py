@@ -2,6 +2,8 @@
 
 import asyncio
 import re
+import socket
+import ssl
 import time
 from pathlib import Path
 
@@ -50,6 +52,22 @@ def test_a_connection_that_has_sent_nothing_outlives_the_default_login_deadline(
         assert await reader.read() == b"+OK\r\n"
         writer.close()
         await proxy.close()
+
+    asyncio.run(scenario())
+
+
+def test_closing_the_proxy_drops_the_commands_of_its_connections():
+    async def scenario():
+        proxy = RedisProxy(["127.0.0.1:1"], 60.0)
+        await proxy._acceptor.open("127.0.0.1", 0)
+        _, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
+        writer.write(b"INCR a\n")
+        while not proxy.statistics.connected_clients or not any(each._task for each in proxy._connections):
+            await asyncio.sleep(0.01)
+        await proxy.close()
+        await asyncio.sleep(0)
+        assert proxy.statistics.connected_clients == 0
+        writer.close()
 
     asyncio.run(scenario())
 
@@ -131,7 +149,7 @@ def test_info_and_time(proxy, two_groups, protocol):
 
 
 @pytest.mark.processes
-def test_large_pipelines_work_over_tls(tmp_path):
+def test_large_pipelines_and_a_close_after_sending_work_over_tls(tmp_path):
     assert CliRunner().invoke(main, ["certs", str(tmp_path)]).exit_code == 0
     port, files = free_port_base(1), {"tls_cert": "node.pem", "tls_key": "node.key", "tls_ca": "ca.pem"}
     with (
@@ -145,6 +163,17 @@ def test_large_pipelines_work_over_tls(tmp_path):
         for value in values:
             pipeline.set("a", value).get("a")
         assert pipeline.execute()[1::2] == values
+
+        # Python closes a TLS socket without a close_notify alert. Its commands still run.
+        context, address = ssl.create_default_context(cafile=tmp_path / "ca.pem"), ("127.0.0.1", port)
+        with context.wrap_socket(socket.create_connection(address), server_hostname="127.0.0.1") as sender:
+            sender.sendall(encode_commands([["PING"]]))
+            assert sender.recv(7) == b"+PONG\r\n"
+            sender.sendall(encode_commands([["INCRBYFLOAT", "sent", 1]] * 5))
+        deadline = time.monotonic() + 60
+        while client.get("sent") != b"5":
+            assert time.monotonic() < deadline
+            time.sleep(0.02)
 
 
 @pytest.mark.processes

@@ -193,13 +193,19 @@ async def test_a_quick_refusal_does_not_shorten_the_timeouts_behind_it(world):
 
 
 @pytest.mark.parametrize(
-    ("closes_after", "is_evicted", "value"), [(0, False, b"3"), (0, True, b"0"), (0.3, False, b"0")]
+    ("end", "closes_after", "value"),
+    [
+        ("EOF", 0, b"3"),
+        ("EOF", 0.3, b"3"),
+        ("TLS without close_notify", 0.3, b"3"),
+        ("reset", 0.2, b"3"),
+        ("reset", 0.3, b"0"),
+        ("unread replies", 0, b"0"),
+        ("eviction", 0, b"0"),
+        ("abort", 0, b"0"),
+    ],
 )
-def test_commands_run_without_a_transport_if_the_client_has_closed_right_after_them(
-    closes_after, is_evicted, value
-):
-    """The first reply to a closed socket causes a reset, which ends the transport."""
-
+def test_commands_run_without_a_transport_after_a_clean_close(end, closes_after, value):
     @in_world(groups=[1], **SMALL)
     async def scenario(world):
         proxy = await start_proxy(world)
@@ -207,12 +213,45 @@ def test_commands_run_without_a_transport_if_the_client_has_closed_right_after_t
         slow_down(proxy, 0.5)
         client.connection.data_received(encode_commands([["GET", "a"], ADD, *multi(ADD), ["INCR", "a"]]))
         await asyncio.sleep(closes_after)
-        client.connection.eof_received()
-        client.inbound.close_reason = "evicted" if is_evicted else ""
-        client.connection.connection_lost(BrokenPipeError())
+        match end:
+            case "EOF":  # The first reply to the closed socket then causes a reset.
+                client.connection.eof_received()
+            case "unread replies":
+                client.connection.pause_writing()
+            case "eviction":
+                client.inbound.close_reason = "evicted"
+            case "abort":
+                client.abort = lambda: None
+                client.connection.abort()
+        client.connection.connection_lost(ConnectionResetError() if end in ("EOF", "reset") else None)
         await asyncio.sleep(5)
         assert proxy.statistics.connected_clients == connected - 1
         assert await proxy.connect()("GET", "a") == value
+
+    scenario()
+
+
+def test_a_pause_in_reading_does_not_make_a_half_close_look_like_giving_up(monkeypatch):
+    monkeypatch.setattr(connection, "READ_AHEAD_BYTES", 10)
+
+    @in_world(groups=[1], **SMALL)
+    async def scenario(world):
+        proxy = await start_proxy(world)
+        client, send, conflicts = proxy.connect(), proxy.clerk._send, [(Status.CAS_FAILED, b"0/a")]
+        await client("PING")
+        slow_down(proxy, 0.3)
+
+        async def conflict_once(make, timeout):
+            return conflicts.pop() if conflicts else await send(make, timeout)
+
+        proxy.clerk._send = conflict_once
+        for commands in [["GET", "a"]], [["INCR", "a"]], [ADD]:
+            client.connection.data_received(encode_commands(commands))
+        assert not client.is_reading
+        while not client.is_reading:
+            await asyncio.sleep(0.001)
+        client.connection.eof_received()
+        assert await client.read(3) == [b"0", 1, b"2"]
 
     scenario()
 

@@ -40,6 +40,11 @@ async def at_once(proxy, requests):
     return [each[-1] for each in replies]
 
 
+def evict(client):
+    client.inbound.close_reason = "evicted"
+    client.connection.connection_lost(None)
+
+
 async def lose_majority(world, proxy, gid):
     """The group's leader still accepts writes for a while, so the proxy cannot know that they will fail."""
     await proxy.connect()("MSET", "b", 1, "z", 1)
@@ -376,12 +381,12 @@ async def test_a_command_that_ends_while_a_later_one_reads_is_not_committed(worl
             clients[2].connection.data_received(encode_commands(PATTERNS["MULTI"]))
         return await multi_get(keys, **options)
 
-    async def reset_connection(*arguments):
+    async def end_connection(*arguments):
         proxy.clerk._read_entries = read_entries
-        clients[1].connection.connection_lost(ConnectionResetError())
+        evict(clients[1])
         return await read_entries(*arguments)
 
-    proxy.clerk.multi_get, proxy.clerk._read_entries = add_command, reset_connection
+    proxy.clerk.multi_get, proxy.clerk._read_entries = add_command, end_connection
     clients[0].connection.data_received(encode_commands([["GETSET", "a", 10]]))
     clients[1].connection.data_received(encode_commands(multi(["GET", "a"], ["INCR", "a"])))
     assert (await clients[2].read(4))[-1] == [11, 1]
@@ -420,13 +425,13 @@ def test_a_conflict_ends_the_command_of_a_client_that_has_given_up(closes_after,
 
 
 @in_world(**ONE_GROUP, replicas=1)
-async def test_the_waiting_command_of_a_reset_connection_does_not_run(world):
+async def test_the_waiting_command_of_an_evicted_connection_does_not_run(world):
     proxy = await start_proxy(world)
     clients = [proxy.connect() for _ in range(3)]
     for client in clients:
         client.connection.data_received(encode_commands(ADD))
     await asyncio.sleep(0)
-    clients[1].connection.connection_lost(ConnectionResetError())
+    evict(clients[1])
     assert await clients[2].read(1) == [b"2"]
 
 
