@@ -129,8 +129,13 @@ class KeyQueue:
     async def _release_blocked(self, commands: Sequence[WaitingCommand]) -> None:
         """Let the commands run alone that have another key which cannot be read promptly."""
         keys = {key for command in commands for key in command.footprint.keys}
-        unchecked = sorted(keys - self._readable - {self.key})
-        unreadable = await self.clerk.find_unreadable(unchecked, SHORT_WAIT_SHARE * self.clerk.timeout)
+        unreadable: set[bytes] = set()
+        if unchecked := sorted(keys - self._readable - {self.key}):
+            timeout = SHORT_WAIT_SHARE * self.clerk.timeout
+            unreadable = await self.clerk.find_unreadable([self.key, *unchecked], timeout)
+        if self.key in unreadable:  # All must wait, as in an election. Afterwards they are faster together.
+            self._readable = {self.key}
+            return
         for command in commands if unreadable else ():
             if not unreadable.isdisjoint(command.footprint.keys):
                 command.end(None)

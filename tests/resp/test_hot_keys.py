@@ -311,6 +311,16 @@ async def test_a_command_that_waits_for_a_locked_key_fails_no_other(world):
 
 
 @in_world(**ONE_GROUP, replicas=1)
+async def test_commands_with_two_keys_stay_together_while_their_group_restarts(world):
+    proxy = await start_proxy(world)
+    await world.crash(await world.leader(1))
+    crowd = asyncio.ensure_future(at_once(proxy, [multi(*ADD, ["GET", "b"])] * 500))
+    await asyncio.sleep(1.5)
+    await world.start_all()
+    assert set(map(kind_of, await crowd)) == {"OK"}
+
+
+@in_world(**ONE_GROUP, replicas=1)
 async def test_a_command_of_a_watching_connection_runs_alone(world):
     proxy = await start_proxy(world)
     watcher = proxy.connect()
