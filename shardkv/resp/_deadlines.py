@@ -25,6 +25,7 @@ from shardkv.client.errors import DeadlineExceeded
 GRACE_SHARE = 0.25
 
 Groups = frozenset[int]
+NO_GROUPS = Groups()
 
 
 @dataclass(slots=True)
@@ -46,7 +47,7 @@ class Backlog:
     """The arrival times of a connection's waiting commands, and the timeouts that they have waited for."""
 
     def __init__(self) -> None:
-        self._arrivals: deque[float] = deque()  # Those of the last parsed commands, in their order.
+        self._arrivals: deque[float] = deque()  # Its last item belongs to the last waiting command.
         self.timeouts: dict[Groups, float] = {}  # When a command that needs these groups has last timed out.
 
     def add(self, count: int, arrived_at: float, waiting: int) -> None:  # Hot path: runs per packet.

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from math import inf
 from typing import Any
 
@@ -32,7 +32,7 @@ from shardkv.client.errors import (
     ShardKVError,
     Unavailable,
 )
-from shardkv.resp._deadlines import Backlog, Deadline, Groups
+from shardkv.resp._deadlines import NO_GROUPS, Backlog, Deadline, Groups
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.dispatch import COMMANDS, Work, work_of
 from shardkv.resp.parser import Command, Parser, ProtocolError, is_watch
@@ -235,7 +235,10 @@ class Connection(asyncio.Protocol):
                 self._protocol_error, self._has_ended = error, True
                 self._input.clear()
                 self._input_bytes = 0
-            self._backlog.add(len(commands), arrived_at, self._count_waiting())
+            # An arrival matters only behind a timeout, which a command that begins at once cannot meet.
+            is_busy = self._commands or self._run or self._step or self._task
+            if is_busy or len(commands) > 1 or self._backlog.timeouts:
+                self._backlog.add(len(commands), arrived_at, self._count_waiting())
             self._commands += commands
 
     def _count_waiting(self) -> int:
@@ -308,8 +311,7 @@ class Connection(asyncio.Protocol):
                     self._reply(CommandError(rejection))
                 self._run, self._taken = None, []
             else:
-                keys = (step[1] for step in self._run.steps)
-                self._set_deadline(lambda clerk: clerk.groups_of(keys))
+                self._set_deadline(self._groups_of(self._run.steps) if self._backlog.timeouts else NO_GROUPS)
                 self._spawn(self._continue(self._run))
             return
         session = self._session
@@ -329,17 +331,17 @@ class Connection(asyncio.Protocol):
                 self._reply(session.queue.add(self._commands.popleft(), session.prefix))
             except (CommandError, ShardKVError) as error:
                 self._reply(error)
+        elif session.clerk is not None and name in COMMANDS:
+            self._start_on_keys(session.clerk)
         elif name == b"MULTI" and len(self._commands[0]) == 1 and self._may_begin_transaction():
             self._commands.popleft()
             self._reply(session.begin_transaction())  # This saves a task.
-        elif session.clerk is None or name not in COMMANDS:
-            self._start_task(None)
         else:
-            self._start_on_keys(session.clerk)
+            self._start_task(None)
 
     def _start_task(self, work: Work | None) -> None:
         session, command = self._session, self._commands.popleft()
-        self._set_deadline(lambda clerk: session.groups_of(command, session.queue))
+        self._set_deadline(session.groups_of(command, session.queue) if self._backlog.timeouts else NO_GROUPS)
         self._spawn(self._do(command, work))
 
     def _start_on_keys(self, clerk: ProxyClerk) -> None:  # Hot path: runs per command.
@@ -351,7 +353,7 @@ class Connection(asyncio.Protocol):
             self._run = Run(clerk, steps, watched.on_result if watched.states else None)
         else:
             self._step, self._taken = steps[0], []
-            self._set_deadline(lambda clerk: clerk.groups_of([steps[0][1]]))
+            self._set_deadline(self._groups_of(steps) if self._backlog.timeouts else NO_GROUPS)
             try:
                 clerk.begin(steps[0], self, self._deadline)
             except ShardKVError as error:
@@ -365,8 +367,9 @@ class Connection(asyncio.Protocol):
 
         Also returns the work of the command after them, if that is of another kind.
         """
-        commands, prefix, steps = self._commands, self._session.prefix, list[Step]()
-        watched, backlog, groups = self._session.watched, self._backlog, Groups()
+        steps: list[Step] = []
+        commands, prefix = self._commands, self._session.prefix
+        watched, backlog, groups = self._session.watched, self._backlog, NO_GROUPS
         while commands and len(steps) < MAX_STEPS:
             try:
                 work = work_of(commands[0], prefix)
@@ -435,14 +438,18 @@ class Connection(asyncio.Protocol):
 
     # ---- Deadlines
 
-    def _set_deadline(self, groups_of: Callable[[ProxyClerk], Groups]) -> None:  # Hot path: runs per command.
+    def _groups_of(self, steps: Sequence[Step]) -> Groups:
+        clerk = self._session.clerk
+        return NO_GROUPS if clerk is None else clerk.groups_of(step[1] for step in steps)
+
+    def _set_deadline(self, groups: Groups) -> None:  # Hot path: runs per command.
         """Set the deadline of the command or batch that begins now. Its groups matter only behind a timeout."""
         clerk, now = self._session.clerk, self._loop.time()
         self._began_at = now
         if clerk is None:
             self._deadline = inf  # `Session.do` shortens it, once the client is admitted.
         elif self._backlog.timeouts:
-            self._deadline = self._backlog.deadline_behind_timeouts(groups_of(clerk), now, clerk.timeout)
+            self._deadline = self._backlog.deadline_behind_timeouts(groups, now, clerk.timeout)
         else:
             self._deadline = now + clerk.timeout
 
@@ -472,8 +479,8 @@ class Connection(asyncio.Protocol):
 
     def set_exception(self, exception: Exception, /) -> None:
         assert self._step is not None
-        if self._is_timeout(exception) and self._session.clerk is not None:
-            self._on_timeout(self._session.clerk.groups_of([self._step[1]]))
+        if self._is_timeout(exception):
+            self._on_timeout(self._groups_of([self._step]))
         self._end_step(self._step, exception)
 
     def _end_step(self, step: Step, outcome: Outcome) -> None:
