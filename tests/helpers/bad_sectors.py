@@ -34,6 +34,8 @@ class BadSectors:
         subprocess.run([*quiet, str(image)], check=True)
         self._mount(image, mount)
         (mount / path.name).write_bytes(data)
+        # Unmounting writes nothing back if another test's new mount namespace has a copy of the mount.
+        subprocess.run(["sync", "--file-system", str(mount)], check=True)
         self._unmount(mount)
         contents = image.read_bytes()
         begin = contents.find(data[:BLOCK])
