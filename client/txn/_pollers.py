@@ -21,7 +21,7 @@ class Pollers:
     """A semaphore for the transactions that poll for one key."""
 
     def __init__(self, slots: int, is_lifo: bool) -> None:
-        self._free_slots = slots
+        self._slots = self._free_slots = slots
         self._is_lifo = is_lifo
         self._waiters = OrderedDict[asyncio.Future[bool], None]()
         # When a leader last kept one of them in its line, or gave it the turn. A leader limits each turn, and
@@ -31,6 +31,10 @@ class Pollers:
     @property
     def is_full(self) -> bool:
         return not self._free_slots
+
+    @property
+    def is_in_use(self) -> bool:
+        return self._free_slots < self._slots
 
     async def acquire(self, stall_seconds: float, deadline: float) -> None:
         """Wait for a slot. Raises TimeoutError at the deadline, or once the line has stalled for that long."""

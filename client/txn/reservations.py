@@ -452,8 +452,10 @@ class Reservation:
         client, footprint = self._client, self.footprint
         gids = frozenset(client.router.lookup(key)[1] for key in chain(footprint.hot_keys, footprint.reads))
         names = [(key, gids, is_overdue) for key in footprint.hot_keys] or [(b"", gids, is_overdue)]
-        in_use = next(filter(None, map(client.slots_by_key.get, names)), None)
-        return in_use or client.slots_by_key.setdefault(names[0], Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue))
+        for pollers in map(client.slots_by_key.get, names):
+            if pollers is not None and pollers.is_in_use:  # Unused ones stay until they are garbage-collected.
+                return pollers
+        return client.slots_by_key.setdefault(names[0], Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue))
 
     async def _acquire_slot(self) -> None:
         """Wait inside the clerk until it may have one more reservation at the servers. Raises TimeoutError.

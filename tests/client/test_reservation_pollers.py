@@ -55,6 +55,18 @@ async def test_a_transaction_waits_behind_pollers_with_one_of_its_keys_and_the_s
 
 
 @in_virtual_time
+async def test_unused_slots_that_are_not_collected_yet_do_not_let_a_transaction_pass():
+    queues = Queues()
+    queues.replies[1] = [LOST]
+    await occupy_slots(queues)
+    unused = Reservation(queues.client)
+    unused.footprint = footprint_of(body_of([b"0"]))
+    kept_alive = unused._find_pollers(is_overdue=False)
+    reservation = await queues.reserve(body_of([b"0", b"a"]), timeout=0.1)
+    assert reservation.is_crowded and not kept_alive.is_in_use
+
+
+@in_virtual_time
 async def test_the_slots_pass_on_in_order_even_if_the_turns_never_end():
     queues, order = Queues(), []
 
