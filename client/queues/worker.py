@@ -7,6 +7,7 @@ values.
 
 1. Scan for the oldest free jobs (`search.py`). Pick one of the first few batches at random, so that workers
    rarely want the same jobs. Concurrent calls share a scan, and divide its batch (`_shared_scans.py`).
+   If the workers are too many for that, they take turns (`_claim_line.py`).
 2. Read the payloads and the stamps.
 3. Commit a transaction that expects both to be unchanged and the claims to be absent. It writes the claims, and
    new stamps that count one more attempt. Jobs without attempts left are not in it: each is buried just before,
@@ -33,6 +34,7 @@ from math import ceil
 
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.errors import ClerkClosed, ShardKVError
+from shardkv.client.queues._claim_line import ClaimLine
 from shardkv.client.queues._shared_scans import SharedScans
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim, delete_job
 from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
@@ -83,6 +85,8 @@ class Worker:
         self._rng = store.clerk_core.rng
         self._search = Search(store, keys.jobs, options.ttl)
         self._scans = SharedScans(self._pick)
+        lock_queues = store.clerk_core.keep_alive.lock_queues
+        self._line = ClaimLine(self.loop, lock_queues, keys.jobs.end + b"/claims")
         self._keep_alive = ClaimKeepAlive(store, keys.name, options, self._on_claim_ended)
         # The number of batches from which the next one is picked. Conflicts raise it, and successes lower it.
         # At 4, a call for 10 jobs scans for 40, and tries to claim the first, second, third or fourth 10.
@@ -113,7 +117,7 @@ class Worker:
         is_waiting = False
         while True:
             try:
-                taken = await self._take_free_jobs(count, timeout)
+                taken = await self._take_free_jobs(count, deadline, timeout)
             except TRANSIENT_ERRORS:
                 if not is_waiting or self.loop.time() + OUTAGE_BACKOFF_SECONDS >= deadline:
                     raise
@@ -147,27 +151,34 @@ class Worker:
         """End the waiting calls, and give back all jobs. Wait up to `timeout` seconds for the replies."""
         self._is_closed = True
         self._search.close()
+        self._line.leave()
         await self._keep_alive.end_all(counts_attempts, timeout)
 
     # ---- Step 1: picking
 
-    async def _take_free_jobs(self, count: int, timeout: float) -> list[TakenJob]:
-        """Claim jobs that are free now. Return none if there are none, or others win for `timeout` seconds."""
+    async def _take_free_jobs(self, count: int, wait_deadline: float, timeout: float) -> list[TakenJob]:
+        """Claim jobs that are free now. Return none if there are none, or others win for `timeout` seconds.
+
+        A call that may wait until a later `wait_deadline` keeps its place in the line of a crowded queue.
+        """
         deadline = self.loop.time() + timeout
         while True:
             self._check_open()
-            # Otherwise later jobs would overtake those that a failed call is still releasing.
-            await self._keep_alive.wait_for_endings(timeout)
-            try:
-                batch = await self._scans.pick(count, timeout)
-            except asyncio.CancelledError:
-                self._search.rewind()  # The scan may have found jobs for this call, which others can have.
-                raise
-            if not batch:
-                return []
-            taken = await self._take_batch(batch, timeout)
-            if taken:
-                return taken
+            async with self._line.turn(count, max(deadline, wait_deadline)):
+                # Otherwise later jobs would overtake those that a failed call is still releasing.
+                await self._keep_alive.wait_for_endings(timeout)
+                began = self.loop.time()
+                try:
+                    batch = await self._scans.pick(count, timeout)
+                except asyncio.CancelledError:
+                    self._search.rewind()  # The scan may have found jobs for this call, which others can have.
+                    raise
+                if not batch:
+                    return []
+                taken = await self._take_batch(batch, timeout)
+                if taken:
+                    return taken
+                self._line.record_loss(self.loop.time() - began, self._spread)
             if self.loop.time() >= deadline:
                 return []
 
@@ -280,6 +291,7 @@ class Worker:
         try:
             if await transaction.commit(timeout):
                 self._spread = max(self._spread * SEARCH.spread_decay, 1.0)
+                self._line.pass_turn()  # The next worker's scan will see these claims.
                 await self._confirm(claims, sent_at, timeout)
             else:
                 # An expired job is no sign of other workers, and a lone one must go on taking the oldest jobs.

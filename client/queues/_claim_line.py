@@ -1,0 +1,70 @@
+"""The fallback from optimistic claims: the workers of a crowded queue take turns to scan and claim.
+
+If workers want more jobs than the widest scan lists, most claims conflict, and that work delays the others. So
+a worker that has lost much time in such a conflict waits in a line before each attempt. The line is a ticket
+queue like that of the idle workers (`turns.py`), and safety does not depend on it either.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from math import inf
+
+from shardkv.client.coordination.lock_queue import Place, QueueClient
+from shardkv.client.errors import ShardKVError
+from shardkv.client.queues.options import MAX_TAKE, SEARCH
+from shardkv.wire.util.tasks import cancel
+
+
+class ClaimLine:
+    """One worker's place in the line, which its concurrent calls share. It runs on the core's event loop."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, client: QueueClient, key: bytes) -> None:
+        self._loop, self._client, self._key = loop, client, key
+        self._crowded_until = -inf
+        self._wanted_jobs = 0  # The sum over the calls that wait for the turn, or are making an attempt.
+        self._place: Place | None = None
+        self._waiting: asyncio.Task[None] | None = None  # It is done once the turn has come.
+
+    def record_loss(self, seconds: float, spread: float) -> None:
+        """Record, within `turn`, that an attempt has taken `seconds`, and has got no job."""
+        if seconds > SEARCH.slow_loss_seconds and self._wanted_jobs * spread > MAX_TAKE:
+            self._crowded_until = self._loop.time() + SEARCH.crowded_seconds
+
+    @asynccontextmanager
+    async def turn(self, count: int, deadline: float) -> AsyncIterator[None]:
+        """Enclose an attempt to take `count` jobs. It begins by `deadline`, even without a turn."""
+        if self._place is None and self._loop.time() < self._crowded_until:
+            self._place = Place(self._client, self._key, 0, self._key)
+            self._waiting = self._loop.create_task(_wait_for_turn(self._place))
+        self._wanted_jobs += count
+        try:
+            if self._waiting is not None:
+                max_seconds = min(deadline - self._loop.time(), SEARCH.crowded_seconds)
+                await asyncio.wait([self._waiting], timeout=max_seconds)
+            yield
+        finally:
+            self._wanted_jobs -= count
+            if self._wanted_jobs:
+                self.pass_turn()
+            else:
+                self.leave()
+
+    def pass_turn(self) -> None:
+        """End the turn, if it has come. The first call to be done does that, so new calls cannot prolong it."""
+        if self._waiting is not None and self._waiting.done():
+            self.leave()
+
+    def leave(self) -> None:
+        """Give up the place or the turn. That ends the wait of all calls."""
+        if self._place is not None and not self._loop.is_closed():
+            cancel(self._waiting)
+            self._place.leave()
+            self._place = self._waiting = None
+
+
+async def _wait_for_turn(place: Place) -> None:
+    with suppress(ShardKVError):  # If the error affects jobs too, the scan raises it.
+        await place.wait(SEARCH.line_timeout_seconds)
