@@ -13,7 +13,7 @@ from shardkv.wire.calls import Code, reject
 from shardkv.wire.kv.reservations import LONG_POLL_SECONDS, POLL_SECONDS, TURN_SECONDS
 from tests.client import scripted_transactions as scripted
 from tests.client.scripted_transactions import BOTH, Queues, body_of
-from tests.server.turn_leader import LEAVE, LONG_WAIT, TURN, WAIT, WAITING, Leader
+from tests.server.turn_leader import DROPPED, LEAVE, LONG_WAIT, TURN, WAIT, WAITING, Leader
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
@@ -44,7 +44,7 @@ async def test_a_leader_holds_a_long_poll_until_its_end_or_the_turn(action, seco
 async def test_a_long_poll_is_short_if_nobody_is_ahead():
     leader = Leader()
     leader.waiters.allows = lambda footprint: False  # A blocked read has reserved the key.
-    assert await leader.send("waiter", LONG_WAIT) == (WAITING, 1) and world_time() == POLL_SECONDS
+    assert await leader.send("waiter", LONG_WAIT) == (DROPPED, 1) and world_time() == POLL_SECONDS
 
 
 @pytest.mark.parametrize(

@@ -218,6 +218,25 @@ async def test_a_turn_waits_for_a_blocked_read_that_has_reserved_its_key():
 
 
 @in_virtual_time
+async def test_contenders_are_dropped_after_one_poll_if_one_of_their_keys_stays_reserved():
+    leader = Leader()
+
+    async def retry_blocked_read():
+        while True:
+            leader.waiters.on_report(bytes([True]) + read_frame(read_section(GET, [b"a"])), Limits())
+            await asyncio.sleep(MIN_RESERVATION_SECONDS / 2)
+
+    retries = asyncio.create_task(retry_blocked_read())
+    await asyncio.sleep(0)
+    first = await leader.start("first", WAIT, needs=body("ab"))
+    second = await leader.start("second", Action.LONG_WAIT, needs=body("a"))
+    unaffected = await leader.start("unaffected", Action.LONG_WAIT, needs=body("b"))
+    assert [(await poll)[0] for poll in (first, second, unaffected)] == [DROPPED, DROPPED, TURN]
+    assert world_time() == pytest.approx(POLL_SECONDS)
+    retries.cancel()
+
+
+@in_virtual_time
 async def test_a_turn_does_not_wait_for_a_reservation_that_has_run_out():
     leader = Leader()
     leader.waiters.on_report(bytes([True]) + read_frame(read_section(GET, [b"a"])), Limits())

@@ -360,13 +360,15 @@ class Turns:
         return False
 
     def _drop_locked(self) -> None:
-        """Drop all contenders with a locked key, so that they do not hold up others in other groups.
+        """Drop all contenders with a key that is locked, or reserved by a write that waits for a lock.
+
+        They would hold up others in other groups, and their clerks would take each WAITING for progress.
 
         This runs when one contender has failed to settle for a whole poll, which is taken as the sign of a lock
         that lasts. The others are not timed one by one. If one is dropped needlessly, it only loses its turn.
         """
         for contender in self._line.last_to_first():
-            if self._is_locked(contender):
+            if self._is_locked(contender) or not self._waiters.allows(contender.needs.footprint):
                 self._line.drop(contender)
 
     # ---- Losing the first place
