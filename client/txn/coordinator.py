@@ -519,6 +519,8 @@ class Coordinator:
                 await asyncio.gather(*[self._probe(start, deadline) for start, _ in parts[0].spans[1:]])
             self._router.refresh()
             await asyncio.sleep(with_jitter(delay, self._rng))
+            if self._loop.time() >= deadline:  # An overdue prepare would still be sent, and may get its reply.
+                raise state.outcome_unknown_error()
             delay = next_delay(delay, OPTIONS.conflict_backoff_seconds)
         attempt.record_status(first, status, detail)
         if attempt.decision is None:

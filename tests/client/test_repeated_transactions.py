@@ -1,20 +1,21 @@
-"""A transaction with an identity stays atomic if the process that repeats it has other parts."""
+"""A transaction with an identity stays atomic, and ends, if the process that repeats it has other parts."""
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from unittest import mock
 from unittest.mock import patch
 
 import pytest
 
 from shardkv import shardkv_pb2 as pb
-from shardkv.client.errors import OutOfSpace
+from shardkv.client.errors import OutcomeUnknown, OutOfSpace
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.idempotent import transact
 from shardkv.raft.protocol.space import Space
 from shardkv.wire.kv.frames import PUT
-from shardkv.wire.kv.transactions import Body
+from shardkv.wire.kv.transactions import Body, ParticipantStatus
 from tests.cluster.grpc_world import HERE, SESSION, THERE, Context, Write, identity, leader, service_at
 from tests.sim.world import World, in_world
 
@@ -80,3 +81,21 @@ async def test_txn_reads_the_sizes_of_values_only_after_an_overflow_and_is_appli
     await clerk.delete(keys[1])
     assert (await services[0].Txn(request, Context(30))).done
     assert await clerk.count() == len(keys) - 2
+
+
+@in_world(groups=(1, 2), replicas=1, controllers=1, shards=2)
+async def test_the_first_part_is_repeated_until_the_deadline_and_no_longer(world: World):
+    clerk, timeout = world.clerk(), 3.0
+    await clerk.multi_get([HERE, THERE])
+    prepare = mock.AsyncMock(return_value=(ParticipantStatus.SPREAD, b""))  # No reply is ever overdue.
+    clerk._core._coordinator._prepare_first_part = prepare
+    call = asyncio.create_task(
+        transact(clerk, Body(writes=((PUT, HERE, b"1"), (PUT, THERE, b"1"))), SESSION, 1, 0, timeout)
+    )
+    await asyncio.sleep(timeout - 0.5)
+    early_count = prepare.await_count
+    with pytest.raises(OutcomeUnknown):
+        await call
+    final_count = prepare.await_count
+    await clerk.put(HERE, b"2", timeout=1.0)  # It waits for the end of the transaction.
+    assert early_count < final_count == prepare.await_count
