@@ -34,7 +34,9 @@ class Cell(NamedTuple):
     def has_competing_retries(self) -> bool:
         """Whether the callers retry on one key until they win, in a way that no server can queue.
 
-        Some callers then starve, and the share of wasted attempts grows with the callers, on Redis too.
+        Some callers then starve, and the wasted attempts grow with the callers. A crowd's WATCH loops collapse
+        on Redis too. Its polls for a lock do not, but they saturate the proxy's event loop, as that many PINGs
+        would. The holder's release then waits behind the polls of all other connections.
         """
         return self.pattern in ("transaction", "lock") and self.front_end == REDIS and self.keys == "one"
 
