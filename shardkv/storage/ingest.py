@@ -94,8 +94,12 @@ class Ingester:
         """Wait at most so long until no gap is being opened, level 0 has room, and the merges keep up."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while self._opening or self._tables_in(0) >= CROWDED_TABLES or self._merges_lag():
+                while self._opening or self._is_stall_near() or self._merges_lag():
                     await asyncio.sleep(POLL_SECONDS)
+
+    def _is_stall_near(self) -> bool:
+        """Whether level 0 is crowded. While compactions are paused, it neither shrinks nor stalls writes."""
+        return self._tables_in(0) >= CROWDED_TABLES and not self._is_paused()
 
     def _merges_lag(self) -> bool:
         """Whether the next pass of merges is due, although the last one has not ended."""
@@ -103,7 +107,7 @@ class Ingester:
 
     def ingest(self, path: Path, table: Table, end: bytes) -> None:
         """Move the file of a table into the database. The range from its last key to `end` is empty."""
-        if end in self._opening or self._tables_in(0) >= CROWDED_TABLES:
+        if end in self._opening or self._is_stall_near():
             # Only the leader waits for its engine. Here, more tables in level 0 would stall all writes.
             path.unlink()
             self._write_pairs(table)

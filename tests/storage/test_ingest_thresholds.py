@@ -27,7 +27,10 @@ class Target:
         self.database.property_int_value.return_value = 0
         self.database.property_value.return_value = "0"
         self.queued = []
-        self.ingester = Ingester(CompactionLimit(self.database), directory, self.queued.append, open_files=256)
+        self.is_paused = False
+        self.ingester = Ingester(
+            CompactionLimit(self.database), directory, self.queued.append, 256, lambda: self.is_paused
+        )
 
     @property
     def gaps(self):
@@ -85,11 +88,25 @@ def test_the_first_table_makes_compactions_small(target):
     target.database.set_options.assert_called_once_with({"max_compaction_bytes": str(STEP_BYTES)})
 
 
-@pytest.mark.parametrize(("tables", "seconds"), [(CROWDED_TABLES - 1, 0), (CROWDED_TABLES, 1)])
+@pytest.mark.parametrize(
+    ("tables", "is_paused", "seconds"),
+    [(CROWDED_TABLES - 1, False, 0), (CROWDED_TABLES, False, 1), (CROWDED_TABLES, True, 0)],
+)
 @in_virtual_time
-async def test_the_leader_waits_up_to_its_timeout_while_level_0_is_crowded(target, tables, seconds):
+async def test_the_leader_waits_up_to_its_timeout_for_a_compaction_of_level_0(
+    target, tables, is_paused, seconds
+):
+    target.is_paused = is_paused
     target.database.property_value.return_value = str(tables)
     loop = asyncio.get_running_loop()
     began = loop.time()
     await target.ingester.wait_until_ready(1)
     assert loop.time() - began == pytest.approx(seconds, abs=0.01)
+
+
+def test_a_paused_database_ingests_tables_although_level_0_is_crowded(target):
+    """Pairs that were written one by one would stay uncompressed."""
+    target.is_paused = True
+    target.database.property_value.return_value = str(CROWDED_TABLES)
+    target.ingest(1)
+    assert target.database.ingest_external_file.called and not target.database.write.called
