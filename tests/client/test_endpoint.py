@@ -23,6 +23,7 @@ from shardkv.client.errors import (
     ShardKVError,
     ValueTooLarge,
 )
+from shardkv.client.requests import Limits, check_key
 from shardkv.process.secret_file import fresh_secret
 from shardkv.wire.util.address import split_address
 
@@ -243,3 +244,8 @@ def test_addresses_of_every_kind_are_accepted() -> None:
         "[::1]:5,[fe80::1%eth0]:6,::ffff:10.0.0.1:7,1:2:3:4:5:6:7:8:9"
     )
     assert len(from_environment({"SHARDKV_CONTROLLERS": good}).controllers) == 8
+
+
+def test_the_error_for_a_long_key_gives_its_size_once() -> None:
+    with pytest.raises(errors.KeyTooLarge, match=r"^key 'k+'… \(4097 bytes\) is too long: a key must have 1"):
+        check_key(b"k" * 4097, Limits())
