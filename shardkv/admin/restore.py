@@ -104,7 +104,9 @@ class RestoreRun:
             )
 
         name = manifest.id if request.at is None else f"{manifest.id} at {format_time(point.time_ms)}"
-        report.keys, report.size = await work.write(session.controller, session.dialer, ranges, name, finish)
+        report.keys, report.size = await work.write(
+            session.controller, session.dialer, ranges, name, finish, self._warn
+        )
         return report
 
     async def _warn_of_later_writes(self, timeline: Timeline, point: RestorePoint) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -54,11 +54,12 @@ async def restore(
     rate: float = 0.0,
     dialer: Dialer | None = None,
     left: dict[bytes, int] | None = None,
+    warn: Callable[[str], None] = lambda line: None,
 ) -> tuple[int, int]:
     work = Restore(None, Path(), rate)  # type: ignore[arg-type]
     work._groups = {None: Group(pairs, left or {})}  # type: ignore[dict-item]
     pieces = [HeldRange(b"", b"", None)]  # type: ignore[arg-type]
-    return await work.write(world.controller, dialer or world._dialer, pieces, name)
+    return await work.write(world.controller, dialer or world._dialer, pieces, name, warn=warn)
 
 
 async def everything(world: World) -> dict[bytes, bytes]:

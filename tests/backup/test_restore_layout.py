@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from unittest import mock
 
@@ -144,6 +145,34 @@ def test_data_that_cannot_fit_is_refused_with_the_figures_and_changes_nothing():
         await restore_all(world, PAIRS[:350])
 
     run_in(separate_disks(2, 190_000), scenario)
+
+
+def test_disks_that_are_enlarged_as_a_refusal_advises_get_no_warning():
+    async def scenario(world):
+        with pytest.raises(BackupError) as refusal:
+            await restore(world, pairs=PAIRS)
+        for gid, growth_kb in re.findall(r"the disk of g(\d)-1:1 by ([\d.]+) kB", str(refusal.value)):
+            world.of(int(gid))[0].disk_bytes += round(float(growth_kb) * 1000)
+        await asyncio.sleep(1)
+        await restore(world, pairs=PAIRS, warn=pytest.fail)
+
+    run_in(separate_disks(2, 190_000), scenario)
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_tight_restore_warns_before_it_changes_anything(is_repeated):
+    async def scenario(world):
+        if is_repeated:
+            await interrupt_at(world, 100_000)
+        before = await world.config(), await locks(world)
+        with pytest.raises(BackupError, match=r"^disk space is tight.* enlarge the disk of g\d-1:1 by 1\d\d"):
+            await restore(world, pairs=PAIRS, warn=interrupt)
+        assert (await world.config(), await locks(world)) == before
+
+    def interrupt(warning):
+        raise BackupError(warning)
+
+    run_in(separate_disks(2, 300_000), scenario)
 
 
 def test_a_small_disk_in_the_minority_does_not_prevent_a_restore():
@@ -440,7 +469,7 @@ def test_the_layout_follows_the_data_of_the_restored_time(tmp_path):
     async def restore_latest(world):
         options = "--at", "latest", "--rate", "0.05", "--scratch", str(tmp_path)
         done = await Console(world).type("restore", store, *options)
-        assert done.exit_code == 0, done.output
+        assert done.exit_code == 0 and "! disk space is tight" in done.stderr, done.output
         assert await everything(world) == dict(PAIRS)
 
     run_in(separate_disks(1, 0), fill_and_archive, compact_bytes=1 << 20)
@@ -470,10 +499,12 @@ def test_put_back_fills_several_groups_if_the_shards_are_spread_first(tmp_path):
             await split_at(world, key)
         for gid, key in enumerate((b"user/00000", b"user/00133", b"user/00266"), 1):
             await move_to(world, key, gid)
+            shard = (await world.config()).lookup(key)
+            assert (await Console(world).type("admin", "pin", str(shard.id))).exit_code == 0
         done = await Console(world).type("backup", "put-back", str(tmp_path))
         assert done.exit_code == 0, done.output
         assert await everything(world) == dict(PAIRS)
         assert max(world.used_bytes(world.of(gid)[0]) for gid in (1, 2, 3)) < 200_000
 
     run_in(separate_disks(1, 0), fill_and_back_up)
-    run_in(separate_disks(3, 200_000), put_back, seed=1)
+    run_in(separate_disks(3, 200_000), put_back, seed=1, auto="on")

@@ -184,3 +184,34 @@ def test_a_refusal_names_only_the_worst_of_many_disks():
     text = disks.describe_shortage({gid: (9 + gid) * KB for gid in range(1, 8)})
     assert text.startswith("the disk of G:70 would need 16.0 kB, and has 10.0 kB above its reserve; ")
     assert text.count("would need") == 5 and text.endswith("in all, 6 disks are too small")
+
+
+# ---- Advice
+
+
+@pytest.mark.parametrize(
+    ("group", "data_kb", "room_kb", "growth"),
+    [
+        ("A", 100, 200, None),
+        ("A", 100, 199, "21.0 kB"),
+        ("AA", 100, 399, "41.0 kB"),
+        ("A", 100_000, 267_109, None),
+        ("A", 100_000, 267_108, "26.7 MB"),
+    ],
+)
+def test_a_disk_is_tight_without_room_for_twice_its_data_and_the_logs(group, data_kb, room_kb, growth):
+    advice = disks_of([group], {"A": room_kb}).advise_growth({1: data_kb * KB})
+    assert advice.endswith(f"enlarge the disk of A:10 by {growth}") if growth else advice == ""
+
+
+@pytest.mark.parametrize("count", [5, 6])
+def test_the_advice_names_only_the_tightest_of_many_disks(count):
+    disks = disks_of("ABCDEF", dict.fromkeys("ABCDEF", 10))
+    advice = disks.advise_growth({gid: 10 * gid * KB for gid in range(1, count + 1)})
+    assert advice.count("the disk of") == 5 and ("A:10" in advice) == (count == 5)
+    assert advice.endswith("the other disks by up to as much") == (count == 6)
+
+
+def test_a_refusal_advises_room_for_twice_the_uncompressed_data():
+    with pytest.raises(BackupError, match=r"would need 20\.0 kB.* enlarge the disk of A:10 by 210\.0 kB"):
+        _choose_owners(disks_of(["A"], {"A": 10}), [Slice(b"", 20 * KB, 100 * KB)], [1])

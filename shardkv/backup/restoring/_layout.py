@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from math import inf
 
@@ -44,9 +44,16 @@ MAX_LEFTOVER_SHARE = 0.01  # Files that would add less than this to a disk's fre
 
 
 async def lay_out(
-    controller: ControllerClient, dialer: Dialer, data_in: PairsIn, ttls_in: PairsIn, needs_versions: bool
+    controller: ControllerClient,
+    dialer: Dialer,
+    data_in: PairsIn,
+    ttls_in: PairsIn,
+    needs_versions: bool,
+    warn: Callable[[str], None],
 ) -> None:
-    """Give the cluster a map that the data fits. The arguments are those of `Installer` and `locked_cluster`.
+    """Give the cluster a map that the data fits, and call `warn` first if the space is tight.
+
+    The other arguments are those of `Installer` and `locked_cluster`.
 
     Raises BackupError, before it changes anything if the data cannot fit. Also raises AccessDenied,
     AdminRefused and ControllerUnavailable.
@@ -69,12 +76,18 @@ async def lay_out(
         sizes = [each.max_bytes if has_filled_disk else each.min_bytes for each in slices]
         return disks.fullest_share(sizes_by_group(owners, sizes)) <= 1
 
+    def warn_if_tight(owners: Sequence[Gid]) -> None:
+        if advice := _advise_growth(disks, slices, owners):
+            warn(f"disk space is tight, so replicas may restart, and the restore may fail. {advice}")
+
     if locks and not is_half_done and fits(actual):
+        warn_if_tight(actual)
         return  # An interrupted restore is repeated in its shards, so clients stay locked out.
     chosen = _choose_owners(disks, slices, mapped)
     needs_changes = is_half_done or chosen != mapped or bool(_cuts_by_size(config, slices))
     if needs_changes and not is_half_done and fits(mapped) and await _is_prepared(controller, overview):
         chosen, needs_changes = mapped, False
+    warn_if_tight(chosen)
     if needs_changes or chosen != actual:
         async with locked_cluster(controller, dialer, LAYOUT_RUN_NAME, needs_versions):
             if needs_changes:
@@ -149,8 +162,13 @@ def _choose_owners(disks: Disks, slices: Sequence[Slice], mapped: list[Gid]) -> 
     raise BackupError(
         f"the data does not fit into this cluster, so nothing was changed. One copy of it takes about "
         f"{format_size(sum(compressed))}. With the Raft logs, {disks.describe_shortage(planned_sizes)}. "
-        f"{ADD_SPACE}"
+        f"{_advise_growth(disks, slices, planned)}. {ADD_SPACE}"
     )
+
+
+def _advise_growth(disks: Disks, slices: Sequence[Slice], owners: Sequence[Gid]) -> str:
+    """See `Disks.advise_growth`. It gets the uncompressed sizes, because a compaction may not compress."""
+    return disks.advise_growth(sizes_by_group(owners, [each.max_bytes for each in slices]))
 
 
 async def _is_prepared(controller: ControllerClient, overview: Overview) -> bool:

@@ -25,7 +25,8 @@ COMFORTABLE_SHARE = 0.5  # A disk that is filled further has no space for the co
 MAX_LOG_BYTES = ReplicaOptions().compact_bytes
 # A replica measures its disk only twice a second, so about this much of its log may go into the reserve.
 UNNOTICED_BYTES = 16 << 20
-MAX_LISTED_DISKS = 5  # A refusal names this many disks.
+MAX_LISTED_DISKS = 5  # A refusal or a warning names this many disks.
+ADVICE_MARGIN = 1.1  # Advised sizes allow for the file system's overhead, and for a slightly different layout.
 
 Sizes = Mapping[Gid, float]  # The bytes that each group gets.
 
@@ -111,6 +112,24 @@ class Disks:
         if len(short) > MAX_LISTED_DISKS:
             clauses.append(f"in all, {len(short)} disks are too small")
         return "; ".join(clauses)
+
+    def advise_growth(self, sizes: Sizes) -> str:
+        """Say how much to enlarge each disk that lacks room for a second copy of its data. Empty if none does.
+
+        A compaction may need that room: every flushed table spans the data, because the engine has metadata on
+        both sides of it. So a database with a single level below level 0 is rewritten whole.
+        """
+        copies = self._loads(sizes, counts_logs=False)
+        wanted = {disk: load + copies[disk] for disk, load in self._loads(sizes).items()}
+        tight = [disk for disk in wanted if wanted[disk] > self._room[disk]]
+        growth = Counter({disk: round(ADVICE_MARGIN * wanted[disk]) - self._room[disk] for disk in tight})
+        clauses = [
+            f"the disk of {self._addresses[disk]} by {format_size(size)}"
+            for disk, size in growth.most_common(MAX_LISTED_DISKS)
+        ]
+        if len(tight) > MAX_LISTED_DISKS:
+            clauses.append("and each of the other disks by up to as much")
+        return f"For enough room to compact the data, enlarge {', '.join(clauses)}" if tight else ""
 
     def _loads(self, sizes: Sizes, counts_logs: bool = True) -> dict[str, float]:
         """The bytes that each disk would get."""

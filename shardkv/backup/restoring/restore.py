@@ -425,6 +425,7 @@ class Restore:
         ranges: list[HeldRange],
         name: str,
         finish: Callable[[], Awaitable[None]] | None = None,
+        warn: Callable[[str], None] = lambda line: None,
     ) -> tuple[int, int]:
         """Write everything to an empty cluster, or to one with an interrupted restore.
 
@@ -433,7 +434,7 @@ class Restore:
         BackupError, AccessDenied, AdminRefused, ControllerUnavailable.
         """
         data_in, ttls_in = partial(self._pairs, ranges), partial(self._ttl_records, ranges)
-        await lay_out(controller, dialer, data_in, ttls_in, self._has_versions)
+        await lay_out(controller, dialer, data_in, ttls_in, self._has_versions, warn)
         async with locked_cluster(controller, dialer, name, needs_versions=self._has_versions) as run:
             await wait_for_freed_space(controller, dialer)
             run.max_fencing_token = self._max_fencing_token()
