@@ -11,6 +11,7 @@ from shardkv.resp.connection import Connection
 from shardkv.resp.info import Statistics
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.security.auth import NoAudit
+from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands, read_reply
 from tests.sim.environment.network import SimDialer
 from tests.wire.untracked import Untracked
@@ -36,6 +37,22 @@ async def start_proxy(world):
     proxy.clerk.timeout = 4.0
     assert await proxy.connect()("SET", "a", 0) == "+OK"
     return proxy
+
+
+async def with_dead_group(world):
+    """A proxy for which `a` and `h` are healthy, and `z` is in a dead group."""
+    await spread(world)
+    proxy = await start_proxy(world)
+    assert await proxy.connect()("SET", "z", 1) == "+OK"
+    await world.crash(await world.leader(2))
+    return proxy
+
+
+def slow_down(proxy, seconds):
+    """Delay each operation of the proxy. Its deadline stays as it is."""
+    core = proxy.clerk._core
+    route = core.dispatcher.route
+    core.dispatcher.route = lambda *arguments: core.loop.call_later(seconds, route, *arguments)
 
 
 def record_commits(proxy):

@@ -11,29 +11,13 @@ from shardkv.wire.kv.frames import Status
 from tests.helpers.cases import cases
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
-from tests.resp.simulated import kind_of, multi, now, start_proxy
+from tests.resp.simulated import kind_of, multi, now, slow_down, start_proxy, with_dead_group
 from tests.sim.world import in_world
 
 pytestmark = pytest.mark.costly
 
 SMALL = {"shards": 1, "controllers": 1, "replicas": 1}
 ADD = ["INCRBYFLOAT", "a", 1]
-
-
-async def with_dead_group(world):
-    """A proxy for which `a` and `h` are healthy, and `z` is in a dead group."""
-    await spread(world)
-    proxy = await start_proxy(world)
-    assert await proxy.connect()("SET", "z", 1) == "+OK"
-    await world.crash(await world.leader(2))
-    return proxy
-
-
-def slow_down(proxy, seconds):
-    """Delay each operation of the proxy. Its deadline stays as it is."""
-    core = proxy.clerk._core
-    route = core.dispatcher.route
-    core.dispatcher.route = lambda *arguments: core.loop.call_later(seconds, route, *arguments)
 
 
 # ---- One command
