@@ -110,6 +110,19 @@ def test_a_watch_gets_each_change_of_a_divided_entry_once_from_any_token(previou
 
 @with_small_pieces
 @in_one_group
+async def test_previous_values_count_towards_a_piece_only_for_a_watch_that_gets_them(world):
+    keys = KEYS[:7]
+    clerk = await fill(world, keys)
+    token = await synced_token(clerk, "a/")
+    await append_to_all(clerk, keys)
+    for previous, piece_sizes in (False, [6] * 6 + [1]), (True, [3] * 6 + [1]):
+        async with world.clerk().watch("a/", after=token, previous=previous, reset=False) as watch:
+            changes = [await watch.next(10) for _ in keys]
+        assert [len(each._told.entries) for each in changes] == piece_sizes
+
+
+@with_small_pieces
+@in_one_group
 async def test_history_and_undo_pass_divided_entries(world):
     clerk = await fill(world)
     since = await passed_time(world)
