@@ -23,20 +23,30 @@ class ClaimLine:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, client: QueueClient, key: bytes) -> None:
         self._loop, self._client, self._key = loop, client, key
-        self._crowded_until = -inf
+        self._crowded_at = -inf  # The loop's time of the loss after which this worker takes turns.
         self._wanted_jobs = 0  # The sum over the calls that wait for the turn, or are making an attempt.
         self._place: Place | None = None
         self._waiting: asyncio.Task[None] | None = None  # It is done once the turn has come.
 
+    @property
+    def has_turn(self) -> bool:
+        return self._waiting is not None and self._waiting.done()
+
     def record_loss(self, seconds: float, spread: float) -> None:
         """Record, within `turn`, that an attempt has taken `seconds`, and has got no job."""
-        if seconds > SEARCH.slow_loss_seconds and self._wanted_jobs * spread > MAX_TAKE:
-            self._crowded_until = self._loop.time() + SEARCH.crowded_seconds
+        if seconds > SEARCH.slow_attempt_seconds and self._wanted_jobs * spread > MAX_TAKE:
+            self._crowded_at = self._loop.time()
+
+    def record_turn(self, seconds: float) -> None:
+        """Stop taking turns if an attempt is slow even in a turn, as it is over a distant link."""
+        has_settled = self._loop.time() > self._crowded_at + SEARCH.settle_seconds
+        if has_settled and seconds > SEARCH.slow_attempt_seconds:
+            self._crowded_at = -inf
 
     @asynccontextmanager
     async def turn(self, count: int, deadline: float) -> AsyncIterator[None]:
         """Enclose an attempt to take `count` jobs. It begins by `deadline`, even without a turn."""
-        if self._place is None and self._loop.time() < self._crowded_until:
+        if self._place is None and self._loop.time() < self._crowded_at + SEARCH.crowded_seconds:
             self._place = Place(self._client, self._key, 0, self._key)
             self._waiting = self._loop.create_task(_wait_for_turn(self._place))
         self._wanted_jobs += count
@@ -54,7 +64,7 @@ class ClaimLine:
 
     def pass_turn(self) -> None:
         """End the turn, if it has come. The first call to be done does that, so new calls cannot prolong it."""
-        if self._waiting is not None and self._waiting.done():
+        if self.has_turn:
             self.leave()
 
     def leave(self) -> None:

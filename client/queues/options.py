@@ -37,11 +37,12 @@ class SearchOptions:
     max_spread: int = 64
     # The number shrinks by this factor after each success.
     spread_decay: float = 0.95
-    # A lost attempt that takes longer than this is a sign of overload. Its three round trips take less even
-    # between regions, where taking turns would be much slower than conflicts are.
-    slow_loss_seconds: float = 0.5
+    # A lost attempt that takes longer than this is a sign of overload, unless an attempt in a turn does too.
+    slow_attempt_seconds: float = 0.25
     # The worker then takes turns for this long. Finding out whether it still must can waste some seconds.
     crowded_seconds: float = 30.0
+    # For this long after the loss, a slow turn does not count, because the overload may not have ended yet.
+    settle_seconds: float = 3.0
     # An idle worker's watch covers the jobs that are due within this time, and then ends.
     watch_seconds: float = 15.0
     # The watch ends earlier if it reports this many new jobs while the worker is not waiting for any.

@@ -167,7 +167,7 @@ class Worker:
             async with self._line.turn(count, max(deadline, wait_deadline)):
                 # Otherwise later jobs would overtake those that a failed call is still releasing.
                 await self._keep_alive.wait_for_endings(timeout)
-                began = self.loop.time()
+                began, has_turn = self.loop.time(), self._line.has_turn
                 try:
                     batch = await self._scans.pick(count, timeout)
                 except asyncio.CancelledError:
@@ -176,11 +176,13 @@ class Worker:
                 if not batch:
                     return []
                 taken = await self._take_batch(batch, timeout)
-                if taken:
-                    return taken
-                self._line.record_loss(self.loop.time() - began, self._spread)
-            if self.loop.time() >= deadline:
-                return []
+                seconds = self.loop.time() - began
+                if has_turn:
+                    self._line.record_turn(seconds)
+                elif not taken:
+                    self._line.record_loss(seconds, self._spread)
+            if taken or self.loop.time() >= deadline:
+                return taken
 
     async def _pick(self, count: int, timeout: float) -> list[ListedJob]:
         """Scan for a batch of `count` free jobs. It is smaller only if there are no more."""

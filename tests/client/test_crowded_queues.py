@@ -17,7 +17,7 @@ from tests.sim.loop import world_time
 from tests.sim.world import in_world
 
 AT_ONCE = 0.2  # The seconds for a few round trips.
-SLOW = SEARCH.slow_loss_seconds + 0.01
+SLOW = SEARCH.slow_attempt_seconds + 0.01
 in_small_world = in_world(groups=(1,), controllers=1, replicas=1, shards=1)
 
 
@@ -106,7 +106,7 @@ async def seconds_to_take(queue, **options):
 
 @pytest.mark.parametrize(
     ("seconds", "count", "takes_turns"),
-    [(SLOW, 101, True), (SLOW, 100, False), (SEARCH.slow_loss_seconds, 101, False)],
+    [(SLOW, 101, True), (SLOW, 100, False), (SEARCH.slow_attempt_seconds, 101, False)],
 )
 def test_only_a_slow_loss_beyond_the_widest_scan_makes_a_worker_take_turns(seconds, count, takes_turns):
     @in_small_world
@@ -139,6 +139,27 @@ async def test_a_worker_stops_taking_turns_after_a_while(world):
     await asyncio.sleep(SEARCH.crowded_seconds)
     await hold_turn(world)
     assert await seconds_to_take(queue) < AT_ONCE
+
+
+@pytest.mark.parametrize(
+    ("delay", "round_trip", "takes_turns"),
+    [(SEARCH.settle_seconds, 0.05, True), (SEARCH.settle_seconds, 0.07, False), (2, 0.07, True)],
+)
+def test_a_worker_stops_taking_turns_if_the_four_round_trips_of_a_late_turn_are_slow(
+    delay, round_trip, takes_turns
+):
+    @in_small_world
+    async def scenario(world):
+        queue = await crowded_queue(world)
+        await asyncio.sleep(delay)
+        await queue.put(b"")
+        world.network.distance = lambda source, target: round_trip / 2
+        await queue.finish(*await queue.take())
+        world.network.distance = lambda source, target: 0.0
+        await hold_turn(world)
+        assert (await seconds_to_take(queue, wait=0, timeout=1) > AT_ONCE) == takes_turns
+
+    scenario()
 
 
 @in_small_world
