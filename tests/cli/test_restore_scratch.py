@@ -20,12 +20,15 @@ def test_sigterm_deletes_the_scratch_directory(tmp_path, monkeypatch, module, co
     def terminate(work):
         (directory,) = scratch.glob("shardkv-restore-*")
         (directory / "data").touch()
-        assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL, "the signal would kill the tests"
         signal.raise_signal(signal.SIGTERM)
 
     monkeypatch.setattr(module, "with_session", terminate)
     monkeypatch.setattr(restore, "accounts_of", lambda directory: None)
     options = "--scratch", str(scratch), "--controllers", "127.0.0.1:1"
-    result = CliRunner().invoke(main, [*command.split(), str(source), *options])
-    assert result.exit_code == 130, result.output
-    assert not list(scratch.iterdir())
+    left_at_default_action = []
+    previous = signal.signal(signal.SIGTERM, lambda *_: left_at_default_action.append(list(scratch.iterdir())))
+    try:
+        result = CliRunner().invoke(main, [*command.split(), str(source), *options])
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert left_at_default_action == [[]], result.output
