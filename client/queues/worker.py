@@ -159,12 +159,16 @@ class Worker:
     async def _take_free_jobs(self, count: int, wait_deadline: float, timeout: float) -> list[TakenJob]:
         """Claim jobs that are free now. Return none if there are none, or others win for `timeout` seconds.
 
-        A call that may wait until a later `wait_deadline` keeps its place in the line of a crowded queue.
+        The wait for a turn in a crowded queue does not count. It ends after `timeout` seconds, or at a later
+        `wait_deadline`.
         """
         deadline = self.loop.time() + timeout
+        line_deadline = max(deadline, wait_deadline)
         while True:
             self._check_open()
-            async with self._line.turn(count, max(deadline, wait_deadline)):
+            joined_at = self.loop.time()
+            async with self._line.turn(count, line_deadline):
+                deadline += self.loop.time() - joined_at
                 # Otherwise later jobs would overtake those that a failed call is still releasing.
                 await self._keep_alive.wait_for_endings(timeout)
                 began, has_turn = self.loop.time(), self._line.has_turn

@@ -68,8 +68,12 @@ def test_a_job_costs_a_crowd_few_scanned_keys_and_conflicts_and_all_workers_get_
     scenario()
 
 
+def worker_of(queue):
+    return queue._workers.worker_for(queue._clerk._queue_store())
+
+
 def line_of(queue):
-    return queue._workers.worker_for(queue._clerk._queue_store())._line
+    return worker_of(queue)._line
 
 
 async def crowded_queue(world):
@@ -131,6 +135,41 @@ def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(wait, expected):
         assert not line_of(queue)._client.places
 
     scenario()
+
+
+@pytest.mark.parametrize(("losses", "job_count", "seconds"), [(1, 1, 1), (inf, 0, 2)])
+def test_a_call_whose_turn_does_not_come_competes_for_its_whole_timeout(losses, job_count, seconds):
+    """An empty result after one conflict would end a loop that drains the queue."""
+
+    @in_small_world
+    async def scenario(world):
+        await hold_turn(world)
+        queue, rival = await crowded_queue(world), world.clerk().queue("q")
+        loser = worker_of(queue)
+        read, lost_jobs = loser._read, []
+
+        async def read_and_lose(batch, timeout):
+            candidates = await read(batch, timeout)
+            if len(lost_jobs) < losses:
+                lost_jobs.extend(await rival.take())
+                await rival.put(b"")
+            return candidates
+
+        loser._read = read_and_lose
+        await rival.put(b"")
+        began = world_time()
+        assert len(await queue.take(wait=0, timeout=1)) == job_count
+        assert seconds <= world_time() - began < seconds + AT_ONCE
+
+    scenario()
+
+
+@in_small_world
+async def test_a_holder_that_stalls_delays_the_next_worker_by_a_second(world):
+    queue = await crowded_queue(world)
+    holder = await hold_turn(world)
+    holder.confirming.cancel()
+    assert AT_ONCE < await seconds_to_take(queue) < 1 + AT_ONCE
 
 
 @in_small_world
