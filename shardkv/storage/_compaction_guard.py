@@ -61,6 +61,7 @@ class CompactionGuard:
     ) -> None:
         self._limit, self._database, self._free_bytes = limit, limit.database, free_bytes
         self.is_paused = is_paused
+        self.is_resuming = False  # Whether the pause is about to end, so that level 0 must not fill up again.
         self.needed_bytes = 0  # The free space that ends the pause, or 0 if the pause waits for none.
         self.deleted_bytes = 0  # The engine counts what was deleted since the database was opened.
         self._tried_free_bytes = 0  # The free space at the last attempt to compact everything.
@@ -106,11 +107,15 @@ class CompactionGuard:
             self._resume()
 
     def _resume(self) -> None:
-        if self.is_level_0_crowded:
-            merge_level_0(self._database)  # Otherwise writes would block the event loop until that is done.
-        if not self.has_failed:
-            self._database.set_options({"disable_auto_compactions": "false"})
-            self.is_paused, self.needed_bytes = False, 0
+        self.is_resuming = True
+        try:
+            if self.is_level_0_crowded:
+                merge_level_0(self._database)  # Otherwise writes would block the event loop until that is done.
+            if not self.has_failed:
+                self._database.set_options({"disable_auto_compactions": "false"})
+                self.is_paused, self.needed_bytes = False, 0
+        finally:
+            self.is_resuming = False
 
     def poll(self, is_disk_full: bool, check: Callable[[int], None]) -> None:
         """Call this regularly on the background thread. Raises OSError if the replica must restart."""

@@ -15,11 +15,13 @@ from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.storage import _compaction_guard
 from shardkv.storage._compaction_guard import RESTART_DELAY_SECONDS, TRIAL, CompactionGuard
 from shardkv.storage.database import STALL_TABLES, RocksOptions
+from shardkv.storage.ingest import CROWDED_TABLES
 from shardkv.storage.reclaim import MIN_DEAD_BYTES, largest_compaction_bytes
 from shardkv.storage.rocks import RocksEngine
 from shardkv.storage.tables import WITHOUT_WAL
 from tests.helpers.waiting import until
 from tests.storage.rocks_files import META, filled, stream_into
+from tests.storage.sample_tables import END, START, table_of
 from tests.storage.table_lists import TableList, table
 
 VALUE_BYTES = 20_000
@@ -274,6 +276,28 @@ def test_a_pause_stalls_and_throttles_nothing_and_ends_without_a_stall(disk):
     disk.poll()
     database.set_options.assert_called_once_with({"disable_auto_compactions": "false"})
     assert disk.level_0 == 0
+
+
+@pytest.mark.costly
+def test_tables_that_arrive_during_the_merge_that_ends_a_pause_do_not_crowd_level_0(disk, monkeypatch):
+    """The merge does not include them, so they would stall writes as soon as the pause ends."""
+    merge_level_0, level_0_at_end = _compaction_guard.merge_level_0, []
+
+    def merge_while_tables_arrive(database):
+        merge_level_0(database)
+        for number in range(STALL_TABLES):
+            arriving = table_of({START + b"%02d" % number: b""})
+            path = disk.directory / "arriving.sst"
+            path.write_bytes(arriving.data)
+            disk.engine._ingester.ingest(path, arriving, END)
+        level_0_at_end.append(disk.level_0)
+
+    monkeypatch.setattr(_compaction_guard, "merge_level_0", merge_while_tables_arrive)
+    disk.engine.write([], {END: b""}, SnapshotMeta(1, 1))  # The merged table spans the arriving ones.
+    disk.reopen_with(STALL_TABLES, PLENTY)
+    disk.poll()
+    assert level_0_at_end == [CROWDED_TABLES]
+    assert not disk.is_paused and not disk.engine._guard.is_resuming
 
 
 @pytest.mark.costly
