@@ -20,7 +20,7 @@ from itertools import islice
 from shardkv.raft.errors import StorageError
 from shardkv.state import layout
 from shardkv.state.machine import ShardMachine
-from shardkv.state.txn.single_group import MAX_RANGE_BYTES, RANGE_COST_BYTES
+from shardkv.state.txn.single_group import RANGE_COST_BYTES
 from shardkv.state.write_context import FRAME_BYTES
 from shardkv.state.writes import DELETE_PAGE_KEYS
 from shardkv.storage.tombstones import TooManyTombstones
@@ -29,6 +29,7 @@ from shardkv.wire.kv.transactions import (
     HEADER,
     KINDS_WITH_BODY,
     MAX_PART_KEYS,
+    MAX_RANGE_BYTES,
     MAX_RANGE_PAIRS,
     MAX_RANGES_BYTES,
     PREPARES,

@@ -17,7 +17,6 @@ from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.state.expiry import Expiry
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn.participant import (
-    PARTICIPANT_OVERHEAD_BYTES,
     PackedCommitted,
     PackedPrepared,
     Participant,
@@ -32,6 +31,7 @@ from shardkv.wire.kv.transactions import (
     MAX_INLINE_VALUE_BYTES,
     MAX_PART_KEYS,
     MAX_PARTS,
+    PARTICIPANT_OVERHEAD_BYTES,
     PREPARE_HEADER,
     RESOLVE_REQUEST,
     ParticipantStatus,
