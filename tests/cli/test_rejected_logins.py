@@ -59,7 +59,10 @@ def test_a_wrong_secret_is_named(cluster: ThrowawayCluster, tmp_path: Path, gid:
         status, output = run(cluster, "admin", "join", str(gid), address)
         assert status == 1 and "--secret-file" in output, output
         assert cluster.run("admin", "query") == before
+        other_port = free_port_base(1)
 
+    # Until its next dial, a controller remembers the rejected login at the first address.
+    address, data = f"127.0.0.1:{other_port}", tmp_path / "other-data"
     cluster.run("admin", "join", str(gid), address, "--timeout", "4")  # A group may join before it runs.
     with serve(cluster, gid, address, data, wrong):
         outputs = [
