@@ -102,7 +102,7 @@ async def wait_for_freed_space(controller: ControllerClient, dialer: Dialer) -> 
     if nothing is freed for a while.
     """
     now = asyncio.get_running_loop().time
-    least_bytes, deadline = inf, inf
+    min_leftover_bytes, deadline = inf, inf
     while now() < deadline:
         leftover_bytes = sum(
             status.state_bytes
@@ -111,8 +111,8 @@ async def wait_for_freed_space(controller: ControllerClient, dialer: Dialer) -> 
         )
         if not leftover_bytes:
             return
-        if leftover_bytes < least_bytes:
-            least_bytes, deadline = leftover_bytes, now() + OPTIONS.leader_timeout_seconds
+        if leftover_bytes < min_leftover_bytes:
+            min_leftover_bytes, deadline = leftover_bytes, now() + OPTIONS.leader_timeout_seconds
         await asyncio.sleep(OPTIONS.heartbeat_seconds)
 
 
