@@ -5,6 +5,7 @@ The simulator's disk has no RocksDB, so it cannot show what a compaction does to
 
 import asyncio
 import os
+import re
 import shutil
 import subprocess
 from contextlib import closing, suppress
@@ -126,12 +127,12 @@ class Walk:
         status = self.status()
         return bool(status) and "needed_free_bytes" not in status
 
-    def stops(self):
-        """How often the replica has stopped by itself."""
-        return (self.disk / "log").read_text().count("this replica has stopped")
+    def stop_reasons(self):
+        """The reason for each time that the replica has stopped by itself."""
+        return re.findall("this replica has stopped: (.*)", (self.disk / "log").read_text())
 
-    def has_failed_compaction(self):
-        return any("Compaction error" in log.read_text() for log in self.disk.glob("*/db-*/LOG*"))
+    def stops(self):
+        return len(self.stop_reasons())
 
 
 @pytest.fixture
@@ -142,6 +143,7 @@ def start_walk(monkeypatch):
 
 
 def test_a_replica_recovers_from_a_compaction_that_has_filled_its_disk(start_walk):
+    """It restarts once: after the deletes if the compaction met the full disk first, and otherwise at once."""
     walk = start_walk(0)
     for _ in range(3):
         walk.write()
@@ -149,7 +151,6 @@ def test_a_replica_recovers_from_a_compaction_that_has_filled_its_disk(start_wal
     walk.leave_free(RESERVE_MB + 3)
     walk.flush()
     until(lambda: walk.status().get("needed_free_bytes"))
-    assert walk.has_failed_compaction()
     assert "has paused its compactions until its disk has" in walk.cluster.run("status", check=False)
 
     walk.leave_free(RESERVE_MB - 2)
@@ -158,7 +159,8 @@ def test_a_replica_recovers_from_a_compaction_that_has_filled_its_disk(start_wal
     walk.delete_prefix(b"big/")
     until(walk.accepts_writes)
     until(walk.is_compacting)
-    assert walk.stops() == 1
+    (reason,) = walk.stop_reasons()
+    assert reason.startswith(("a compaction has run out of space", "No space left on device"))
 
 
 @pytest.fixture
