@@ -329,7 +329,7 @@ class ChangesLost(ShardKVError):
 
 
 class UndoConflict(ShardKVError):
-    """An `undo` with `strict=True` wrote nothing, because it would skip a key that has changed since."""
+    """An `undo` with `strict=True` wrote nothing, because a key was written later or has lost its TTL."""
 
 
 class ClerkClosed(ShardKVError):

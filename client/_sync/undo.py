@@ -72,8 +72,8 @@ class Undo(Transactions):
         - `since`, `until`: times as in `history`. `until` defaults to the start of the call, by the cluster's
           clock. A period that is reversed or in the future raises ValueError.
         - `dry_run`: write nothing, and only report.
-        - `strict`: raise UndoConflict before the first write if any key would be skipped as written later or
-          made permanent. A key that is written after this check is still skipped, so stop the writers first.
+        - `strict`: raise UndoConflict before the first write if any key was written later or made
+          permanent. A key that is written after this check is still skipped, so stop the writers first.
           Continue an interrupted call without `strict`, because its own writes count as later ones.
         - `partial`: go on if the log has a gap, or lacks an earlier value or TTL. Otherwise that raises
           ChangesLost before the first write.

@@ -23,9 +23,9 @@ CONFLICTS = {
 
 
 def check_no_conflict(found: UndoResult[bytes], written_back: int) -> None:
-    """Raise UndoConflict if any of these keys would be skipped because it has changed since the period."""
+    """Raise UndoConflict if any of these keys was written after the period, or has lost its TTL."""
     causes = [
-        f"{_name_keys(found, outcome)} would be skipped as {reason}"
+        f"{_name_keys(found, outcome)} {'was' if found.counts[outcome] == 1 else 'were'} {reason}"
         for outcome, reason in CONFLICTS.items()
         if found.counts[outcome]
     ]
