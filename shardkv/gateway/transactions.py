@@ -27,6 +27,7 @@ import grpc
 from shardkv import shardkv_pb2 as pb
 from shardkv.access.unary import is_condition
 from shardkv.client.errors import CounterOverflow, NotANumber, ValueTooLarge
+from shardkv.client.requests import quoted
 from shardkv.client.txn._part_sizes import PartsTooLarge, fits_one_operation
 from shardkv.client.txn.reservations import Reservation, footprint_of
 from shardkv.gateway.clerks import Gateway
@@ -288,6 +289,12 @@ class Transaction:
         proposal = Body(expected=((key, IMPOSSIBLE),))
         operation = KeyOperation(TRANSACT, prefix, transactions.pack(proposal))
         await self.dispatcher.write(self.call, [operation], self._attempt_identity(number, is_register=True))
+        if operation.status == Status.SCATTERED:
+            text = (
+                f"a shard boundary that begins with {quoted(prefix)} divides the transaction's record between "
+                "two groups: move the shards on both sides of it to one group"
+            )
+            operation.fail(CallFailed(ErrorCode.REFUSED, text))
         # If another replica was first, deduplication returns the reply to its proposal, with its key.
         failed_key = operation.check().result
         recorded = failed_key[len(prefix) :]

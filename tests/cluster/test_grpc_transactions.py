@@ -9,6 +9,7 @@ import asyncio
 import pytest
 
 from shardkv import shardkv_pb2 as pb
+from shardkv.gateway.errors import CallFailed
 from shardkv.raft.sessions import MAX_SEQ_WINDOW
 from shardkv.server.group import GroupServer
 from shardkv.wire.kv.features import RELEASE_LEVELS
@@ -219,3 +220,21 @@ def test_a_transaction_that_waits_for_a_dead_group_does_not_block_another(has_id
         assert (await stuck).done
 
     scenario()
+
+
+@in_world(shards=2, replicas=1, controllers=1)
+async def test_a_boundary_that_divides_a_transactions_record_is_named_with_its_remedy(world: World) -> None:
+    boundary = HERE + b"\0\0\1"
+    await world.split((await world.config()).lookup(HERE).id, boundary)
+    await world.settle()
+    config = await world.config()
+    shard, near, far = config.lookup(boundary).id, config.lookup(HERE).gid, config.lookup(THERE).gid
+    service = service_at(world, leader(world, near))
+    await world.move(shard, far)
+    await world.settle()
+    with pytest.raises(CallFailed, match=r"a shard boundary .*x01.x00.x00'.* to one group"):
+        await service.Txn(request(1, HERE, read=[HERE]), Context())
+    await world.move(shard, near)
+    await world.settle()
+    assert (await service.Txn(request(1, HERE, read=[HERE]), Context())).done
+    assert await world.clerk().get(HERE) == b"1"
