@@ -457,8 +457,9 @@ class Router:
             if differing and status.is_leader:
                 self.leader(gid, self._controller.rng).on_reply(address)
 
-    async def _renew_reports(self) -> None:
-        groups = {shard.gid: self.addresses(shard.gid) for shard in self._reported.shards}
+    async def _renew_reports(self, further_gids: Iterable[Gid]) -> None:
+        gids = [*further_gids, *(shard.gid for shard in self._reported.shards)]
+        groups = {gid: self.addresses(gid) for gid in gids}
         await ask_groups(self._controller.dialer, groups, self._record_boundaries)
         await asyncio.sleep(SEARCH_SECONDS)  # No other renewal starts until this task has ended.
 
@@ -477,8 +478,18 @@ class Router:
         """Start to fetch the changes of the map and of boundaries that override it, unless already begun."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.get_running_loop().create_task(self._refresh())
-        if self._reported.shards and (self._renewing is None or self._renewing.done()):
-            self._renewing = asyncio.get_running_loop().create_task(self._renew_reports())
+        if self._reported.shards:
+            self._request_reports()
+
+    def refresh_boundaries(self, key: bytes) -> None:
+        """Like `refresh`, but also ask the group of `key`, whose boundaries the controllers may not supply."""
+        _, gid = self.lookup(key)
+        self._request_reports(gid)
+        self.refresh()
+
+    def _request_reports(self, *further_gids: Gid) -> None:
+        if self._renewing is None or self._renewing.done():
+            self._renewing = asyncio.get_running_loop().create_task(self._renew_reports(further_gids))
 
     async def _refresh(self) -> None:
         assert self.config is not None

@@ -374,7 +374,8 @@ class Coordinator:
                 is_small = transaction.is_small and not value_sizes
                 parts = self._split(transaction.body, transaction.max_bytes, is_small, value_sizes)
                 if isinstance(parts, bytes):  # The range that begins at this key cannot be validated.
-                    self._router.refresh()  # The group may have merged shards that the clerk keeps apart.
+                    # The group may have merged shards that the clerk keeps apart.
+                    self._router.refresh_boundaries(parts)
                     return Status.CAS_FAILED, parts
                 await self._probe_unreachable_groups(state, parts, deadline)
                 if state.is_notified():

@@ -11,6 +11,7 @@ from shardkv.client.transport.router import STALE_SECONDS
 from shardkv.shardctrler.shard_map import Config, Group, Shard
 from shardkv.wire.status import ReplicaStatus
 from tests.helpers.waiting import eventually
+from tests.sim.processes import CONTROLLER
 from tests.sim.world import World, in_world
 
 LOW, HIGH, LAST = Shard(1, b"c", b"f", 1), Shard(2, b"f", b"k", 1), Shard(3, b"t", b"", 2)
@@ -120,3 +121,30 @@ async def test_a_transaction_reads_across_a_reported_boundary_that_the_group_has
 
     await clerk.transact(count_keys)
     assert await clerk.get(ELSEWHERE) == b"1"
+
+
+@pytest.mark.parametrize("outdated", ["clerk", "group"])
+def test_a_transaction_scans_across_a_boundary_that_its_group_lacks_while_the_controllers_are_down(outdated):
+    """The group accepts the left shard's id for all of its keys, so no rejection corrects the clerk."""
+
+    @in_world(**SETTINGS)
+    async def scenario(world):
+        clerk = world.clerk(10.0)
+        if outdated == "group":
+            await change_unnoticed(world, "split")
+            await clerk.put(LEFT, "left")
+        else:
+            await world.split(1, MIDDLE)
+            await world.settle()
+            await clerk.put(LEFT, "left")
+            await world.merge(1)
+            await world.settle()
+        await world.crash(*world.of(CONTROLLER))
+
+        async def count_keys(tx):
+            tx.put(ELSEWHERE, str(len(await tx.scan(LEFT, RIGHT))))
+
+        await clerk.transact(count_keys)
+        assert await clerk.get(ELSEWHERE) == b"1"
+
+    scenario()
