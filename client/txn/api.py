@@ -40,6 +40,7 @@ from shardkv.client.errors import (
     PermissionDenied,
     SessionExpired,
     ShardKVError,
+    SnapshotExpired,
     TransactionConflict,
     TransactionMisused,
     TransactionTooLarge,
@@ -404,7 +405,10 @@ class AsyncTransactions(AsyncSnapshots):
             # A snapshot has neither deadlines nor versions.
             if may_use_snapshot and not (body.writes or body.deadline_keys or conditions_of(body).expected):
                 with suppress(SnapshotsUnsupported):
-                    return await self._validate_in_snapshot(body, deadline)
+                    while self._remaining(deadline) > 0:
+                        with suppress(SnapshotExpired):  # The caller has no snapshot, and any other will do.
+                            return await self._validate_in_snapshot(body, deadline)
+                    raise DeadlineExceeded("the reads were not validated before the timeout") from None
             raise
         except _IMPOSSIBLE_WRITES:
             # Within one group, a failed expectation takes precedence. Across groups, one may have rejected the

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv.client import AsyncShardClerk
-from shardkv.client.errors import Busy, PermissionDenied, TransactionConflict
+from shardkv.client.errors import Busy, DeadlineExceeded, PermissionDenied, SnapshotExpired, TransactionConflict
 from shardkv.client.txn import buffer
 from shardkv.wire.calls import Code, reject
 from tests.client.one_clerk import LENIENT, against_one_group
@@ -68,6 +68,26 @@ async def test_a_readers_atomic_read_has_a_conflict_instead_of_a_denial_if_it_ge
     no_snapshot = mock.patch.object(clerk, "_take_snapshot", side_effect=Busy("too many snapshots"))
     with no_snapshot, pytest.raises(TransactionConflict, match="no snapshot"):
         await clerk.read_atomic([HERE, HERE + b"2"])
+
+
+@mock.patch.object(buffer, "MAX_VALIDATION_ATTEMPTS", 0)
+@with_two_groups
+async def test_a_readers_commit_replaces_lost_snapshots_until_its_timeout(world):
+    clerk, loop = world.clerk(), asyncio.get_running_loop()
+    await clerk.put(HERE, "1")
+    deny_writes(world, clerk)
+    validate, lost_until = clerk._validate_in_snapshot, loop.time() + 3
+
+    async def lose_snapshot(body, deadline):
+        if loop.time() >= lost_until:
+            return await validate(body, deadline)
+        await asyncio.sleep(0.25)
+        raise SnapshotExpired("a replica has restarted")
+
+    with mock.patch.object(clerk, "_validate_in_snapshot", lose_snapshot):
+        with pytest.raises(DeadlineExceeded, match="not validated"):
+            await clerk.atomic().expect(HERE, "1").expect_absent(THERE).commit(timeout=1)
+        assert await clerk.atomic().expect(HERE, "1").expect_absent(THERE).commit()
 
 
 @with_two_groups
