@@ -282,7 +282,7 @@ class Mirror(Mapping[KeyT, ValueT]):
         name = to_bytes(key) if self._translator is None else self._translator.full_key(key)
         if not inside(name, *self._request.span):
             raise ValueError(f"key {quoted(name)} is outside the range of the mirror: write it with the clerk")
-        return OwnWrite(name, value)
+        return OwnWrite(name, value, began_at=platform.boot_time())
 
     @contextmanager
     def _tracking(self, write: OwnWrite) -> Iterator[None]:

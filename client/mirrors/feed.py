@@ -42,6 +42,9 @@ class PairFeed(Feed):
         # Each page of a listing has a `Reset`. With this index, its cost follows the keys in its own range.
         self._keys: SortedList[bytes] = SortedList()
         self.own_writes: OwnWrites = OwnWrites(None if previous is None else previous.own_writes)
+        # The puts that are shown although a listing lacks them. Their keys may have been deleted without an
+        # event, so the watch's confirmations do not cover them.
+        self._unlisted: set[OwnWrite] = set()
         self.count = 0
         self.updates = 0  # The number of own writes, and of replies that had events.
         self.is_loaded = False
@@ -80,16 +83,21 @@ class PairFeed(Feed):
             self.own_writes.on_events(events)
             self._keep_own_writes(changes, self.own_writes.ahead.values())
             self._publish(changes)
+        self._unlisted = set(filter(self.own_writes.is_ahead, self._unlisted))
         if buffer.error is None and buffer.is_complete and not self.is_loaded:
-            self.confirmed_at = max(self.confirmed_at, buffer.confirmed_at)
+            self._confirm(buffer)
             self.is_loaded = True
             return True
         return bool(events)
 
+    def _confirm(self, buffer: WatchBuffer) -> None:
+        if not self._unlisted:
+            super()._confirm(buffer)
+
     def _record(self, write: OwnWrite) -> None:
         if self.own_writes.on_success(write):
-            self._publish_own(write)
             self._check_if_unlisted(write)
+            self._publish_own(write)
         write.is_recorded = True
         self._wake()
 
@@ -125,6 +133,9 @@ class PairFeed(Feed):
     def _check_if_unlisted(self, write: OwnWrite) -> None:
         if write.is_unlisted and write.value is not None:
             write.is_unlisted = False  # A listing that arrives during the read sets this again.
+            self._unlisted.add(write)
+            # The listing may have been confirmed before the write's reply arrived.
+            self.confirmed_at = min(self.confirmed_at, write.began_at)
             self._read_key(write)
 
     def _read_key(self, write: OwnWrite) -> None:
@@ -149,4 +160,7 @@ class PairFeed(Feed):
             write.value = None
             write.version += 1
             self._publish_own(write)
+            self._unlisted.discard(write)
+            if self.buffer is not None:
+                self._confirm(self.buffer)
             self._wake()

@@ -14,6 +14,7 @@ elections, and a watch orders the changes of each key, so no cluster-wide revisi
 3. It stops being ahead when the watch delivers the same or a higher version.
 4. A listing reports no deletions. If it lacks the key, it is either older than the write, or the key was
    deleted afterwards, and no event will ever say so. The write is then *unlisted*, and a read decides.
+   Until the read or an event has replaced the write, the mirror's age keeps growing.
 5. The second listing that arrives after the write's reply was requested after that reply. So it has the write
    or a later state, and the write stops being ahead. This drops the deletions that no event will confirm.
 """
@@ -41,6 +42,7 @@ class OwnWrite:
     is_unlisted: bool = False  # A listing lacks the key, and neither an event nor a read has explained why.
     listings: int = 0  # The listings of the key that have arrived since the write has been ahead.
     is_recorded: bool = False  # The mirror shows this write or a later one.
+    began_at: float = 0.0  # The `boot_time` before it was sent. No later change of its key is older.
 
 
 class OwnWrites:

@@ -218,9 +218,13 @@ class Feed:
         has_changed = self._receive(buffer)
         # The events are stored before `confirmed_at` advances, so that no consumer sees the old state as
         # confirmed.
-        self.confirmed_at, self.error = max(self.confirmed_at, buffer.confirmed_at), buffer.error
+        self._confirm(buffer)
+        self.error = buffer.error
         if has_changed or self.error is not None:
             self._wake()
+
+    def _confirm(self, buffer: WatchBuffer) -> None:
+        self.confirmed_at = max(self.confirmed_at, buffer.confirmed_at)
 
     def _receive(self, buffer: WatchBuffer) -> bool:
         """Take the buffer's events, and return whether waiting consumers should be woken."""

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv import ANY_VERSION, JSON, AsyncMirror, ClerkClosed, Entry, Mirror, OutcomeUnknown, Stale
+from shardkv.client.mirrors.feed import PairFeed
 from shardkv.client.watches.manager import WatchManager
 from shardkv.wire.kv.watches import unpack_updates
 from tests.sim.world import World, in_world
@@ -20,7 +21,7 @@ SOON = 0.2  # This is enough for an event or a reply, and less than the interval
 class Scene:
     """A mirror of "a/" with gates in its watch and in its writes, and another clerk."""
 
-    async def open(self, world: World) -> Scene:
+    async def open(self, world: World, max_age: float | None = None) -> Scene:
         self.world, self.clerk, self.other = world, world.clerk(), world.clerk()
         self.first_version = await self.other.put_if("a/old", "0", 0)
         self.polls, self.events, self.write_replies = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -28,7 +29,7 @@ class Scene:
             gate.set()
         self.listings = 0
         self._write_if, self.clerk._write_if = self.clerk._write_if, self._gated_write
-        self.mirror: AsyncMirror = await self.clerk.mirror("a/")
+        self.mirror: AsyncMirror = await self.clerk.mirror("a/", max_age=max_age)
         manager = self.mirror._feed.buffer._manager
         manager._poll = lambda *arguments: self._gated_poll(manager, *arguments)
         manager.restart_polls([1])
@@ -288,6 +289,81 @@ async def test_a_deletion_that_no_event_confirms_is_dropped_by_the_next_listing(
         await scene.lose_changes()
         await scene.catch_up()
         assert len(scene.mirror._feed.own_writes.ahead) == remaining
+
+
+# ---- The age of an own write that a listing lacks
+
+MAX_AGE = 3.0
+
+
+async def delete_own_write_unnoticed(scene: Scene) -> None:
+    """Write and delete "a/k" so that the watch gets no event, and hold back the mirror's read of the key."""
+    scene.mirror._feed._read_key = scene.unsent_reads = mock.Mock()
+    await scene.stop_watch()
+    scene.writing = asyncio.create_task(scene.mirror.put_if("a/k", "own", 0))
+    while not await scene.other.delete("a/k"):
+        await asyncio.sleep(SOON)
+    await scene.lose_changes()
+    scene.polls.set()
+    while not scene.listings:
+        await asyncio.sleep(SOON)
+
+
+async def finish_read(scene: Scene) -> None:
+    """Send the mirror's read of the key, while its watch gets no replies."""
+    scene.events.clear()
+    PairFeed._read_key(scene.mirror._feed, *scene.unsent_reads.call_args.args)
+    await asyncio.sleep(SOON)
+
+
+@one_replica
+async def test_a_mirror_is_stale_until_a_read_shows_that_its_own_write_was_deleted(world: World) -> None:
+    scene = await Scene().open(world, MAX_AGE)
+    await delete_own_write_unnoticed(scene)
+    await asyncio.sleep(MAX_AGE)
+    with pytest.raises(Stale):
+        scene.mirror.get("a/k")
+    await finish_read(scene)
+    assert "a/k" not in scene.mirror
+
+
+@one_replica
+async def test_a_late_reply_does_not_show_a_write_that_was_deleted_long_ago(world: World) -> None:
+    scene = await Scene().open(world, MAX_AGE)
+    scene.write_replies.clear()
+    await delete_own_write_unnoticed(scene)
+    await asyncio.sleep(MAX_AGE)
+    assert "a/k" not in scene.mirror
+    scene.write_replies.set()
+    assert await scene.writing
+    with pytest.raises(Stale):
+        scene.mirror.get("a/k")
+    await finish_read(scene)
+    assert "a/k" not in scene.mirror
+
+
+@one_replica
+async def test_a_read_that_finds_a_later_write_leaves_the_mirror_stale_until_its_event(world: World) -> None:
+    scene = await Scene().open(world, MAX_AGE)
+    await delete_own_write_unnoticed(scene)
+    await asyncio.sleep(MAX_AGE)
+    scene.events.clear()
+    await scene.other.put("a/k", "later")
+    await finish_read(scene)
+    with pytest.raises(Stale):
+        scene.mirror.get("a/k")
+    scene.events.set()
+    await asyncio.sleep(SOON)
+    assert scene.mirror["a/k"] == b"later"
+
+
+@one_replica
+async def test_a_recent_write_that_a_listing_lacks_does_not_make_the_mirror_stale(world: World) -> None:
+    scene = await Scene().open(world, max_age=60)
+    await asyncio.sleep(100)
+    await delete_own_write_unnoticed(scene)
+    await asyncio.sleep(SOON)
+    assert scene.unsent_reads.called and scene.mirror["a/k"] == b"own"
 
 
 # ---- Waiting
