@@ -14,6 +14,8 @@ from shardkv.client import BeingRestored, Busy, ClerkClosed, DeadlineExceeded, P
 from shardkv.client.snapshots.coordinator import SnapshotCoordinator
 from shardkv.client.snapshots.handle import SnapshotHandle, SnapshotPart
 from shardkv.client.txn.coordinator import Coordinator
+from shardkv.server.expiry.ticks import MIN_INTERVAL_SECONDS, TICK_SECONDS
+from shardkv.server.expiry.ttl_clock import ElapsedTime
 from shardkv.server.snapshots.options import DEFAULT_OPTIONS
 from shardkv.server.snapshots.service import SnapshotService
 from shardkv.state import commands
@@ -65,6 +67,55 @@ async def test_reads_ignore_later_writes_moves_and_elections(world):
         assert await world.clerk()._snapshot_from_token(snapshot._handle.encode()).get(keys[2]) == b"0"
     with pytest.raises(SnapshotExpired, match="closed"):
         await snapshot.get(KEYS[0])
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_a_replay_of_the_log_does_not_change_the_ttls_of_a_snapshot(world):
+    clerk, (process,) = world.clerk(), world.of(1)
+    await clerk.put("key", "0", ttl=100)
+    await (await clerk.snapshot()).close()  # The group rises to the feature level of snapshots.
+    async with clerk.snapshot() as snapshot:
+        before = await snapshot.get_entry("key")
+        # This is what a restarted leader measures while it replays a long log.
+        with mock.patch.object(ElapsedTime, "_unlogged_ms", return_value=700):
+            await world.restart(process)
+            await clerk.get("key")
+        assert (await snapshot.get_entry("key")).ttl == before.ttl
+
+
+@in_world(groups=(1,), controllers=1, shards=1)
+async def test_all_replicas_give_a_snapshot_the_ttls_of_its_own_time(world):
+    clerk = world.clerk()
+    await (await clerk.snapshot()).close()  # The group rises to the feature level of snapshots.
+    await clerk.put("key", "0", ttl=100)
+    for _ in range(3):
+        await asyncio.sleep(0.9 * TICK_SECONDS)
+        longest = await clerk.ttl("key")
+        async with clerk.snapshot() as snapshot:
+            shortest = await clerk.ttl("key")
+            await asyncio.sleep(TICK_SECONDS)
+            views = [view for group in running(world) for view in group.snapshots.store.open.values()]
+            ttls_ms = [view.expiry.ttl_of(*view.expiry.entries([b"key"])) for view in views]
+            ttl = (await snapshot.get_entry("key")).ttl
+            assert ttls_ms == [round(1000 * ttl)] * 3
+            assert shortest <= ttl <= longest + MIN_INTERVAL_SECONDS
+        await asyncio.sleep(0.05)
+
+
+@in_world(groups=(1,), replicas=1, controllers=1, shards=1)
+async def test_frequent_snapshots_share_their_ticks_and_cause_none_afterwards(world):
+    clerk = world.clerk()
+    await (await clerk.snapshot()).close()
+    await clerk.put("key", "0", ttl=100)
+    with mock.patch.object(commands, "tick", wraps=commands.tick) as tick:
+        began = world_time()
+        for _ in range(20):
+            await (await clerk.snapshot()).close()
+        assert 0 < tick.call_count <= 1 + (world_time() - began) / MIN_INTERVAL_SECONDS
+        await asyncio.sleep(2 * MIN_INTERVAL_SECONDS)
+        tick.reset_mock()
+        await asyncio.sleep(4 * TICK_SECONDS)
+        assert tick.call_count == 4
 
 
 @pytest.mark.costly

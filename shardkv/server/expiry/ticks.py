@@ -1,9 +1,9 @@
 """Active expiry: while any key has a TTL, the leader proposes *ticks*, log entries that delete expired keys.
 
-There is a tick at least twice a second. From feature level 3 on, there is also one at the earliest deadline,
-but at most one per `MIN_INTERVAL_SECONDS`, and every entry carries the elapsed time (`ttl_clock.py`). Below
-that level, a tick carries the time since the previous tick, by the leader's monotonic clock. A new leader
-starts to count at its election.
+There is a tick at least twice a second. From feature level 3 on, there is also one at the earliest deadline and
+before a snapshot, but at most one per `MIN_INTERVAL_SECONDS`, and most entries carry the elapsed time
+(`ttl_clock.py`). Below that level, a tick carries the time since the previous tick, by the leader's monotonic
+clock. A new leader starts to count at its election.
 
 A tick expires a limited number of keys, so that other writes are not delayed. If more are due, the leader
 proposes *rounds* of one or more ticks until none is left (`pacing.py`).
@@ -45,6 +45,7 @@ class ExpiryTicker(Service):
         self._idle_since = 0.0  # When the last round ended, or the ticking began.
         self._counted_until = 0.0  # Below feature level 3, the ticks so far cover the time up to here.
         self._scheduled_ms: int | None = None  # The deadline for which the next tick is scheduled.
+        self._is_tick_requested = False
         self.reschedule: Callable[[], None] = lambda: None  # Called when `wait_seconds` has changed.
         # Called with the keys of a round that has left due keys, and the seconds that applying it has taken.
         self.on_full_round: Callable[[int, float], None] = lambda keys, seconds: None
@@ -60,6 +61,11 @@ class ExpiryTicker(Service):
         elif expiry.is_exact and expiry.next_tick_ms != self._scheduled_ms:
             self.reschedule()
 
+    def request_tick(self) -> None:
+        """Bring the count up to date soon, for a snapshot. Its own entries cannot carry the elapsed time."""
+        self._is_tick_requested = True
+        self.reschedule()
+
     def status(self, request: StatusRequest) -> ReplicaStatus:
         return ReplicaStatus(expiry_late_ms=self._machine.expiry.late_ms)
 
@@ -72,7 +78,7 @@ class ExpiryTicker(Service):
             return self._idle_since + self._pacer.sleep_seconds - now
         if not expiry.is_exact:
             return self._idle_since + TICK_SECONDS - now
-        tick_at = self._ticked_at + TICK_SECONDS
+        tick_at = self._ticked_at + (MIN_INTERVAL_SECONDS if self._is_tick_requested else TICK_SECONDS)
         if due_ms is not None and expiry.uncounted_ms is not None:
             # The margin makes sure that the tick's time, which is rounded down, reaches the deadline.
             wait_ms = due_ms - expiry.counted_ms - expiry.uncounted_ms() + 0.1
@@ -81,6 +87,7 @@ class ExpiryTicker(Service):
 
     async def log_time(self) -> None:
         expiry = self._machine.expiry
+        self._is_tick_requested = False
         if not expiry.any_ttls:
             self._term = None
             return

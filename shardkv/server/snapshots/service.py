@@ -74,6 +74,9 @@ class SnapshotService(Service):
         # A histogram, by `BUCKETS`, of how long this leader's barriers rejected writes, and the sum.
         self.barrier_counts = [0] * (len(BUCKETS) + 1)
         self.barrier_seconds = 0.0
+        self.request_tick: Callable[[], None] = lambda: (
+            None
+        )  # A snapshot's TTLs are as of the last logged time.
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.snapshot": self._on_snapshot}
@@ -130,6 +133,7 @@ class SnapshotService(Service):
             raise OutOfSpace("the group's disks are full, so it cannot log a snapshot")
         self._check_capacity()
         await self._replica.read_barrier()  # A leader without a quorum must not cause barriers elsewhere.
+        self.request_tick()
         if not await self._outlast_prepared(request.ranges):
             return SnapshotReply(Outcome.PREPARED)
         now = self._loop.time()

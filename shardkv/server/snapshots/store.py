@@ -111,7 +111,8 @@ class OpenSnapshot:
         self.ranges = ranges
         self.engine = _ViewReader(self.view)
         self.has_versions = machine.has_versions
-        self.expiry = _FrozenTtls(self.engine, machine.expiry.now_ms)
+        # Only the logged time is the snapshot's. This replica may apply the entry late, or replay it.
+        self.expiry = _FrozenTtls(self.engine, machine.expiry.counted_ms)
         self._floors = _floors_of(served_shards(machine.ownership, ranges))
         self.opened_at = self.used_at = now
         # The bytes that older views pin, such as a backup's, are not charged to this snapshot.
