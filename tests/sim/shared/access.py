@@ -14,7 +14,7 @@ from shardkv.wire.security.secrets import Secrets, Verifier
 from tests.sim.shared.checker import WrongReply, describe
 from tests.sim.shared.draws import FAMILIES, LOCK, PREFIX
 from tests.sim.shared.history import DENIED, DONE, NO_EFFECT, UNKNOWN, Call
-from tests.sim.shared.model import IMPOSSIBLE, READS, Operation
+from tests.sim.shared.model import READS, Operation
 
 REDIS_PROXY_KEYS = PREFIX + b"\0"
 
@@ -29,9 +29,7 @@ class User(NamedTuple):
         return Login(self.name, f"token-of-{self.name}") if self.name else None
 
     def may(self, operation: Operation) -> bool:
-        # A write that the stored value makes impossible has only read that value.
-        only_reads = operation.kind in READS or operation.result is IMPOSSIBLE
-        return operation.key.startswith(self.prefixes) and (self.may_write or only_reads)
+        return operation.key.startswith(self.prefixes) and (self.may_write or operation.kind in READS)
 
 
 ANONYMOUS = User("")  # Access control is off.
@@ -75,8 +73,12 @@ def check_permissions(call: Call, user: User) -> None:
     if call.name == "MSETNX" and call.outcome is DONE and not call.is_write:
         # One group may find an existing key before another denies its part. That key must be a permitted one.
         call.operations = [each for each in call.operations if user.may(each)] or call.operations
+    if call.has_only_read:  # transactions.md: "Across groups, `execute` reads keys first".
+        user = user._replace(may_write=True)
     allowed = [operation for operation in call.operations if user.may(operation)]
-    is_allowed = len(allowed) == len(call.operations)
+    # security.md: "A scan must stay within the user's prefixes."
+    begins_within = call.start is None or call.start.startswith(user.prefixes)
+    is_allowed = begins_within and len(allowed) == len(call.operations)
     if call.outcome is DENIED and not user.may_write and _needs_commit(call):
         return
     if call.outcome is (DENIED if is_allowed else DONE):

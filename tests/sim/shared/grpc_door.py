@@ -262,8 +262,10 @@ class GrpcDoor(Door):
 
     async def scan(self) -> None:
         request = self._draw_scan()
-        with self.calling("Scan", each_key("get", request["start"], request["end"])) as call:
+        start, end = request["start"], request["end"]
+        with self.calling("Scan", each_key("get", start, end), start=start) as call:
             reply = await self.send("Scan", pb.ScanRequest(**request))
+            call.start = reply.next if reply.more and request["reverse"] else start
             call.operations = _page_reads(reply, **request)
 
     def _draw_scan(self) -> dict[str, Any]:
@@ -292,7 +294,8 @@ class GrpcDoor(Door):
     async def list_history(self) -> None:
         listing = HistoryListing(self._run, *self.draws.range(4))
         request = pb.HistoryRequest(start=listing.start, end=listing.end, allow_gaps=True)
-        with self.calling("History", each_key("get", listing.start, listing.end), is_atomic=False):
+        reads = each_key("get", listing.start, listing.end)
+        with self.calling("History", reads, start=listing.start, is_atomic=False):
             async with aclosing(self.stream("History", request)) as replies:
                 async for reply in replies:
                     listing.on_change(*messages.change_of(reply.change))
@@ -300,7 +303,7 @@ class GrpcDoor(Door):
 
     async def count(self) -> None:
         start, end = self.draws.range()
-        with self.calling("Count", each_key("exists", start, end)) as call:
+        with self.calling("Count", each_key("exists", start, end), start=start) as call:
             reply = await self.send("Count", pb.CountRequest(start=start, end=end))
             call.operations = each_key("exists", start, reply.next if reply.more else end, result=COUNTED)
             call.total = exactly(reply.count)
@@ -309,7 +312,7 @@ class GrpcDoor(Door):
         start, end = self.draws.range(6)
         request = pb.DeleteRangeRequest(start=start, end=end, limit=self.rng.choice([0, 0, 1, 2]))
         # Until the reply has arrived, nobody knows where the page ends.
-        with self.calling("DeleteRange", each_key("delete", start, end), is_atomic=False) as call:
+        with self.calling("DeleteRange", each_key("delete", start, end), start=start, is_atomic=False) as call:
             reply = await self._write("DeleteRange", request)
             if 0 < request.limit < reply.deleted:
                 raise WrongReply(f"{request} has got {reply}")
@@ -318,7 +321,7 @@ class GrpcDoor(Door):
 
     async def snapshot(self) -> None:
         start, end = (START, END) if self.rng.random() < 0.5 else self.draws.range()
-        with self.calling("OpenSnapshot", each_key("get", start, end)) as call:
+        with self.calling("OpenSnapshot", each_key("get", start, end), start=start) as call:
             token = (await self.send("OpenSnapshot", pb.OpenSnapshotRequest(start=start, end=end))).snapshot
             opened_at = self.history.now()
             await self.think()

@@ -1,8 +1,6 @@
 """Callers of the front ends whose users lose their permissions one by one, while their connections stay open.
 
 They gain none, because a delayed write that was forbidden when it was sent could then take effect.
-They lose their last family first. A range may begin just below its first key, so a hole would deny a call whose
-keys are all permitted.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ class Tenant(Door):
 
     async def lose_permission(self) -> None:
         if len(self._families()) > 2:
-            self._lose(self._families()[-1])
+            self._lose(self.rng.choice(self._families()))
         elif self.user.may_write and self.rng.random() < 0.3:
             self._change(may_write=False)
 
@@ -56,7 +54,7 @@ class GrpcTenant(Tenant, GrpcDoor):
         """watches.md: a watch "ends with `PermissionDenied` if its user loses permission"."""
         if len(self._families()) <= 2:
             return await super().lose_permission()
-        family = self._families()[-1]
+        family = self.rng.choice(self._families())
         request = pb.WatchRequest(start=family, end=end_of(family), heartbeat_ms=100)
         lost_at = inf
         try:

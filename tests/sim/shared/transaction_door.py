@@ -44,6 +44,7 @@ class TransactionDoor(ClerkDoor):
         except IMPOSSIBLE_WRITES:
             if name == "atomic" and (incr := _sole_increment(call.operations)) is not None:
                 incr.result = IMPOSSIBLE
+                call.has_only_read = len({each.key for each in call.operations}) > 1  # They may span groups.
                 call.operations, call.after = [incr], ()
                 self.end(call)
             else:

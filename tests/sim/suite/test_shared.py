@@ -265,6 +265,7 @@ def test_a_version_must_rise_and_keep_its_value():
         (GUEST, read(b"0/f", None), False),
         (READER, read(b"0/f", None), True),
         (READER, put(b"0/a", b""), False),
+        (READER, Operation("incr", b"0/a", 1, result=IMPOSSIBLE), False),
     ],
 )
 def test_exactly_the_forbidden_calls_must_be_denied(user, operation, is_allowed):
@@ -272,6 +273,21 @@ def test_exactly_the_forbidden_calls_must_be_denied(user, operation, is_allowed)
     check_permissions(call(0, 1, operation, outcome=right), user)
     with pytest.raises(WrongReply):
         check_permissions(call(0, 1, operation, outcome=wrong), user)
+
+
+def test_a_readers_impossible_write_is_excused_if_its_clerk_has_only_read():
+    incr = Operation("incr", b"0/a", 1, result=IMPOSSIBLE)
+    check_permissions(call(0, 1, incr, has_only_read=True), READER)
+    with pytest.raises(WrongReply):
+        check_permissions(call(0, 1, incr, has_only_read=True), READER._replace(prefixes=(b"0/b",)))
+
+
+@pytest.mark.parametrize(("start", "right", "wrong"), [(b"0/b", DONE, DENIED), (b"0/a\xff\0", DENIED, DONE)])
+def test_a_range_must_be_denied_if_it_begins_in_a_hole_of_the_prefixes(start, right, wrong):
+    user = GUEST._replace(prefixes=(b"0/b",))
+    check_permissions(call(0, 1, read(b"0/b", None), outcome=right, start=start), user)
+    with pytest.raises(WrongReply):
+        check_permissions(call(0, 1, read(b"0/b", None), outcome=wrong, start=start), user)
 
 
 @pytest.mark.parametrize(
