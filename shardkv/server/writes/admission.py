@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from shardkv.server.writes._low_space import is_accepted_on_low_space
 from shardkv.state.machine import ShardMachine
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import (
@@ -23,7 +24,6 @@ from shardkv.wire.kv.frames import (
     IF_VERSION,
     KEY_VERSIONS_VERSION,
     MAX_KIND_BY_VERSION,
-    NO_GROWTH_KINDS,
     READ,
     TRANSACTIONS,
     VERSION,
@@ -45,7 +45,7 @@ from shardkv.wire.kv.transactions import (
     packed_body_of,
 )
 from shardkv.wire.kv.ttl import MAY_EXPIRE, WITH_TTL_HEADER, unpack_hold
-from shardkv.wire.kv.versions import is_conditional_delete, needs_versions, unpack_if_version
+from shardkv.wire.kv.versions import needs_versions, unpack_if_version
 
 ACCEPTED = Status.OK
 FULL_RETRY_SECONDS = 1.0  # The retry-after of an operation that has to wait until the disks have space.
@@ -156,7 +156,7 @@ def _admission_statuses(
             statuses.append(Status.VALUE_SIZE)
         elif is_full and kind in (frames.ABANDON, frames.SETTLE):
             statuses.append(frames.busy_kind(FULL_RETRY_SECONDS))  # The client must not give up on these.
-        elif is_full or not (has_space or kind in NO_GROWTH_KINDS or is_conditional_delete(kind, value)):
+        elif is_full or not (has_space or is_accepted_on_low_space(kind, value)):
             statuses.append(Status.OUT_OF_SPACE)
         elif kind in KINDS_WITH_BODY and _has_long_key(kind, value, limits):
             statuses.append(Status.KEY_SIZE)
