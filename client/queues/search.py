@@ -9,7 +9,9 @@ request, and a missed one costs time until the next scan from the head of the qu
 
 A scan normally begins at the head, so it finds the oldest free jobs. That is costly if many claimed jobs or
 emptied shards come first. Scans then begin at a *cursor*, and *rewind* to the head only a few times per TTL.
-The cursor never passes a position at which no job was seen, so one producer's next job always lies ahead of it.
+The cursor never passes a position at which no job was seen, so one producer's next job lies ahead of it. The
+exception is a job that commits late, after a retried or delayed job has moved the cursor past its position. It
+waits for the next rewind, because only a scan behind the cursor could rule it out.
 
 An idle worker watches the jobs that are due soon. The watch stays open between calls, because opening one
 costs more than a scan. Several idle workers take turns to watch (`turns.py`). The others *stand by*: they

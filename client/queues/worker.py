@@ -221,7 +221,10 @@ class Worker:
                 candidates = await self._read(batch[first : first + JOBS_PER_COMMIT], timeout)
                 await self._bury_exhausted(candidates, timeout)
                 end = self._end_of_batch(candidates, is_empty=not taken)
-                taken += await self._claim(candidates[:end], timeout)
+                claimed = await self._claim(candidates[:end], timeout)
+                if claimed is None:
+                    break  # The other jobs of that commit are free, and later ones must not overtake them.
+                taken += claimed
                 if end is not None:
                     break
             self._check_open()
@@ -287,7 +290,8 @@ class Worker:
                     self.loop.call_later(BURIAL_BACKOFF_SECONDS, self._end_postponements)
                 self._postponed.add(candidate.job)
 
-    async def _claim(self, candidates: list[Candidate], timeout: float) -> list[TakenJob]:
+    async def _claim(self, candidates: list[Candidate], timeout: float) -> list[TakenJob] | None:
+        """Return the jobs that this worker has got, or None if the commit has failed because a job is gone."""
         self._check_open()
         transaction = self._store.transaction()
         taken: list[TakenJob] = []
@@ -308,12 +312,12 @@ class Worker:
                 self._line.pass_turn()  # The next worker's scan will see these claims.
                 await self._confirm(claims, sent_at, timeout)
             else:
-                # An expired job is no sign of other workers, and a lone one must go on taking the oldest jobs.
-                # Another worker's claim leaves the payload alone, so that commit would fail at the stamp.
-                expiring_jobs = [claim.job for claim in claims if claim.job_ttl is not None]
-                if transaction.unexpected not in expiring_jobs:
-                    self._spread = min(self._spread * 2, SEARCH.max_spread)
                 self._keep_alive.forget(claims)
+                # An expired or purged job is no sign of other workers, and a lone one must go on taking the
+                # oldest jobs. Another worker's claim leaves the payload alone, so it shows at the stamp.
+                if any(claim.job == transaction.unexpected for claim in claims):
+                    return None
+                self._spread = min(self._spread * 2, SEARCH.max_spread)
         except BaseException:
             # The clerk's writes to a key take effect in order, so the release follows the claim, if any.
             self.release_in_background(claims)

@@ -27,6 +27,7 @@ from shardkv.client import (
 )
 from shardkv.client.queues import claims, clock, store, worker
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH
+from tests.helpers.cases import cases
 from tests.sim.loop import world_time
 from tests.sim.nodes.machine import older_release
 from tests.sim.world import World, in_world
@@ -675,6 +676,75 @@ async def test_a_job_that_expires_before_its_claim_keeps_the_others_in_order(wor
             jobs = await queue.take() + await queue.take()
             assert payloads(jobs) == [b"0", b"1"]
             await queue.finish(*jobs)
+
+
+@in_small_world
+async def test_a_job_that_expires_during_a_large_take_keeps_the_others_in_order(world: World) -> None:
+    clerk, claim = world.clerk(), worker.Worker._claim
+    queue = clerk.queue("q")
+
+    async def claim_late(self, candidates, timeout):
+        if candidates[0].payload == b"expiring":
+            await asyncio.sleep(3)
+        return await claim(self, candidates, timeout)
+
+    await queue.put("expiring", expires=1)
+    async with clerk.batch() as batch:
+        await put_numbers(queue, JOBS_PER_COMMIT + 1, within=batch)
+    with mock.patch.object(worker.Worker, "_claim", claim_late):
+        jobs = await queue.take(MAX_TAKE)
+    assert payloads(jobs) == [b"%d" % number for number in range(JOBS_PER_COMMIT + 1)]
+
+
+@in_small_world
+async def test_a_purge_during_a_take_keeps_later_jobs_in_order(world: World) -> None:
+    queue, claim = world.clerk().queue("q"), worker.Worker._claim
+
+    async def claim_after_purge(self, candidates, timeout):
+        if candidates[0].payload == b"purged":
+            await queue.purge()
+            await put_numbers(queue, 2)
+        return await claim(self, candidates, timeout)
+
+    with mock.patch.object(worker.Worker, "_claim", claim_after_purge):
+        for _ in range(8):
+            await queue.put("purged")
+            jobs = await queue.take() + await queue.take()
+            assert payloads(jobs) == [b"0", b"1"]
+            await queue.finish(*jobs)
+
+
+@pytest.mark.parametrize(
+    ("running", "commit_seconds", "is_retried", "is_overtaken"),
+    cases(
+        [(65, 0.4, True, True), (64, 0.4, True, False), (65, 0.2, True, False), (65, 0.4, False, False)], fast=1
+    ),
+)
+def test_only_a_late_job_behind_the_cursor_is_overtaken(running, commit_seconds, is_retried, is_overtaken):
+    @in_small_world
+    async def scenario(world: World) -> None:
+        clerk = world.clerk()
+        producer, queue = clerk.queue("q"), world.clerk().queue("q", ttl=20)
+        async with clerk.batch() as batch:
+            await put_numbers(producer, running, within=batch)
+        held = await queue.take(running)
+        await asyncio.sleep(1)
+        assert not await queue.take(wait=0)
+
+        atomic = clerk.atomic()
+        await producer.put("first", within=atomic)
+        await asyncio.sleep(0.01)
+        if is_retried:
+            await queue.retry(held.pop())
+        await asyncio.sleep(commit_seconds)
+        held += await queue.take(wait=0)
+        await atomic.commit()
+        await producer.put("second")
+
+        jobs = await queue.take() + await queue.take(wait=20 / 5)
+        assert payloads(jobs) == ([b"second", b"first"] if is_overtaken else [b"first", b"second"])
+
+    scenario()
 
 
 @in_small_world
