@@ -40,7 +40,7 @@ class Call:
     total: range | None = None  # The number of true results among the operations that are `COUNTED`.
     may_share_commit: bool = False  # The next write to its key may replace its value before anyone sees it.
     start: bytes | None = None  # Where its range begins, which may be below its first key.
-    has_only_read: bool = False  # Its clerk has found a write impossible by reading, before it sent any.
+    has_only_read: bool = False  # A clerk or a proxy has found its write impossible, and has not sent it.
 
     @property
     def is_write(self) -> bool:

@@ -214,6 +214,8 @@ class RedisDoor(Door):
             call.after = [earlier for earlier in calls[:number] if earlier.outcome is DONE]
             if isinstance(reply, str) and reply.startswith(NOT_A_COUNTER):
                 command.operations[0].result, reply = IMPOSSIBLE, None
+                # redis.md: "`INCRBYFLOAT` can reject the stored value before it is denied."
+                call.has_only_read = call.name == "INCRBYFLOAT"
             elif outcome_of(reply) is DONE:
                 command.record(reply, call)
             self.end(call, outcome_of(reply))
