@@ -463,7 +463,7 @@ class ControllerClient:
         """Long-poll for the changes after configuration `since`, waiting up to `wait` seconds for the first.
 
         Raises ControllerUnavailable if no controller replies within another `timeout` seconds plus the network
-        delay.
+        delay. With `is_firm`, that delay is not added.
         """
         request = pb.ChangesRequest(since=since, wait_ms=int(wait * 1000), limit=limit, member=self.member())
         if request.member.gid:
@@ -497,10 +497,11 @@ class ControllerClient:
     async def _changes(
         self, request: pb.ChangesRequest, wait: float, timeout: float, is_firm: bool = False
     ) -> list[pb.Change]:
+        network_delay = 0.0 if is_firm else self._network_delay
         body = await self.call(
             "ctl.changes",
             request,
-            timeout + self._network_delay + wait,
+            timeout + network_delay + wait,
             ATTEMPT_SECONDS + wait,
             is_firm=is_firm,
         )
