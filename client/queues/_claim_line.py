@@ -10,12 +10,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from math import inf
+from math import ceil, inf
 
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.errors import ShardKVError
 from shardkv.client.queues.options import MAX_TAKE, SEARCH
 from shardkv.wire.util.tasks import cancel
+
+# Only calls with equal timeouts share a scan (`_shared_scans.py`), so waits are rounded up to this step.
+_WAIT_STEP_SECONDS = 0.5
 
 
 class ClaimLine:
@@ -44,17 +47,22 @@ class ClaimLine:
             self._crowded_at = -inf
 
     @asynccontextmanager
-    async def turn(self, count: int, deadline: float) -> AsyncIterator[None]:
-        """Enclose an attempt to take `count` jobs. It begins by `deadline`, even without a turn."""
+    async def turn(self, count: int, deadline: float) -> AsyncIterator[float]:
+        """Enclose an attempt to take `count` jobs, and yield the seconds for which it has waited.
+
+        It begins by `deadline`, even without a turn.
+        """
         if self._place is None and self._loop.time() < self._crowded_at + SEARCH.crowded_seconds:
             self._place = Place(self._client, self._key, 0, self._key)
             self._waiting = self._loop.create_task(_wait_for_turn(self._place))
         self._wanted_jobs += count
         try:
+            waited = 0.0
             if self._waiting is not None:
-                max_seconds = min(deadline - self._loop.time(), SEARCH.crowded_seconds)
-                await asyncio.wait([self._waiting], timeout=max_seconds)
-            yield
+                joined_at = self._loop.time()
+                await asyncio.wait([self._waiting], timeout=min(deadline - joined_at, SEARCH.crowded_seconds))
+                waited = self._loop.time() - joined_at
+            yield waited
         finally:
             self._wanted_jobs -= count
             if self._wanted_jobs:
@@ -73,6 +81,12 @@ class ClaimLine:
             cancel(self._waiting)
             self._place.leave()
             self._place = self._waiting = None
+
+
+def timeout_after_turn(timeout: float, waited: float) -> float:
+    """What is left of `timeout` after a wait in the line, which may use up half of it."""
+    rounded_wait = ceil(waited / _WAIT_STEP_SECONDS) * _WAIT_STEP_SECONDS
+    return max(timeout - rounded_wait, timeout / 2)
 
 
 async def _wait_for_turn(place: Place) -> None:

@@ -34,7 +34,7 @@ from math import ceil
 
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
 from shardkv.client.errors import ClerkClosed, OutOfSpace, ShardKVError
-from shardkv.client.queues._claim_line import ClaimLine
+from shardkv.client.queues._claim_line import ClaimLine, timeout_after_turn
 from shardkv.client.queues._shared_scans import SharedScans
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim, delete_job
 from shardkv.client.queues.keys import QueueKeys, attempts_in, claim_key, id_of, new_stamp, stamp_key
@@ -161,21 +161,22 @@ class Worker:
     async def _take_free_jobs(self, count: int, wait_deadline: float, timeout: float) -> list[TakenJob]:
         """Claim jobs that are free now. Return none if there are none, or others win for `timeout` seconds.
 
-        The wait for a turn in a crowded queue does not count. It ends after `timeout` seconds, or at a later
-        `wait_deadline`.
+        In a crowded queue, the call may wait for a turn until `wait_deadline`. Any further wait counts towards
+        `timeout`, and takes at most half of it, which leaves time to compete without a turn.
         """
         deadline = self.loop.time() + timeout
-        line_deadline = max(deadline, wait_deadline)
+        line_deadline = max(self.loop.time() + timeout / 2, wait_deadline)
         while True:
             self._check_open()
-            joined_at = self.loop.time()
-            async with self._line.turn(count, line_deadline):
-                deadline += self.loop.time() - joined_at
+            async with self._line.turn(count, line_deadline) as waited:
+                counted_wait = min(waited, max(self.loop.time() - wait_deadline, 0.0))
+                deadline += waited - counted_wait
+                scan_timeout = timeout_after_turn(timeout, counted_wait)
                 # Otherwise later jobs would overtake those that a failed call is still releasing.
-                await self._keep_alive.wait_for_endings(timeout)
+                await self._keep_alive.wait_for_endings(scan_timeout)
                 began, has_turn = self.loop.time(), self._line.has_turn
                 try:
-                    batch = await self._scans.pick(count, timeout)
+                    batch = await self._scans.pick(count, scan_timeout)
                 except asyncio.CancelledError:
                     self._search.rewind()  # The scan may have found jobs for this call, which others can have.
                     raise

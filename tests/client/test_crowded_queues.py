@@ -8,7 +8,7 @@ from math import inf
 
 import pytest
 
-from shardkv.client import BadRequest, ClerkClosed
+from shardkv.client import BadRequest, ClerkClosed, DeadlineExceeded
 from shardkv.client.coordination.lock_queue import Place
 from shardkv.client.queues import _claim_line, worker
 from shardkv.client.queues.options import MAX_TAKE, SEARCH
@@ -125,7 +125,7 @@ def test_only_a_slow_loss_beyond_the_widest_scan_makes_a_worker_take_turns(secon
     scenario()
 
 
-@pytest.mark.parametrize(("wait", "expected"), [(0, 1), (2, 2), (None, SEARCH.crowded_seconds)])
+@pytest.mark.parametrize(("wait", "expected"), [(0, 0.5), (2, 2), (None, SEARCH.crowded_seconds)])
 def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(wait, expected):
     @in_small_world
     async def scenario(world):
@@ -137,8 +137,10 @@ def test_a_call_whose_turn_does_not_come_takes_a_job_without_it(wait, expected):
     scenario()
 
 
-@pytest.mark.parametrize(("losses", "job_count", "seconds"), [(1, 1, 1), (inf, 0, 2)])
-def test_a_call_whose_turn_does_not_come_competes_for_its_whole_timeout(losses, job_count, seconds):
+@pytest.mark.parametrize(
+    ("wait", "losses", "job_count", "seconds"), [(0, 1, 1, 0.5), (0, inf, 0, 1), (2, inf, 0, 3)]
+)
+def test_a_call_whose_turn_does_not_come_competes_for_the_rest_of_its_timeout(wait, losses, job_count, seconds):
     """An empty result after one conflict would end a loop that drains the queue."""
 
     @in_small_world
@@ -158,10 +160,31 @@ def test_a_call_whose_turn_does_not_come_competes_for_its_whole_timeout(losses, 
         loser._read = read_and_lose
         await rival.put(b"")
         began = world_time()
-        assert len(await queue.take(wait=0, timeout=1)) == job_count
+        assert len(await queue.take(wait=wait, timeout=1)) == job_count
         assert seconds <= world_time() - began < seconds + AT_ONCE
 
     scenario()
+
+
+@pytest.mark.parametrize("timeout", [0.3, 2, 10])
+def test_the_wait_for_a_turn_counts_towards_the_timeout_if_the_group_is_silent(timeout):
+    @in_small_world
+    async def scenario(world):
+        queue = await crowded_queue(world)
+        await queue.size()
+        world.of(1)[0].host.pause()
+        began = world_time()
+        with pytest.raises(DeadlineExceeded):
+            await queue.take(wait=0, timeout=timeout)
+        assert 0.9 * timeout <= world_time() - began <= timeout + 0.11
+        world.of(1)[0].host.resume()
+
+    scenario()
+
+
+@pytest.mark.parametrize(("waited", "left"), [(0, 10), (0.01, 9.5), (0.5, 9.5), (0.51, 9), (5, 5), (7, 5)])
+def test_calls_that_have_waited_about_equally_long_can_share_a_scan(waited, left):
+    assert _claim_line.timeout_after_turn(10, waited) == left
 
 
 @in_small_world
