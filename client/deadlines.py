@@ -40,6 +40,18 @@ from shardkv.wire.util.tasks import cancel
 SWEEP_SECONDS = 0.05
 # The interval grows by that much for so many outstanding operations, which bounds the sweeps' share of the CPU.
 SWEEP_OPERATIONS = 25_000
+# The longest wait for the clean-up of a `with` block that a timeout has ended, instead of a second timeout.
+_CLEAN_UP_SECONDS = 1.0
+
+
+def clean_up_timeout(timeout: float, error_type: type[BaseException] | None) -> float:
+    """How long the end of a block waits for its clean-up, which then continues in the background.
+
+    A timeout does not prove an outage. After a short wait on a healthy cluster, the program's next call still
+    finds the block's lock or jobs free.
+    """
+    has_timed_out = error_type is not None and issubclass(error_type, DeadlineExceeded | Unavailable)
+    return min(timeout, _CLEAN_UP_SECONDS) if has_timed_out else timeout
 
 
 def _describe(operation: Operation) -> str:

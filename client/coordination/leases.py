@@ -29,6 +29,7 @@ from shardkv.client import legacy
 from shardkv.client.coordination.lock_queue import Place, QueueClient
 from shardkv.client.coordination.reentry import CallSite
 from shardkv.client.coordination.renewals import RenewalScheduler
+from shardkv.client.deadlines import clean_up_timeout
 from shardkv.client.errors import (
     BadRequest,
     Busy,
@@ -493,15 +494,16 @@ class LeaseKeepAlive:
             if status == Status.OK:
                 lease.extend(sent_at, fence)
 
-    async def release(self, lease: Lease) -> bool:
+    async def release(self, lease: Lease, error_type: type[BaseException] | None = None) -> bool:
         """Release the key, wait for the reply, and return whether the lock had been lost.
 
-        After a cancellation or a timeout, the release continues in the background.
+        After a cancellation or a timeout, the release continues in the background. `error_type` is that of
+        the exception which has ended the lock's block.
         """
         was_lost = lease.is_lost  # This is read first, because a released lease always counts as lost.
         reply = self.release_in_background(lease)
         if reply is not None:
-            await asyncio.wait([reply], timeout=lease.request.timeout)
+            await asyncio.wait([reply], timeout=clean_up_timeout(lease.request.timeout, error_type))
             if _has_result(reply) and boot_time() < lease.valid_until:
                 status, _ = reply.result()
                 # The lease has not expired, so a failure means that another client broke the lock.

@@ -391,7 +391,7 @@ class AsyncLock(LockBase):
         """Release the lock. Raises LockLost if it was lost, or RuntimeError if it is not held."""
         holder, lease = self._current()
         self._pause_block(holder)
-        if await self._release(holder, lease):
+        if await self._release(holder, lease, None):
             raise self._lost_error()
 
     async def update(self, text: str | bytes) -> None:
@@ -404,14 +404,14 @@ class AsyncLock(LockBase):
         if asyncio.get_running_loop() is not keep_alive.loop:
             raise RuntimeError(f"{self._request.name} was acquired on another event loop: use it there")
 
-    async def _release(self, holder: Acquisition, lease: Lease) -> bool:
-        """Return whether the lock had been lost."""
+    async def _release(self, holder: Acquisition, lease: Lease, kind: type[BaseException] | None) -> bool:
+        """Return whether the lock had been lost. `kind` is the exception that has ended its block."""
         self._check_loop(holder.keep_alive)
         _try_remove(self._holders, holder)
         holder.lease, holder.task = None, None
         if holder not in self._blocks:
             holder.caller.forget_frames()
-        return await holder.keep_alive.release(lease)
+        return await holder.keep_alive.release(lease, kind)
 
     async def __aenter__(self) -> Self:
         block = await self._acquire(self._request, currentframe(), is_block=True)
@@ -432,7 +432,7 @@ class AsyncLock(LockBase):
         if holder.task is not None and holder.has_cancelled:
             if holder.task.uncancel() <= holder.cancelling and kind is asyncio.CancelledError:
                 kind = None  # Swallow the cancellation that this lock caused, as `asyncio.timeout` does.
-        if await self._release(holder, holder.lease) and kind is None:
+        if await self._release(holder, holder.lease, kind) and kind is None:
             raise self._lost_error()
 
 
@@ -470,7 +470,7 @@ class Lock(LockBase):
         while not _try_remove(self._holders, holder):  # Another thread has released that slot.
             holder, lease = self._current()
         self._pause_block(holder)
-        if self._release(holder, lease):
+        if self._release(holder, lease, None):
             raise self._lost_error()
 
     def update(self, text: str | bytes) -> None:
@@ -498,13 +498,13 @@ class Lock(LockBase):
             keep_alive.loop.call_soon_threadsafe(_try_remove, self._holders, acquisition)
             raise
 
-    def _release(self, holder: Acquisition, lease: Lease) -> bool:
-        """Return whether the lock had been lost."""
+    def _release(self, holder: Acquisition, lease: Lease, kind: type[BaseException] | None) -> bool:
+        """Return whether the lock had been lost. `kind` is the exception that has ended its block."""
         keep_alive, was_lost = holder.keep_alive, lease.is_lost
         try:
             _try_remove(self._holders, holder)
             self._check()
-            was_lost = LoopCall(keep_alive.loop, partial(keep_alive.release, lease)).start().result()
+            was_lost = LoopCall(keep_alive.loop, partial(keep_alive.release, lease, kind)).start().result()
         except ClerkClosed:
             pass  # Closing the clerk has released the lock.
         except BaseException:  # A signal has interrupted the wait.
@@ -524,7 +524,7 @@ class Lock(LockBase):
         holder = self._end_block(calling_exit_stack(currentframe()))
         if holder is None or (lease := holder.lease) is None:
             return
-        if self._release(holder, lease) and kind is None:
+        if self._release(holder, lease, kind) and kind is None:
             raise self._lost_error()
 
     def __del__(self) -> None:
