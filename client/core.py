@@ -62,8 +62,8 @@ from shardkv.wire.util.tasks import cancel_and_wait
 LOAD_SECONDS = 8.0
 # The limit on a clerk's outstanding operations.
 MAX_OUTSTANDING = 200_000
-# How long `close` may spend on releasing leases, and again on resolving transactions. After that, leases expire
-# and the shards resolve transactions themselves.
+# How long `close` may spend on releasing leases and snapshots, and again on resolving transactions. After that,
+# the former expire, and the shards resolve transactions themselves.
 CLOSE_SECONDS = 1.0
 
 DETACHED_ERROR = DeadlineExceeded("no caller waits for the transaction")
@@ -200,7 +200,6 @@ class ClerkCore:
             await self.direct.close()
         await self._end_streams()
         self.reservations.close()
-        await self._end_calls()
         await self.limits.close()
         try:
             await self._give_up_holdings()
@@ -227,11 +226,8 @@ class ClerkCore:
     async def _end_streams(self) -> None:
         """End the watches, on which callers may wait without a deadline."""
 
-    async def _end_calls(self) -> None:
-        """End the RPCs that bypass the `OperationTable`, such as those of read snapshots."""
-
     async def _give_up_holdings(self) -> None:
-        """Release the clerk's leases, such as its locks. `submit_upkeep` and `submit_internal` still work."""
+        """Release the clerk's leases and read snapshots. `submit_upkeep` and `submit_internal` still work."""
 
     # ---- For the transaction coordinator, locks and queues
 

@@ -64,11 +64,8 @@ class ExtendedCore(ClerkCore):
         for manager in (self._watches, *self._queued_watches):
             await manager.close()
 
-    async def _end_calls(self) -> None:
-        await self.snapshots.close()
-        await self._history_calls.close()
-
     async def _give_up_holdings(self) -> None:
         # The keep-alive may have waiters and releases under way, even if it holds no lease.
         holders = dict.fromkeys([self.keep_alive, *self.renewals.stop()])
-        await asyncio.gather(*[holder.close(CLOSE_SECONDS) for holder in holders])
+        releases = [holder.close(CLOSE_SECONDS) for holder in holders]
+        await asyncio.gather(*releases, self.snapshots.close(), self._history_calls.close())

@@ -201,7 +201,7 @@ class HistoryPager:
                 config = await _latest_map(controller, calls, deadline)
                 self.retention = config.retention or Retention()
                 plan = await self._plan_with(config, calls, deadline)
-                while leaving := await _reachable_groups(controller, calls, plan.leaving):
+                while leaving := await _reachable_groups(controller, calls, plan.leaving, deadline):
                     config.groups |= leaving  # Only this listing uses this copy of the map.
                     plan = await self._plan_with(config, calls, deadline)
                 return plan
@@ -265,12 +265,14 @@ async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline:
 
 
 async def _reachable_groups(
-    controller: ControllerClient, calls: GroupCalls, leaving: frozenset[Gid]
+    controller: ControllerClient, calls: GroupCalls, leaving: frozenset[Gid], deadline: float
 ) -> dict[Gid, Group]:
-    """Those of these leaving groups that have a leader. The log of any other one counts as a gap."""
+    """Those of these leaving groups that have a leader. The log of any other one counts as a gap.
+
+    Raises Retriable at the deadline, because a search that was cut short proves no gap.
+    """
     if not leaving:
         return {}
-    located = await controller.locate(sorted(leaving))
     reachable: dict[Gid, Group] = {}
 
     def on_status(gid: Gid, address: str, status: ReplicaStatus) -> None:
@@ -279,7 +281,13 @@ async def _reachable_groups(
             calls.router.learn_addresses(gid, located[gid].addresses)
             calls.router.learn_leader(gid, status.leader)
 
-    await ask_groups(controller.dialer, {gid: group.addresses for gid, group in located.items()}, on_status)
+    try:
+        async with asyncio.timeout_at(deadline):
+            located = await controller.locate(sorted(leaving))
+            addresses = {gid: group.addresses for gid, group in located.items()}
+            await ask_groups(controller.dialer, addresses, on_status)
+    except TimeoutError:
+        raise Retriable("a group that has left may have some of the changes, but has not replied") from None
     return reachable
 
 

@@ -30,7 +30,9 @@ can close a gap. And servers of 0.8 send no summaries, so all their logs are rea
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing
+from functools import partial
 from typing import NamedTuple
 
 from shardkv.client.change_history.survey import NoSummary, Survey, Trail
@@ -115,7 +117,8 @@ class HistoryPlanner:
         except ShardKVError:
             return {}
         indexes = {part.gid: part.log_index for part in snapshot.parts}
-        await close_snapshot(calls, snapshot.id, indexes)
+        clean_up = calls.start_clean_up(partial(close_snapshot, calls, snapshot.id, indexes))
+        await asyncio.wait([clean_up], timeout=self._deadline - calls.now())
         return indexes
 
     async def _follow_trail(self) -> Trail:

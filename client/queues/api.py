@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Generic, Self, TypeVar, overload
 
 from shardkv.client.coordination.leases import DEFAULT_TTL
+from shardkv.client.deadlines import clean_up_timeout
 from shardkv.client.errors import BadRequest, ClerkClosed, OutcomeUnknown, TransactionConflict
 from shardkv.client.generics import ValueT
 from shardkv.client.keys import AsyncKeys
@@ -149,7 +150,7 @@ class AsyncQueue(Generic[ValueT]):
     async def __aexit__(self, kind: type[BaseException] | None, *rest: object) -> None:
         # A job may have caused the exception. If its attempt did not count, it would end every worker in turn.
         has_failed = kind is not None and issubclass(kind, Exception)
-        await self._close(counts_attempts=has_failed)
+        await self._close(counts_attempts=has_failed, timeout=clean_up_timeout(self._clerk.timeout, kind))
 
     async def close(self) -> None:
         """Release this worker's jobs. Waiting and later calls of `take` and `wait` raise ClerkClosed.
@@ -157,7 +158,7 @@ class AsyncQueue(Generic[ValueT]):
         The end of a `with` block does the same. But the jobs' attempts count as failed if an error ends the
         block, or if the clerk is closed before the queue. A program that just ends counts as a dead worker.
         """
-        await self._close(counts_attempts=False)
+        await self._close(counts_attempts=False, timeout=self._clerk.timeout)
 
     # ---- Producing
 
@@ -423,6 +424,7 @@ class AsyncQueue(Generic[ValueT]):
             claims.finish_writes(atomic, claim)
         if atomic.is_empty:
             return
+        deadline = self._clerk._deadline(timeout)
         if await atomic.commit(timeout=timeout):
             claims.forget_claims(by_claim)
             return
@@ -433,7 +435,7 @@ class AsyncQueue(Generic[ValueT]):
             self._clerk._queue_store(),
             list(by_claim),
             unexpected,
-            self._clerk._seconds(timeout),
+            self._clerk._remaining(deadline),
         )
         lost = await self._clerk._run_for_queue(work)
         if lost:
@@ -444,15 +446,13 @@ class AsyncQueue(Generic[ValueT]):
             unexpected,
         )
 
-    async def _close(self, counts_attempts: bool) -> None:
+    async def _close(self, counts_attempts: bool, timeout: float) -> None:
         self._workers.mark_closed()
         try:
             store = self._clerk._queue_store()
         except ClerkClosed:
             return  # Closing the clerk has given up the jobs.
-        await self._clerk._run_for_queue(
-            partial(self._workers.close, store, counts_attempts, self._clerk.timeout)
-        )
+        await self._clerk._run_for_queue(partial(self._workers.close, store, counts_attempts, timeout))
 
 
 def _atomic_behind(atomic: AsyncAtomic | WriterView) -> AsyncAtomic:

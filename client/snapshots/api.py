@@ -100,6 +100,12 @@ class AsyncSnapshots(AsyncDriver):
         take = partial(self._core.snapshots.take, ranges, seconds, not is_optional, pins if is_owned else None)
         return AsyncSnapshot(self, await self._on_loop(take), pins)
 
+    async def _take_snapshot_until(self, ranges: KeyRanges, deadline: float) -> AsyncSnapshot:
+        """Take an optional snapshot as one step of a call. Its reads and its `close` inherit the deadline."""
+        snapshot = await self._take_snapshot(ranges, self._remaining(deadline), is_optional=True)
+        snapshot._final_deadline = deadline
+        return snapshot
+
     def _snapshot_from_token(self, token: str) -> AsyncSnapshot:
         """Return the snapshot that `token` identifies. Any clerk may have taken it. Raises ValueError."""
         return AsyncSnapshot(self, SnapshotHandle.decode(token), WeakSet())
@@ -107,13 +113,13 @@ class AsyncSnapshots(AsyncDriver):
     async def _read_in_snapshot(self, keys: list[K], deadline: float) -> dict[K, bytes | None]:
         """Read some keys from a snapshot of just these keys."""
         ranges = ranges_of_keys([check_key(key, self._limits) for key in keys])
-        async with await self._take_snapshot(ranges, self._remaining(deadline), is_optional=True) as snapshot:
+        async with await self._take_snapshot_until(ranges, deadline) as snapshot:
             return await snapshot.multi_get(keys, timeout=self._remaining(deadline))
 
     async def _validate_in_snapshot(self, body: Body, deadline: float) -> tuple[int, bytes]:
         """Check the reads of a read-only transaction. Returns its status, and the key that has changed."""
         ranges = ranges_of_keys(body.keys, [(start, end) for start, end, _ in body.ranges])
-        async with await self._take_snapshot(ranges, self._remaining(deadline), is_optional=True) as snapshot:
+        async with await self._take_snapshot_until(ranges, deadline) as snapshot:
             values = await snapshot.multi_get(body.keys, timeout=self._remaining(deadline))
             for key, expected in body.expected:
                 value = values[key]
@@ -138,6 +144,7 @@ class AsyncSnapshot:
     def __init__(self, clerk: AsyncSnapshots, handle: SnapshotHandle, pins: WeakSet[_Pin]) -> None:
         self._clerk, self._handle, self._pins = clerk, handle, pins
         self._pid, self._is_closed = os.getpid(), False
+        self._final_deadline = inf  # No call of the snapshot lasts beyond this.
 
     def __repr__(self) -> str:
         state = "closed" if self._is_closed else "open"
@@ -155,7 +162,8 @@ class AsyncSnapshot:
         was_closed, self._is_closed = self._is_closed, True
         if not was_closed and self._pid == os.getpid():  # After a fork, the parent may still be reading it.
             with suppress(ShardKVError):
-                await self._clerk._on_loop(partial(self._clerk._core.snapshots.release, self._handle))
+                release = partial(self._clerk._core.snapshots.release, self._handle, self._call_timeout(None))
+                await self._clerk._on_loop(release)
 
     @overload
     async def get(self, key: Key, default: bytes, *, timeout: float | None = ...) -> bytes: ...
@@ -191,8 +199,9 @@ class AsyncSnapshot:
     async def multi_get(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, bytes | None]:
         """Return the values of several keys as a dict, with None for absent keys."""
         clerk, given_keys = self._clerk, check_keys(keys)
-        seconds = self._begin_read(timeout)
+        deadline = clerk._deadline(self._begin_read(timeout))
         wanted = [check_key(key, clerk._limits, timeout) for key in given_keys]
+        seconds = clerk._remaining(deadline)  # A blocking clerk may have fetched the limits for a long key.
         values = await clerk._on_loop(partial(clerk._core.snapshots.get_many, self._handle, wanted, seconds))
         return ByKey(zip(given_keys, values, strict=True))
 
@@ -352,7 +361,10 @@ class AsyncSnapshot:
         if self._is_closed:
             raise SnapshotExpired("the snapshot is closed: read it inside its `with` block, or take a new one")
         self._clerk._check_caller()
-        return self._clerk._remaining(self._clerk._deadline(timeout))
+        return self._call_timeout(timeout)
+
+    def _call_timeout(self, timeout: float | None) -> float:
+        return self._clerk._remaining(min(self._clerk._deadline(timeout), self._final_deadline))
 
 
 # ---- For `dump`. These are functions, so that they stay out of the public classes.

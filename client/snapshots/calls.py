@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from random import Random
@@ -84,6 +84,8 @@ class GroupCalls:
         self._dialer = dialer
         self.now = asyncio.get_running_loop().time
         self._tasks: dict[asyncio.Task[Any], None] = {}  # An ordered set, which keeps simulations repeatable.
+        # The clean-ups that have not run to their end, each with the function that starts it.
+        self._clean_ups: dict[asyncio.Task[Any], Callable[[], Coroutine[Any, Any, Any]]] = {}
         self.is_closed = False
 
     def check_open(self) -> None:
@@ -97,13 +99,27 @@ class GroupCalls:
         task.add_done_callback(self._on_task_done)
         return task
 
+    def start_clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> asyncio.Task[Any]:
+        """Like `spawn`, for idempotent work that frees something at the servers. `close` waits for it."""
+        task = self.spawn(work())
+        self._clean_ups[task] = work
+        return task
+
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
-        error = None if task.cancelled() else task.exception()
+        if task.cancelled():
+            return
+        self._clean_ups.pop(task, None)
+        error = task.exception()
         if error is not None and not isinstance(error, Retriable | ShardKVError):
             raise error
 
     async def close(self) -> None:
+        """Wait up to `close_seconds` for the clean-ups, and then end all tasks."""
+        # `asyncio.run` cancels all tasks before it closes the clerk, so a cancelled clean-up starts again.
+        clean_ups = [self.spawn(work()) if task.cancelled() else task for task, work in self._clean_ups.items()]
+        if clean_ups:
+            await asyncio.wait(clean_ups, timeout=self.options.close_seconds)
         self.is_closed = True
         await cancel_and_wait(*self._tasks)
 

@@ -89,8 +89,11 @@ class SnapshotClient:
             call_when_collected(pins, asyncio.get_running_loop(), close, lambda: handle.id in self._owned)
         return handle
 
-    async def release(self, handle: SnapshotHandle) -> None:
-        """Close a snapshot at the servers that reply. Raises PermissionDenied if it is another user's."""
+    async def release(self, handle: SnapshotHandle, timeout: float | None = None) -> None:
+        """Close a snapshot at the servers that reply. Raises PermissionDenied if it is another user's.
+
+        After a cancellation or the timeout, the closing continues in the background.
+        """
         self._owned.pop(handle.id, None)
         self._refreshed_at.pop(handle.id, None)
         cancel(self._kept_alive.pop(handle.id, None))
@@ -98,14 +101,10 @@ class SnapshotClient:
             await self._begin(self._calls.options.close_seconds)
         except Unavailable:
             return
-        close = partial(close_snapshot, self._calls, handle.id, [part.gid for part in handle.parts])
-        try:
-            is_permitted = await close()
-        except asyncio.CancelledError:
-            if not self._calls.is_closed:  # The requests may not have left yet.
-                self._calls.spawn(close())
-            raise
-        if not is_permitted:
+        gids = [part.gid for part in handle.parts]
+        closing = self._calls.start_clean_up(partial(close_snapshot, self._calls, handle.id, gids))
+        await asyncio.wait([closing], timeout=timeout)
+        if closing.done() and not closing.cancelled() and not closing.result():
             raise PermissionDenied("only the user who has opened a snapshot, or an admin, may close it")
 
     def _release_abandoned(self, handle: SnapshotHandle) -> None:
@@ -113,8 +112,9 @@ class SnapshotClient:
             self._calls.spawn(self.release(handle))
 
     async def close(self) -> None:
-        if self._owned:
-            await asyncio.gather(*map(self.release, list(self._owned.values())), return_exceptions=True)
+        """Close the owned snapshots. They share one wait with the clean-ups that are already under way."""
+        releases = [self.release(handle, timeout=0.0) for handle in self._owned.values()]
+        await asyncio.gather(*releases, return_exceptions=True)
         await self._calls.close()
 
     async def _begin(self, timeout: float) -> float:

@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing, suppress
+from functools import partial
 from itertools import pairwise
 from math import ceil
 
@@ -112,7 +113,7 @@ class SnapshotCoordinator:
     def _abort(self) -> None:
         """Release what a failed attempt has left in the groups, in the background."""
         if self._involved and not self._calls.is_closed:
-            self._calls.spawn(close_snapshot(self._calls, self._id, self._involved))
+            self._calls.start_clean_up(partial(close_snapshot, self._calls, self._id, self._involved))
             self._id = self._calls.rng.randbytes(ID_BYTES)  # The close must not affect the next attempt.
             self._involved = []
 

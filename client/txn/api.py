@@ -600,12 +600,12 @@ class AsyncTransaction(AsyncTransactionBase):
         given_keys = check_keys(keys)  # An iterator may itself read, so it runs before the read lock is taken.
         with self._free_read_lock():
             await self._begin_read()
-            encoded_keys = await self._checked_keys(given_keys)
+            encoded_keys, deadline = await self._checked_keys(given_keys)
             distinct_keys = dict.fromkeys(encoded_keys.values())
             wanted = [key for key in distinct_keys if self._buffer.needs_value(key)]
             if wanted:
                 with self._wait_guard:
-                    timeout = await self._wait_to_read(wanted)
+                    timeout = await self._wait_to_read(wanted, deadline)
                     if self._has_read_in_turn:
                         values = await self._read_in_turn(wanted, timeout)
                     else:
@@ -649,12 +649,12 @@ class AsyncTransaction(AsyncTransactionBase):
         given_keys = check_keys(keys)  # An iterator may itself read, so it runs before the read lock is taken.
         with self._free_read_lock():
             await self._begin_read()
-            encoded_keys = await self._checked_keys(given_keys)
+            encoded_keys, deadline = await self._checked_keys(given_keys)
             distinct_keys = dict.fromkeys(encoded_keys.values())
             wanted = [key for key in distinct_keys if self._buffer.needs_entry(key)]
             if wanted:
                 with self._wait_guard:
-                    timeout = await self._wait_to_read(wanted)
+                    timeout = await self._wait_to_read(wanted, deadline)
                     found = await self._read_stamped_entries(wanted, timeout)
                 for key, entry in found.items():
                     self._buffer.record_entry(key, entry)
@@ -717,7 +717,7 @@ class AsyncTransaction(AsyncTransactionBase):
             bounds = scan_range(start, end, prefix, after, reverse)
             range_read = self._buffer.read_range(*bounds, limit, reverse)
             with self._wait_guard:
-                timeout = await self._wait_to_read(list(bounds))
+                timeout = await self._wait_to_read(list(bounds), self._call_deadline())
                 deadline = self._clerk._deadline(max(0.0, timeout))
                 while (request := range_read.next_request()) is not None:
                     _, page = await self._clerk._submit(
@@ -784,14 +784,15 @@ class AsyncTransaction(AsyncTransactionBase):
             if self._read_requests != requests:
                 raise TransactionMisused(OVERLAP)
 
-    async def _checked_keys(self, keys: list[K]) -> dict[K, bytes]:
-        """Return each key of a read with its bytes. Raises TypeError or KeyTooLarge."""
+    async def _checked_keys(self, keys: list[K]) -> tuple[dict[K, bytes], float]:
+        """Return each key with its bytes, and the deadline of their read. Raises TypeError or KeyTooLarge."""
+        deadline = self._call_deadline()
         try:
-            return {key: check_key(key, self._limits) for key in keys}
+            return {key: check_key(key, self._limits, self._timeout) for key in keys}, deadline
         except KeyTooLarge:
             key_bytes = max(len(to_bytes(key)) for key in keys)
-        await fetch_limits_for(self._clerk, key_bytes=key_bytes, timeout=self._call_timeout())
-        return {key: check_key(key, self._limits) for key in keys}
+        await fetch_limits_for(self._clerk, key_bytes=key_bytes, timeout=self._clerk._remaining(deadline))
+        return {key: check_key(key, self._limits) for key in keys}, deadline
 
     def _next_attempt(self) -> AsyncTransaction:
         tx = self._clerk.transaction(timeout=self._timeout)
@@ -807,9 +808,8 @@ class AsyncTransaction(AsyncTransactionBase):
 
     # ---- Taking turns at contended keys
 
-    async def _wait_to_read(self, keys: list[bytes]) -> float:
+    async def _wait_to_read(self, keys: list[bytes], deadline: float) -> float:
         """Wait for a turn if one of these keys or bounds is hot, and return the time left for reading."""
-        deadline = self._call_deadline()
         self._read_calls += 1
         if self._read_calls == 1 and (self._clerk._reservations.hot or self._reservation):
             footprint = self._expected_footprint(keys)

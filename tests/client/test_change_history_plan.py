@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
@@ -57,7 +58,8 @@ class Planning:
     async def requests(self, timeout=10.0):
         async def close_snapshot(*_): ...
 
-        planner = HistoryPlanner(SimpleNamespace(now=lambda: 0.0), Config(groups={1: None}), REQUEST, timeout)
+        calls = SimpleNamespace(now=lambda: 0.0, start_clean_up=lambda work: asyncio.create_task(work()))
+        planner = HistoryPlanner(calls, Config(groups={1: None}), REQUEST, timeout)
         with mock.patch.multiple(
             history_plan,
             Survey=lambda *_: self._survey,
