@@ -18,6 +18,7 @@ from tests.client.timed_calls import (
     LOW,
     WITH_CLERKS_TIMEOUT,
     WITH_OWN_TIMEOUT,
+    WITHOUT_REQUEST,
     Call,
 )
 from tests.helpers.cases import cases
@@ -28,32 +29,6 @@ TIMEOUT = 1.0
 TOLERANCE = 0.11  # A clerk checks its deadlines every 50 ms.
 
 
-WITHOUT_REQUEST = {
-    *(
-        f"clerk.{name}"
-        for name in ("answered_by_group", "atomic", "batch", "from_env", "from_url", "namespace")
-    ),
-    *(
-        f"atomic.{name}"
-        for name in (
-            "add",
-            "append",
-            "close",
-            "delete",
-            "expect",
-            "expect_absent",
-            "expect_version",
-            "expire",
-            "put",
-            "require",
-        )
-    ),
-    *(f"tx.{name}" for name in ("add", "append", "delete", "expire", "put", "require")),
-    *(
-        f"batch.{name}"
-        for name in ("append", "cas", "delete", "expire", "incr", "put", "put_if", "put_if_absent")
-    ),
-}
 OTHERS = {
     "clerk.close",
     "tx.saw_one_moment",

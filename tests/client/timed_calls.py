@@ -104,3 +104,30 @@ WITH_CLERKS_TIMEOUT: dict[str, Call] = {
 
 
 CALLS = WITH_OWN_TIMEOUT | WITH_TIMEOUT_PER_PAGE | WITH_CLERKS_TIMEOUT
+
+WITHOUT_REQUEST = {
+    *(
+        f"clerk.{name}"
+        for name in ("answered_by_group", "atomic", "batch", "from_env", "from_url", "namespace")
+    ),
+    *(
+        f"atomic.{name}"
+        for name in (
+            "add",
+            "append",
+            "close",
+            "delete",
+            "expect",
+            "expect_absent",
+            "expect_version",
+            "expire",
+            "put",
+            "require",
+        )
+    ),
+    *(f"tx.{name}" for name in ("add", "append", "delete", "expire", "put", "require")),
+    *(
+        f"batch.{name}"
+        for name in ("append", "cas", "delete", "expire", "incr", "put", "put_if", "put_if_absent")
+    ),
+}

@@ -25,6 +25,7 @@ from shardkv.client.coordination.locks import AsyncLock
 from shardkv.client.core import ClerkCore
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import LOAD_LANE, LoadWrite
+from shardkv.client.queues.api import AsyncQueue
 from shardkv.client.snapshots.api import AsyncSnapshot
 from shardkv.client.txn.api import AsyncAtomic, AsyncTransaction
 from shardkv.client.watches.api import AsyncWatch
@@ -89,6 +90,8 @@ CALLS: dict[tuple[type, str], Callable[..., float]] = {
     (AsyncSnapshot, "count"): _given_or_unlimited,
     (AsyncShardClerk, "undo"): lambda *arguments, **keywords: inf,  # Its timeout applies to each request.
     (AsyncShardClerk, "_take_snapshot"): _of_the_snapshot,
+    (AsyncSnapshot, "close"): _given_or_default,
+    (AsyncQueue, "finish"): _given_or_default,
     (AsyncTransaction, "get_many"): _of_the_transaction,
     (AsyncTransaction, "get_entries"): _of_the_transaction,
     (AsyncTransaction, "_commit"): _of_the_transaction,
