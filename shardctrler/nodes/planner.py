@@ -584,7 +584,8 @@ class _Round:
 
         The *capacity* is the number of groups that fit into all slots, with each voter in another domain. Three
         hosts with 4, 4 and 2 slots have a capacity of 2. That many are wanted, but at least one, unless an
-        operator has fixed the number. Only a group beyond the capacity is created on nodes without free slots.
+        operator has fixed the number. Only a group beyond the capacity, or the successor of the last group to
+        leave, is created on nodes without free slots.
         """
         survey, settings = self._survey, self._survey.table.settings
         forming = [group for group in survey.groups.values() if survey.is_forming(group)]
@@ -604,6 +605,9 @@ class _Round:
             if not self._create_group(may_overcommit=count >= capacity):
                 break
             count += 1
+        # The last group to leave keeps its slots until another has its shards, so waiting would never end.
+        if count == 0 < wanted and survey.known_groups and self._create_group(may_overcommit=True):
+            count = 1
         lacks_groups = count < wanted
         if lacks_groups and self._has_steps_left:
             self._make_room(joined, min(wanted, capacity) - count)

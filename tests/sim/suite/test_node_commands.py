@@ -208,6 +208,25 @@ async def test_the_loss_of_the_last_group_to_leave_is_not_shown_as_harmless(worl
     assert refused.exit_code and world.running(1)
 
 
+@pytest.mark.parametrize("slots", [1, 2])
+def test_the_last_group_to_leave_gets_a_successor_even_if_it_has_all_slots(slots):
+    @with_nodes(slots=(slots,) * 3)
+    async def scenario(world):
+        if slots == 2:
+            await world.leave(2)
+            await world.until(lambda: not world.running(2))
+        values = await fill(world)
+        await world.leave(1, force=True)
+        await asyncio.sleep(10)
+        assert {each.gid for each in world.running()} == {0, 1}
+        await world.admin(groups=1)
+        await world.until(lambda: not world.running(1))
+        assert {each.gid for each in world.running()} == {0, slots + 1}
+        await all_there(world, values)
+
+    scenario()
+
+
 @with_nodes(slots=(1, 1, 1, 1))
 async def test_a_decommission_outlasts_the_wait_of_a_new_leader_for_the_dead_node(world):
     hosts = ("n1", "n2", "n3", "n4")
