@@ -404,6 +404,8 @@ def _unassigned_shards(overview: Overview) -> list[Problem]:
     where = f"; group {', '.join(map(str, holders))} still has their data" if holders else ""
     text = f"{unassigned} of {len(shards)} shards have no group, so they are not served{where}"
     advice = "The planner creates the groups" if overview.nodes.nodes else "Add a group: `shardkv admin join`"
+    if overview.nodes.settings.HasField("groups") and not overview.nodes.settings.groups:
+        advice = "The number of groups is fixed at 0, so add one: `shardkv admin node groups 1`"
     return [Problem(ProblemKind.NO_GROUP, f"{text}. {advice}")] if unassigned else []
 
 

@@ -227,6 +227,18 @@ def test_the_last_group_to_leave_gets_a_successor_even_if_it_has_all_slots(slots
     scenario()
 
 
+@with_nodes()
+async def test_status_says_how_to_get_a_group_after_the_last_one_has_left(world):
+    command = Console(world).type
+    await world.leave(1, force=True)
+    status = (await command("status")).stdout
+    assert "`shardkv admin node groups 1`" in status and "The planner creates" not in status
+
+    await world.admin(pause=True)
+    assert not (await command("admin", "node", "groups", "1")).exit_code
+    assert "The planner creates the groups" in (await command("status")).stdout
+
+
 @with_nodes(slots=(1, 1, 1, 1))
 async def test_a_decommission_outlasts_the_wait_of_a_new_leader_for_the_dead_node(world):
     hosts = ("n1", "n2", "n3", "n4")
