@@ -133,12 +133,13 @@ def plan(
     return _Round(Survey(table, config, known_groups, seen, options), edits, lost_groups).run()
 
 
-def _departed_group_advice(gid: Gid) -> str:
+def _departed_group_advice(gid: Gid, config: Config) -> str:
     """The remedies for a departed group without a majority. `status` has none once its shards have left."""
+    first_step = "" if config.groups else "add a group, and then run "
     return (
         "start its replicas. Only if their disks are lost for good, run `shardkv recover DIRECTORY "
         "--writes-may-be-lost` on the survivor with the newest log, or if there is none, "
-        f"`shardkv admin leave {gid} --data-is-lost`"
+        f"{first_step}`shardkv admin leave {gid} --data-is-lost`"
     )
 
 
@@ -223,7 +224,7 @@ class _Round:
             if survey.is_forming(group):
                 self._describe_start(group)
             elif group.voters and survey.has_departed(gid):
-                self._wait(f"{group.name} {NO_MAJORITY}: {_departed_group_advice(gid)}", [gid])
+                self._wait(f"{group.name} {NO_MAJORITY}: {_departed_group_advice(gid, survey.config)}", [gid])
             elif group.voters or gid in survey.config.groups:
                 self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are", [gid])
             return False

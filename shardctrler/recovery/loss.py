@@ -61,6 +61,10 @@ NOTHING_IS_LOST = (
     "a replica still has the data, or nobody waits for it: start the group's other replicas, or let that one "
     "continue alone (`shardkv recover`). Without --data-is-lost, a group that runs hands its shards over"
 )
+NO_OTHER_GROUP = (
+    "no group would be left to serve the shards: add another group first (`shardkv admin join`, or in a "
+    "cluster of nodes `shardkv admin node groups`), and repeat the command"
+)
 NO_WAIT_OF_GROUPS = "no shard changes, but recovered groups no longer wait for a reply of the lost group"
 NO_WAIT_OF_PLANNER = "no shard changes, but the planner no longer waits for a reply of the lost group"
 
@@ -73,6 +77,8 @@ class _LossPlan:
         self._config, self._lost, self._found = config, lost, found
         # If the number has been reused, the group that has it now stays.
         self._leaving = [gid for gid, group in sorted(config.groups.items()) if self._is_lost(group)]
+        if self._leaving and len(self._leaving) == len(config.groups):
+            raise AdminRejection(RejectionCode.LAST_GROUP, NO_OTHER_GROUP)
         leave_moves = planner.leave(config, self._leaving).moves if self._leaving else ()
         self._moves = {move.shard: move for move in leave_moves}
         self._pending = pending = pending_migrations(found)
@@ -269,7 +275,7 @@ class GroupLossRecovery:
                 holders = set(silent)  # One of them may have yet to copy a shard from the lost group.
                 lines.append(NO_WAIT_OF_PLANNER)
             else:
-                raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST)
+                raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST if config.groups else NO_OTHER_GROUP)
         elif not plan.has_effect:
             found += [await fetch_named(self._dialer, address) for address in addresses]
             check_intact(machine, found, silent, [group.gid for group in self._foreign_groups()])

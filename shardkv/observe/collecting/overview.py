@@ -105,6 +105,10 @@ class Overview:
         """The number of the groups' replicas, which determines the cost of an overview."""
         return sum(map(len, self.groups.values()))
 
+    def is_last_group(self, gid: Gid) -> bool:
+        """Whether the map is known to have no other group, which could take this one's shards."""
+        return self.failure is None and self.config.groups.keys() <= {gid}
+
     def role(self, address: str, status: ReplicaStatus | None) -> str:
         """Like `format_role`, but distinguishes a rejected login and a failed lookup from a dead process."""
         if address in self.lookup_failures:

@@ -278,7 +278,9 @@ def _group_problems(overview: Overview, gid: Gid, name: str) -> list[Problem]:
         if not logins or problem.kind is not ProblemKind.NO_LEADER:
             found.append(problem)
     elif is_leaderless and not logins:
-        found.append(no_leader_problem(name, gid, replicas, overview.awaits_rebuild))
+        found.append(
+            no_leader_problem(name, gid, replicas, overview.awaits_rebuild, overview.is_last_group(gid))
+        )
     blocker = commit_blocker(name, replicas)
     if blocker:
         found.append(Problem(ProblemKind.NO_WRITES, f"{blocker}. {FREE_SPACE}", facts=[blocker]))
@@ -419,10 +421,11 @@ def _wrong_incarnation(overview: Overview, gid: Gid) -> list[Problem]:
         return []
     for status in statuses:
         if overview.is_other_incarnation(gid, status):
+            last_resort = lost_group_advice(gid, overview.awaits_rebuild, overview.is_last_group(gid))
             text = (
                 f"group {gid}: its replicas have incarnation {status.incarnation}, but the map has "
                 f"{registered:016x}: their disks were lost, so the group serves nothing. Start it on its old "
-                f"disks. If they are gone, {lost_group_advice(gid, overview.awaits_rebuild)}"
+                f"disks. If they are gone, {last_resort}"
             )
             return [Problem(ProblemKind.LOST_GROUP, text)]
     return []

@@ -171,7 +171,8 @@ def leaderless_problem(overview: Overview, gid: Gid, name: str) -> Problem:
         return Problem(ProblemKind.NO_MAJORITY, text, facts=[remedy], addresses=lost)
     text += f": {cause}. {remedy}"
     if gid != CONTROLLERS:  # For lost controllers, `recovery_advice.py` has a step of its own.
-        text += f". If all of their disks are lost, {lost_group_advice(gid, overview.awaits_rebuild)}"
+        last_resort = lost_group_advice(gid, overview.awaits_rebuild, overview.is_last_group(gid))
+        text += f". If all of their disks are lost, {last_resort}"
     return Problem(ProblemKind.SILENT_GROUP, text, facts=[remedy], addresses=lost)
 
 

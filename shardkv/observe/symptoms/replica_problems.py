@@ -371,12 +371,13 @@ def restart_advice(address: str, leader: ReplicaStatus | None) -> str:
 # ---- Problems of one group
 
 
-def lost_group_advice(gid: int, awaits_rebuild: bool = False) -> str:
+def lost_group_advice(gid: int, awaits_rebuild: bool = False, is_last: bool = False) -> str:
     """The last resort for a group whose disks are all lost. Controllers that await a rebuild reject `leave`."""
     command = "rebuild-map" if awaits_rebuild else f"leave {gid}"
+    condition = ", once you have added another group" if is_last and not awaits_rebuild else ""
     return (
         f"`shardkv admin {command} --data-is-lost` shows which keys are lost, and how the cluster goes on "
-        "without them"
+        f"without them{condition}"
     )
 
 
@@ -409,14 +410,16 @@ def unseen_leader_problem(name: str, follower: ReplicaStatus) -> Problem:
     )
 
 
-def no_leader_problem(name: str, gid: int, replicas: Statuses, awaits_rebuild: bool = False) -> Problem:
+def no_leader_problem(
+    name: str, gid: int, replicas: Statuses, awaits_rebuild: bool = False, is_last: bool = False
+) -> Problem:
     """Report a group without a reachable leader, with recovery steps if its quorum may be lost."""
     intact = {address: status for address, status in reachable(replicas).items() if not status.has_wrong_disk}
     if not intact:
         addresses = ", ".join(replicas) or "none is known"
         text = f"{name} has no leader that replies: start its replicas ({addresses}) if they have stopped"
         if gid:
-            text += f". If all of their disks are lost, {lost_group_advice(gid, awaits_rebuild)}"
+            text += f". If all of their disks are lost, {lost_group_advice(gid, awaits_rebuild, is_last)}"
         return Problem(ProblemKind.SILENT_GROUP, text, facts=["silent"], addresses=replicas)
     survivor = max(intact, key=lambda address: survivor_rank(intact[address]))
     voters = intact[survivor].members.voters

@@ -197,17 +197,6 @@ async def test_drained_groups_that_have_lost_all_disks_can_be_declared_lost(worl
     await all_there(world, values)
 
 
-@with_nodes()
-async def test_the_loss_of_the_last_group_to_leave_is_not_shown_as_harmless(world):
-    await world.leave(1, force=True)
-    for replica in world.running(1):
-        world.lose_directory(world.node_of(replica), replica.replica)
-    world.invariants.forget(1)
-    await asyncio.sleep(3)
-    refused = await Console(world).type("admin", "leave", "1", "--data-is-lost", "--yes")
-    assert refused.exit_code and world.running(1)
-
-
 @pytest.mark.parametrize("slots", [1, 2])
 def test_the_last_group_to_leave_gets_a_successor_even_if_it_has_all_slots(slots):
     @with_nodes(slots=(slots,) * 3)
@@ -237,6 +226,37 @@ async def test_status_says_how_to_get_a_group_after_the_last_one_has_left(world)
     await world.admin(pause=True)
     assert not (await command("admin", "node", "groups", "1")).exit_code
     assert "The planner creates the groups" in (await command("status")).stdout
+
+
+@pytest.mark.parametrize("has_left", [True, False])
+def test_the_loss_of_the_last_group_is_accepted_once_another_is_added_as_advised(has_left):
+    @with_nodes()
+    async def scenario(world):
+        command = Console(world).type
+        if has_left:
+            await world.leave(1, force=True)
+        for replica in world.running(1):
+            world.lose_directory(world.node_of(replica), replica.replica)
+        world.invariants.forget(1)
+        await asyncio.sleep(3)
+        status = (await command("status")).stdout
+        assert "once you have added another group" in status
+        assert ("add a group, and then run `shardkv admin leave 1" in status) == has_left
+        refused = await command("admin", "leave", "1", "--data-is-lost", "--yes")
+        assert refused.exit_code and world.running(1)
+        assert "shardkv admin node groups" in refused.stderr and "--force" not in refused.stderr
+
+        await world.admin(groups=1 if has_left else 2)
+        while 2 not in (await world.config()).groups:
+            await asyncio.sleep(1)
+        await asyncio.sleep(5)
+        status = (await command("status")).stdout
+        assert "leave 1 --data-is-lost" in status
+        assert "added another group" not in status and "add a group" not in status
+        done = await command("admin", "leave", "1", "--data-is-lost", "--yes")
+        assert not done.exit_code and "is LOST" in done.stdout, done.output
+
+    scenario()
 
 
 @with_nodes(slots=(1, 1, 1, 1))
