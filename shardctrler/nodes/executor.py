@@ -125,7 +125,13 @@ class Executor:
             return
         seen = monitor.observe(table, now)
         plan = planner.plan(
-            table, machine.config, machine.known_groups, seen, machine.lost_groups, self.options
+            table,
+            machine.config,
+            machine.known_groups,
+            seen,
+            machine.lost_groups,
+            self.options,
+            _omitted_groups(machine),
         )
         requested = {request.report.gid for request in plan.requests}
         self._failures = {gid: reason for gid, reason in self._failures.items() if gid in requested}
@@ -149,8 +155,7 @@ class Executor:
         The controllers reject such a group, so it never learns another map, and nobody may wait for that.
         """
         machine = self._machine
-        departed = set(machine.known_groups) - machine.config.groups.keys()
-        forgotten = departed - {claim.gid for claim in machine.claims()}
+        forgotten = _omitted_groups(machine)
         for gid, report in polled.items():
             if gid in forgotten and report is not None:
                 report.config_num = machine.config.num
@@ -238,3 +243,9 @@ def _encode(request: MemberChange) -> bytes:
     )
     wanted = members(request.voters, request.learners, request.incarnations)
     return json.dumps(wanted | {"made_for": made_for}).encode()
+
+
+def _omitted_groups(machine: ControllerMachine) -> set[Gid]:
+    """The departed groups whose joins `rebuild-map` has dropped. They cannot be declared lost."""
+    departed = set(machine.known_groups) - machine.config.groups.keys()
+    return departed - {claim.gid for claim in machine.claims()}

@@ -118,6 +118,7 @@ def plan(
     seen: Observations,
     lost_groups: Collection[Gid] = (),
     options: NodeOptions = OPTIONS,
+    omitted_groups: Collection[Gid] = (),
 ) -> Plan:
     """Plan one round. `known_groups` have ever joined, and an admin has given up the data of `lost_groups`."""
     if table.is_recovering:
@@ -130,17 +131,19 @@ def plan(
     unknown_replicas = edits.replicas.keys() - table.replicas.keys()
     if edits.nodes or unknown_replicas or edits.settings != table.settings:
         return Plan(edits.as_change(), doing=[PlannerLine("registering nodes")])
-    return _Round(Survey(table, config, known_groups, seen, options), edits, lost_groups).run()
+    return _Round(Survey(table, config, known_groups, seen, options), edits, lost_groups, omitted_groups).run()
 
 
-def _departed_group_advice(gid: Gid, config: Config) -> str:
+def _departed_group_advice(gid: Gid, config: Config, is_omitted: bool) -> str:
     """The remedies for a departed group without a majority. `status` has none once its shards have left."""
-    first_step = "" if config.groups else "add a group, and then run "
-    return (
+    advice = (
         "start its replicas. Only if their disks are lost for good, run `shardkv recover DIRECTORY "
-        "--writes-may-be-lost` on the survivor with the newest log, or if there is none, "
-        f"{first_step}`shardkv admin leave {gid} --data-is-lost`"
+        "--writes-may-be-lost` on the survivor with the newest log"
     )
+    if is_omitted:
+        return f"{advice}, if there is one. The rebuilt map does not depend on this group"
+    first_step = "" if config.groups else "add a group, and then run "
+    return f"{advice}, or if there is none, {first_step}`shardkv admin leave {gid} --data-is-lost`"
 
 
 class _Round:
@@ -150,13 +153,16 @@ class _Round:
     at most one change: the first step that takes it up sets `is_busy`, so earlier priorities win.
     """
 
-    def __init__(self, survey: Survey, edits: Edits, lost_groups: Collection[Gid]) -> None:
+    def __init__(
+        self, survey: Survey, edits: Edits, lost_groups: Collection[Gid], omitted_groups: Collection[Gid]
+    ) -> None:
         self._survey = survey
         self._seen = survey.seen
         self._options = survey.options
         self._targets = survey.targets
         self._edits = edits  # The change of the state, which is committed at the end of the round.
         self._lost_groups = lost_groups
+        self._omitted_groups = omitted_groups  # `rebuild-map` has left them out.
         self._plan = Plan()
         self._steps = 0  # The moves and new groups that this round has begun.
         leaving_states = (pb.Node.DRAINING, pb.Node.REMOVED)
@@ -224,7 +230,8 @@ class _Round:
             if survey.is_forming(group):
                 self._describe_start(group)
             elif group.voters and survey.has_departed(gid):
-                self._wait(f"{group.name} {NO_MAJORITY}: {_departed_group_advice(gid, survey.config)}", [gid])
+                advice = _departed_group_advice(gid, survey.config, gid in self._omitted_groups)
+                self._wait(f"{group.name} {NO_MAJORITY}: {advice}", [gid])
             elif group.voters or gid in survey.config.groups:
                 self._wait(f"{group.name} {NO_MAJORITY}, so its replicas stay as they are", [gid])
             return False

@@ -61,6 +61,7 @@ NOTHING_IS_LOST = (
     "a replica still has the data, or nobody waits for it: start the group's other replicas, or let that one "
     "continue alone (`shardkv recover`). Without --data-is-lost, a group that runs hands its shards over"
 )
+NOT_IN_REBUILT_MAP = "`rebuild-map` has left these groups out, so no shard waits for their data"
 NO_OTHER_GROUP = (
     "no group would be left to serve the shards: add another group first (`shardkv admin join`, or in a "
     "cluster of nodes `shardkv admin node groups`), and repeat the command"
@@ -255,7 +256,8 @@ class GroupLossRecovery:
         machine = self._machine
         lost = await self._lost_joins(gids)
         if gids and not lost:
-            raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST)
+            has_joins = any(claim.gid in gids for claim in machine.claims())
+            raise AdminRejection(RejectionCode.UNSAFE, NOTHING_IS_LOST if has_joins else NOT_IN_REBUILT_MAP)
         found, silent = await self._survey(lost)
         config = machine.config
         plan = _LossPlan(config, lost, found)

@@ -16,6 +16,7 @@ from tests.helpers.cases import cases
 from tests.sim.faults.lost_data import give_up
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.nodes.refusals import refusal
+from tests.sim.processes import CONTROLLER
 from tests.sim.workloads.console import Console
 
 pytestmark = pytest.mark.costly
@@ -257,6 +258,32 @@ def test_the_loss_of_the_last_group_is_accepted_once_another_is_added_as_advised
         assert not done.exit_code and "is LOST" in done.stdout, done.output
 
     scenario()
+
+
+@with_nodes(slots=(2, 2, 2))
+async def test_status_does_not_advise_the_loss_of_a_group_that_the_rebuilt_map_lacks(world):
+    command = Console(world).type
+    await drain_and_lose(world, {2: 2})
+    survivor, *others = world.running(CONTROLLER)
+    for replica in others:
+        world.lose_directory(world.node_of(replica), replica.replica)
+    world.crash_node(node := world.node_of(survivor), power=False)
+    await world.force_single_voter(survivor)
+    world.start_node(node)
+    await world.until(lambda: world.table.is_recovering)
+    await asyncio.sleep(3)
+    await world.rebuild_map()
+    await world.resume()
+    for replica in filter(world.is_intact, world.running(2)):
+        world.lose_directory(world.node_of(replica), replica.replica)
+    world.invariants.forget(2)
+    await asyncio.sleep(10)
+
+    status = (await command("status")).stdout
+    assert "The rebuilt map does not depend on this group" in status and "--data-is-lost" not in status
+    refused = await command("admin", "leave", "2", "--data-is-lost")
+    assert refused.exit_code and "has left these groups out" in refused.stderr
+    assert "a replica still has the data" in (await command("admin", "leave", "1", "--data-is-lost")).stderr
 
 
 @with_nodes(slots=(1, 1, 1, 1))
