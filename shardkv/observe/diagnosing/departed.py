@@ -101,9 +101,10 @@ async def find_departed(
     unserved = _not_arrived(overview)
     # The unserved shards, by the group that they come from. The change of a shard's epoch names that group.
     sources: dict[Gid, set[ShardId]] = {}
-    for epoch in sorted({shard.epoch for shard in unserved} - {0})[-MAX_CHANGES:]:
+    moving = [shard for shard in unserved if not _has_arrived(overview, shard)]
+    for epoch in sorted({shard.epoch for shard in moving} - {0})[-MAX_CHANGES:]:
         for change in await controller.changes(epoch - 1, 0.0, timeout, limit=1):
-            waiting = {shard.id for shard in unserved if shard.epoch == epoch}
+            waiting = {shard.id for shard in moving if shard.epoch == epoch}
             for move in change.moves:
                 if move.source is not None and move.shard in waiting:
                     addresses.setdefault(move.source.gid, move.source.addresses)
@@ -151,15 +152,16 @@ async def find_departed(
 
 def _not_arrived(overview: Overview) -> list[Shard]:
     """The unserved shards, except those that their owner has, but cannot serve, as during a recovery."""
+    return [shard for shard in overview.unserved() if not shard.gid or not _has_arrived(overview, shard)]
 
-    def has_arrived(shard: Shard) -> bool:
-        # Any replica will do, because it applies only committed entries. But a takeover that only a recovery
-        # has committed still needs the source, and the status then says that it may be outdated.
-        statuses = reachable(overview.groups.get(shard.gid, {})).values()
-        rows = [status.shards.get(shard.id) for status in statuses if not status.may_be_outdated]
-        return any(row and row.epoch == shard.epoch and not row.peer and not row.waiting for row in rows)
 
-    return [shard for shard in overview.unserved() if not has_arrived(shard)]
+def _has_arrived(overview: Overview, shard: Shard) -> bool:
+    """Whether a shard is at its owner or, if the last group has left, at that group."""
+    # Any replica will do, because it applies only committed entries. But a takeover that only a recovery has
+    # committed still needs the source, and the status then says that it may be outdated.
+    statuses = reachable(overview.groups.get(shard.gid or shard.holder, {})).values()
+    rows = [status.shards.get(shard.id) for status in statuses if not status.may_be_outdated]
+    return any(row and row.epoch == shard.epoch and not row.peer and not row.waiting for row in rows)
 
 
 def unarchived_groups(overview: Overview) -> Collection[Gid]:

@@ -286,6 +286,28 @@ async def test_status_does_not_advise_the_loss_of_a_group_that_the_rebuilt_map_l
     assert "a replica still has the data" in (await command("admin", "leave", "1", "--data-is-lost")).stderr
 
 
+@with_nodes(slots=(2, 2, 2))
+async def test_after_the_last_group_has_left_status_does_not_need_one_that_was_deleted_before(world):
+    await world.leave(2)
+    await world.until(lambda: not world.running(2))
+    await world.leave(1, force=True)
+    await asyncio.sleep(3)
+    status = (await Console(world).type("status")).stdout
+    assert "group 1 has left, but is still needed" in status and "group 2 has left" not in status
+
+
+@with_nodes(slots=(2, 2, 2))
+async def test_after_the_last_group_has_left_status_needs_the_source_of_its_unfinished_move(world):
+    await world.admin(pause=True)
+    for replica in world.running(2):
+        world.lose_directory(world.node_of(replica), replica.replica)
+    world.invariants.forget(2)
+    await world.leave(2, force=True)
+    await world.leave(1, force=True)
+    await asyncio.sleep(3)
+    assert "group 2 has left, but is still needed" in (await Console(world).type("status")).stdout
+
+
 @with_nodes(slots=(1, 1, 1, 1))
 async def test_a_decommission_outlasts_the_wait_of_a_new_leader_for_the_dead_node(world):
     hosts = ("n1", "n2", "n3", "n4")
