@@ -63,7 +63,8 @@ log = logging.getLogger(__name__)
 MAGIC, VERSION = b"SKVNODE\0", 1
 MAX_FAILURE_LENGTH = 200  # The reason for a failure is truncated to this many characters.
 MAX_RETIRED_NODES = 1000  # A node remembers this many decommissioned ones.
-IS_EMPTY = f"{NOT_FOUNDED}: a new cluster needs `shardkv init`; otherwise see `shardkv status`"
+EMPTY_ADVICE = "a new cluster needs `shardkv init`; to join an existing one, --join must name a running node"
+IS_EMPTY = f"{NOT_FOUNDED}: {EMPTY_ADVICE}; see `shardkv status`"
 IS_REMOVED = f"the node {REMOVED_ADVICE}"
 
 
@@ -403,7 +404,7 @@ class NodeAgent:
             self._has_controllers = False
             if isinstance(error, AccessDenied | BadQuery) and not self._stored.founding.id:
                 raise CannotStart(f"the controllers reject this node: {error}") from None
-            hint = "" if self._stored.founding.id else " (a new cluster needs `shardkv init`)"
+            hint = "" if self._stored.founding.id else f" ({EMPTY_ADVICE})"
             return f"the node gets no orders{hint}: {error}"
         try:
             async with self._lock:

@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 
 from shardkv.cli.commands import nodes as node_commands
+from shardkv.node import agent
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
 from shardkv.shardctrler.nodes import service
@@ -306,6 +307,16 @@ async def test_after_the_last_group_has_left_status_needs_the_source_of_its_unfi
     await world.leave(1, force=True)
     await asyncio.sleep(3)
     assert "group 2 has left, but is still needed" in (await Console(world).type("status")).stdout
+
+
+@with_nodes()
+async def test_an_empty_node_that_finds_no_cluster_names_its_option_join(world):
+    for node in world.nodes:
+        world.crash_node(node)
+    with mock.patch.object(agent, "log") as log:
+        empty = world.add_node()
+        await world.until(lambda: "--join must name a running node" in str(log.mock_calls))
+    assert "--join must name a running node" in await world.why_unready(empty)
 
 
 @with_nodes(slots=(1, 1, 1, 1))
