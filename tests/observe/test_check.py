@@ -245,6 +245,7 @@ def test_a_value_that_one_replica_has_wrong_is_found_and_named(cluster: LiveClus
     table = attempt(cluster, "admin", "check")
     assert table.returncode == 1 and "DIFFERS from the others" in table.stdout
     assert f"shard {owner}" in table.stdout and victim.address in table.stdout
+    assert "copy its directory, and then `shardkv admin member replace` it" in table.stdout
     assert attempt(cluster, "admin", "check", str(3 - gid)).returncode == 0
 
 
