@@ -344,6 +344,11 @@ class NodeService:
         node_by_group = {each.gid: table.nodes[each.node] for each in self._running_on(nodes)}
         gids = sorted(node_by_group)
         reasons = [_obstacle_to_stop(reports.get(gid), stopping) for gid in gids]
+        if not any(reasons) and not table.settings.is_paused:
+            joining = {
+                each.gid: each for each in self._running_on(nodes) if each.state == pb.Assignment.JOINING
+            }
+            reasons = [_obstacle_after_promotion(reports[gid], joining.get(gid), stopping) for gid in gids]
         if not any(reasons):
             reasons = await asyncio.gather(
                 *(self._obstacle_to_election(reports[gid], stopping) for gid in gids)
@@ -383,6 +388,18 @@ def _obstacle_to_stop(report: pb.GroupReport | None, stopping: Collection[int]) 
     if renewal:
         reason += f". {renewal}"
     return reason
+
+
+def _obstacle_after_promotion(
+    report: pb.GroupReport, joining: pb.Assignment | None, stopping: Collection[int]
+) -> str:
+    """Like `_obstacle_to_stop`, if the planner makes a new replica a voter just before its node stops."""
+    if joining is None:
+        return ""
+    members = [each for each in report.members if each.replica not in (joining.replica, joining.replaces)]
+    members.append(pb.MemberReport(replica=joining.replica, is_voter=True))
+    reason = _obstacle_to_stop(pb.GroupReport(members=members), stopping)
+    return reason and f"is about to promote {joining.address}, and then {reason}"
 
 
 def _old_machine_problems(survey: Survey, heartbeat: pb.Heartbeat) -> list[str]:

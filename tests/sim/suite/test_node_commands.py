@@ -10,7 +10,7 @@ from shardkv.cli.commands import nodes as node_commands
 from shardkv.node import agent
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.client import ControllerUnavailable
-from shardkv.shardctrler.nodes import service
+from shardkv.shardctrler.nodes import planner, service
 from shardkv.wire.kv.features import LEVEL
 from tests.cluster.sharded_data import all_there, fill
 from tests.helpers.cases import cases
@@ -317,6 +317,23 @@ async def test_an_empty_node_that_finds_no_cluster_names_its_option_join(world):
         empty = world.add_node()
         await world.until(lambda: "--join must name a running node" in str(log.mock_calls))
     assert "--join must name a running node" in await world.why_unready(empty)
+
+
+@with_nodes(slots=(1, 1, 1, 1))
+async def test_can_stop_counts_a_replica_that_is_about_to_become_a_voter(world):
+    replaced, other, _ = (world.node_of(each) for each in world.running(1))
+    (spare,) = (node for node in world.nodes if node not in map(world.node_of, world.running(1)))
+    with mock.patch.object(planner._Round, "_is_ready", return_value=False):
+        await world.admin(decommission=replaced.address)
+        await world.until(lambda: len(world.running(1)) == 4)
+        assert await world.can_stop(spare.address)
+
+        world.crash_node(other)
+        await asyncio.sleep(3)
+        reason = await refusal(world, can_stop=spare.address)
+        assert "is about to promote" in reason and "would have 1 caught-up voter of 3" in reason
+        await world.admin(pause=True)
+        assert await world.can_stop(spare.address)
 
 
 @with_nodes(slots=(1, 1, 1, 1))
