@@ -110,7 +110,7 @@ class Service:
         unit = self._unit_file().read_bytes() if self._unit_file().exists() else b""
         unit = re.sub(rb"mountpoint \S+", b"", unit)  # That path is the disk's, and not the directory's.
         words = unit.replace(b"=", b" ").split()
-        return os.fsencode(sys.executable) in words and os.fsencode(data) in words
+        return os.fsencode(data) in words and any(_is_this_python(Path(os.fsdecode(each))) for each in words)
 
     def _with_copied_credentials(self, settings: Mapping[str, object]) -> dict[str, object]:
         """Read the credentials that the settings name. Returns settings that name the service's copies."""
@@ -179,6 +179,14 @@ class Service:
             has_changed |= _differs(path, text.encode())
             replace_file(path, text.encode(), mode)
         return has_changed
+
+
+def _is_this_python(path: Path) -> bool:
+    """Whether a path leads to this interpreter. Its directory counts too, because that selects the venv."""
+    own = Path(sys.executable)
+    with suppress(OSError):
+        return path.is_absolute() and path.parent.samefile(own.parent) and path.samefile(own)
+    return False
 
 
 def _ensure_user(home: Path) -> pwd.struct_passwd:

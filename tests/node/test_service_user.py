@@ -182,6 +182,28 @@ def test_a_renewal_keeps_an_edited_user_and_an_upgrade_says_how_to_keep_it(top, 
     assert node.unit.read_text() == edited
 
 
+@pytest.mark.parametrize(
+    ("link", "target", "python", "keeps_unit"),
+    [
+        ("home/python3", "python", "home/python3", True),
+        ("current", "home", "current/python", True),
+        ("opt/python3", "../home/python", "opt/python3", False),  # This is another venv of the same Python.
+        ("home/python3", "../opt/python", "home/python3", False),
+    ],
+)
+def test_a_renewal_keeps_the_unit_under_another_name_of_its_python(
+    top, monkeypatch, link, target, python, keeps_unit
+):
+    node = Installation(top, monkeypatch, "node")
+    installed = node.unit.read_text()
+    (top / "home").chmod(0o755)
+    (top / link).symlink_to(target)
+    monkeypatch.setattr(sys, "executable", str(top / python))
+    assert node.renew().exit_code == 0
+    assert (node.unit.read_text() == installed) == keeps_unit
+    assert systemd._run.call_args.args[1] == ("start" if keeps_unit else "restart")
+
+
 def test_a_renewal_that_would_write_the_unit_again_is_checked(top, monkeypatch):
     node = Installation(top, monkeypatch, "node")
     node.unit.unlink()
