@@ -97,6 +97,7 @@ def run(job: Job, on_loaded: Callable[[int], None], on_interval: Callable[[int, 
     `on_interval` gets each interval once, in order, as soon as all workers have reported it.
     Raises WorkerFailed, and Unavailable if the cluster cannot be reached.
     """
+    job = replace(job, workload=job.workload.for_new_run(random.Random()))
     context = multiprocessing.get_context("spawn")  # A fork would not copy the parent's threads.
     pipes: list[Connection[Any, Any]] = []
     workers = []

@@ -10,7 +10,7 @@ import math
 import re
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import accumulate
 from random import Random
@@ -179,6 +179,7 @@ FAR_DRAWS = 50
 # Up to this many keys are created in advance, because creating one costs a tenth of a put.
 MAX_PRECOMPUTED_KEYS = 200_000
 MAX_SAMPLED_KEYS = 10_000  # So many keys show which groups a workload reaches.
+MAX_INSERT_OFFSET = 9 * 10**11  # The number in a spread key has twelve digits.
 
 
 def parse_mix(text: str) -> tuple[float, ...]:
@@ -230,6 +231,11 @@ class Workload:
     is_kept: bool = False  # The user has chosen the name, so an application may use the same prefixes.
     has_suffix: bool = True  # Keys without it may be an application's, so a run may only read them.
     prefix: bytes = b""  # All keys and all reads are below this prefix.
+    insert_offset: int = 0  # Inserts skip this many numbers after those of the `keys`.
+
+    def for_new_run(self, rng: Random) -> Workload:
+        """Let a run on kept keys insert other ones than any earlier or parallel run, with high probability."""
+        return replace(self, insert_offset=rng.randrange(MAX_INSERT_OFFSET)) if self.is_kept else self
 
     @property
     def suffix(self) -> bytes:
@@ -292,7 +298,8 @@ class OperationGenerator:
         self._shares = list(accumulate(workload.mix))
         self._only_kind = workload.mix.index(1.0) if 1.0 in workload.mix else None
         # Different workers must insert different keys.
-        self._inserted, self._worker, self._workers = 0, worker, workers
+        self._inserted, self._workers = 0, workers
+        self._first_insert = workload.keys + workload.insert_offset + worker
         self._acknowledged: list[bytes] = []  # The latest inserted keys, if the distribution needs them.
         self._draws_latest = workload.distribution == "latest"
         self.value_bytes, self.ttl = workload.value_bytes, workload.ttl
@@ -327,7 +334,7 @@ class OperationGenerator:
         return bisect_left(self._shares, self._rng.random() * self._shares[-1])
 
     def new_key(self) -> bytes:
-        number = self._keys + self._inserted * self._workers + self._worker
+        number = self._first_insert + self._inserted * self._workers
         self._inserted += 1
         return self._key_of(number)
 

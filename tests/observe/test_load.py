@@ -13,6 +13,7 @@ import sys
 import time
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -26,11 +27,13 @@ from hypothesis import strategies as st
 from bench.live import SHARDKV, LiveCluster
 from shardkv.cli.main import main
 from shardkv.load.driver import LoadPlan, Recorder, Schedule, clear, drive
+from shardkv.load.leftovers import key_pattern
 from shardkv.load.results import FRACTION_BITS, INTERVAL_SECONDS, Histogram, Interval, RunResults
 from shardkv.load.workers import Job, run
 from shardkv.load.workload import (
     INSERT,
     KINDS,
+    MAX_INSERT_OFFSET,
     READ,
     SCAN,
     SHAPES,
@@ -100,6 +103,25 @@ def test_latest_reads_what_was_inserted_last_and_zipf_has_favourites() -> None:
     zipf = OperationGenerator(Workload(WORKLOADS["c"][0], "zipfian", 1000, 1), 0, 1, random.Random(1))
     counts = Counter(zipf.draw_key() for _ in range(10_000))
     assert counts.most_common(1)[0][1] > 10 * 10_000 / 1000
+
+
+@pytest.mark.parametrize("shape", SHAPES)
+def test_runs_on_kept_keys_insert_different_keys_that_a_cleanup_recognizes(shape) -> None:
+    workload = Workload(parse_mix("insert=1"), "uniform", 10, 1, shape=shape, is_kept=True)
+    last = replace(workload, keys=10**9, insert_offset=MAX_INSERT_OFFSET)
+    runs = [workload.for_new_run(random.Random(seed)) for seed in range(3)]
+    sources = [
+        OperationGenerator(run, worker, 2, random.Random(1)) for run in (*runs, last) for worker in (0, 1)
+    ]
+    keys = [source.new_key() for source in sources for _ in range(50)]
+    assert len(set(keys)) == 400
+    assert all(map(key_pattern(workload.name).fullmatch, keys))
+
+
+def test_a_run_that_removes_its_keys_inserts_consecutive_ones() -> None:
+    """Its cleanup finds them by counting."""
+    workload = Workload(parse_mix("insert=1"), "uniform", 10, 1).for_new_run(random.Random(1))
+    assert OperationGenerator(workload, 0, 1, random.Random(1)).new_key() == bench_key(10)
 
 
 def test_workers_insert_different_keys_and_share_the_work() -> None:
