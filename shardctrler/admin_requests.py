@@ -12,8 +12,10 @@ from shardkv.raft.protocol.membership import majority
 from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler._draft import Draft
 from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
+from shardkv.shardctrler.codec import encode_change
 from shardkv.shardctrler.host import ControllerHost
 from shardkv.shardctrler.locating.redistribution import Redistributor
 from shardkv.shardctrler.locating.split_merge_gate import (
@@ -29,6 +31,7 @@ from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
 from shardkv.wire.calls import Code, parse_reply
 from shardkv.wire.util.shield import shielded
+from shardkv.wire.util.steps import run_in_steps
 from shardkv.wire.util.tasks import cancel
 
 # The reply to a change of the accounts waits at most this long for the processes to enforce it. That is
@@ -43,6 +46,16 @@ MAX_ACCOUNTS_BYTES = 63 << 20
 
 def rejection_reply(code: RejectionCode, reason: str) -> bytes:
     return pb.AdminReply(refusal=code, message=reason).SerializeToString()
+
+
+def _with_warnings(reply: bytes, *warnings: str) -> bytes:
+    """Add those of the warnings that are not empty to a reply, unless it is a rejection."""
+    if not any(warnings):
+        return reply
+    done = pb.AdminReply.FromString(reply)
+    if not done.refusal:
+        done.message = "; ".join(filter(None, (*warnings, done.message)))
+    return bytes(done.SerializeToString())
 
 
 class AdminRequests:
@@ -97,13 +110,11 @@ class AdminRequests:
         """Run the leader's safety checks on a request, and propose it."""
         await self._replica.read_barrier()  # The checks below need the current state.
         self._replica.check_leader()
-        if self._machine.nodes.is_recovering and not self._machine.in_doubt:
-            # After `init --recover` there are no users, so anyone could make this request, and become an admin.
-            return rejection_reply(RejectionCode.IN_DOUBT, RECOVERING)
-        if not self._machine.will_execute(request, self._replica.now_ms()):
-            # A retry gets its first reply, and an expired request a rejection. Neither needs the checks.
-            return await self._replica.propose(request.SerializeToString())
         try:
+            self._check_not_recovering()
+            if not self._machine.will_execute(request, self._replica.now_ms()):
+                # A retry gets its first reply, and an expired request a rejection. Neither needs the checks.
+                return await self._replica.propose(request.SerializeToString())
             if request.HasField("revoke") and self._machine.plan_revocation(request) is self._machine.accounts:
                 return self._unchanged_reply()  # All of these certificates are revoked already.
             if request.HasField("set_user"):
@@ -169,13 +180,35 @@ class AdminRequests:
         request.ClearField("wait_ms")
         settings_before = self._machine.nodes.settings
         reply = await self._redistributor.propose(request, partial(self._gate.propose, timeout=timeout))
-        if request.HasField("leave"):
-            warning = "; ".join(filter(None, (warning, self._nodes.leave_note(settings_before))))
-        if warning:
-            done = pb.AdminReply.FromString(reply)
-            done.message = done.message if done.refusal else "; ".join(filter(None, (warning, done.message)))
-            reply = done.SerializeToString()
-        return reply
+        leave_note = self._nodes.leave_note(settings_before) if request.HasField("leave") else ""
+        return _with_warnings(reply, warning, leave_note)
+
+    async def preview(self, request: pb.AdminRequest) -> pb.PreviewReply:
+        """Check and plan a join, leave or rebalance like `execute`, but only on a draft. Raises RaftError."""
+        await self._replica.read_barrier()
+        self._replica.check_leader()
+        request.ClearField("placement")
+        draft = Draft(self._redistributor)
+        preview = pb.PreviewReply(base_num=draft.base_num, next_shard=self._machine.next_shard)
+        settings_before = draft.machine.nodes.settings
+        try:
+            self._check_not_recovering()
+            await draft.add_placement(request)
+            warning = await self._host.preflight(request, draft)
+            reply = await draft.propose(request, draft.execute)
+        except AdminRejection as rejected:
+            preview.reply.ParseFromString(rejection_reply(rejected.kind, str(rejected)))
+            return preview
+        leave_note = self._nodes.leave_note(settings_before, draft.machine.nodes.settings)
+        preview.reply.ParseFromString(_with_warnings(reply, warning, leave_note))
+        for change in draft.changes:
+            preview.changes.append(await run_in_steps(encode_change(change)))
+        return preview
+
+    def _check_not_recovering(self) -> None:
+        """After `init --recover` there are no users, so anyone could make a request, and become an admin."""
+        if self._machine.nodes.is_recovering and not self._machine.in_doubt:
+            raise AdminRejection(RejectionCode.IN_DOUBT, RECOVERING)
 
     async def propose_node_join(self, request: pb.AdminRequest) -> bytes:
         """Propose the join of groups that the controllers have started on their own. Raises RaftError."""

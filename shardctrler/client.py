@@ -356,6 +356,14 @@ class ControllerClient:
             raise
         return reply.num, reply.message
 
+    async def preview(self, request: pb.AdminRequest, timeout: float) -> pb.PreviewReply:
+        """What a join, leave or rebalance would do. This changes nothing.
+
+        Raises AccessDenied, ControllerUnavailable, or BadQuery if the controllers are older than 0.17.
+        """
+        request.wait_ms = _as_wait_ms(timeout)
+        return pb.PreviewReply.FromString(await self.call("ctl.preview", request, timeout, attempt=timeout))
+
     async def _admin(
         self, request: pb.AdminRequest, timeout: float, attempt: float = ATTEMPT_SECONDS
     ) -> pb.AdminReply:

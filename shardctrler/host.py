@@ -8,6 +8,7 @@ from typing import Protocol
 
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler._draft import Draft
 from shardkv.wire.status import BackupStatus, ReplicaStatus, Throttling
 
 
@@ -24,8 +25,11 @@ class ControllerHost(Protocol):
     def throttled(self) -> list[Throttling]:
         """The callers that this process's quotas throttle."""
 
-    async def preflight(self, request: pb.AdminRequest) -> str:
-        """Raise AdminRejection if the request could do harm. Otherwise return a warning, which may be empty."""
+    async def preflight(self, request: pb.AdminRequest, draft: Draft | None = None) -> str:
+        """Raise AdminRejection if the request could do harm. Otherwise return a warning, which may be empty.
+
+        This may first cancel some moves: in the `draft` if there is one, and otherwise in the real map.
+        """
 
     async def wait_for_users(self, request: pb.AdminRequest, timeout: float) -> list[str]:
         """Wait until the cluster enforces a committed change of the accounts. Returns the addresses of the

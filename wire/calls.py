@@ -375,6 +375,8 @@ TABLE = (
     Call("ctl.users", ServerKind.CONTROLLER, Permission.ADMIN),
     # A group calls it to change its own addresses.
     Call("ctl.admin", ServerKind.CONTROLLER, Permission.ADMIN, nodes_too=True),
+    # It is a call of its own, because an older controller would ignore a new field, and make the change.
+    Call("ctl.preview", ServerKind.CONTROLLER, Permission.ADMIN),
     Call("ctl.accounts", ServerKind.CONTROLLER, Permission.NODE, is_background=True),
     Call("ctl.claim", ServerKind.CONTROLLER, Permission.NODE),  # A group registers only its own incarnation.
     # A group may only report about itself.

@@ -50,8 +50,8 @@ class Redistributor:
         shard_loads: Callable[[], Mapping[ShardId, float]],
     ) -> None:
         """`shard_loads` returns the load of every shard, or nothing if the loads are unknown or negligible."""
-        self._replica, self._machine, self._dialer = replica, machine, dialer
-        self._shard_loads = shard_loads
+        self.replica, self.machine, self.dialer = replica, machine, dialer
+        self.shard_loads = shard_loads
 
     async def add_placement(self, request: pb.AdminRequest) -> None:
         """Set the request's placement, if it needs one. The state machine still validates the request."""
@@ -66,7 +66,7 @@ class Redistributor:
 
     def _share_out(self, returns: Placement, joining: set[Gid], leaving: Collection[Gid]) -> dict[ShardId, Gid]:
         """The moves that give even shares after the `returns`. It is empty if the state machine's will do."""
-        config, loads = self._machine.config, self._shard_loads()
+        config, loads = self.machine.config, self.shard_loads()
         if not loads and not returns:
             return {}
         live = (config.groups.keys() | joining) - set(leaving)
@@ -81,7 +81,7 @@ class Redistributor:
         A joining group also gets back the shards that have arrived elsewhere, so that it has its old share. The
         moves of a leave between the remaining groups are cancelled only if they have not ended.
         """
-        machine = self._machine
+        machine = self.machine
         joining = {group.gid: group_from_pb(group) for group in request.join.groups}
         departed = machine.known_groups.keys() - machine.config.groups.keys()
         nums = {machine.history.last_leave(gid) for gid in departed & joining.keys()} - {0}
@@ -91,7 +91,7 @@ class Redistributor:
             groups = machine.config.groups | joining
             sources = self._sources_of(leave)
             polled = sorted(groups.keys() & sources.values())
-            located = await locate_shards(self._dialer, [groups[gid] for gid in polled])
+            located = await locate_shards(self.dialer, [groups[gid] for gid in polled])
             unfinished = {id: at.gid for id, at in located.items() if sources.get(id) == at.gid}
             if joining.keys() & unfinished.values():
                 returns |= unfinished | {id: gid for id, gid in sources.items() if gid in joining}
@@ -100,7 +100,7 @@ class Redistributor:
 
     def _sources_of(self, change: Change) -> dict[ShardId, Gid]:
         """The source of each shard whose last migration began with this change."""
-        shards = self._machine.config.by_id
+        shards = self.machine.config.by_id
         return {
             move.shard: move.source.gid
             for move in change.moves
@@ -108,13 +108,13 @@ class Redistributor:
         }
 
     def _change(self, num: int) -> Change:
-        return change_from_pb(self._machine.changes_since(num - 1, limit=1)[0])
+        return change_from_pb(self.machine.changes_since(num - 1, limit=1)[0])
 
     # ---- Proposing
 
     async def propose(self, request: pb.AdminRequest, propose: Propose) -> bytes:
         """Propose any request with `propose`, and see to its placement. Returns the reply. Raises RaftError."""
-        if self._machine.level >= PLACEMENT_LEVEL:
+        if self.machine.level >= PLACEMENT_LEVEL:
             return await propose(request)
         corrections = self.corrections(request)
         request.ClearField("placement")
@@ -122,9 +122,9 @@ class Redistributor:
             return await propose(request)
         # The moves to groups that are in the map already come first, so that the join does not overtake them.
         await self.move_shards(corrections, CORRECTION_REASON, request.user)
-        num = self._machine.config.num
+        num = self.machine.config.num
         reply = pb.AdminReply.FromString(await propose(request))
-        is_only_change = not reply.refusal and reply.num == self._machine.config.num == num + 1
+        is_only_change = not reply.refusal and reply.num == self.machine.config.num == num + 1
         if is_only_change and await self._correct_join(corrections, request.user):
             reply.message = (
                 f"configuration {reply.num + 1} has replaced some moves of this join with better ones: see "
@@ -134,7 +134,7 @@ class Redistributor:
 
     def corrections(self, request: pb.AdminRequest) -> Placement:
         """The placement of a valid join if its entry cannot have one, and otherwise nothing."""
-        machine, placement = self._machine, placement_in(request)
+        machine, placement = self.machine, placement_in(request)
         if not placement or machine.level >= PLACEMENT_LEVEL or not joining_groups(request):
             return {}
         try:
@@ -146,7 +146,7 @@ class Redistributor:
 
     async def _correct_join(self, placement: Placement, user: str) -> bool:
         """Replace the moves of the latest change by `placement`. Returns whether that has changed the map."""
-        sources = self._sources_of(self._change(self._machine.config.num))
+        sources = self._sources_of(self._change(self.machine.config.num))
         # A shard that the join moves is not sent to a third group, which would have to wait for the second.
         targets = {shard: gid for shard, gid in placement.items() if shard not in sources}
         targets |= {shard: gid for shard, gid in sources.items() if placement.get(shard, gid) == gid}
@@ -155,12 +155,17 @@ class Redistributor:
     async def move_shards(self, targets: Placement, reason: str, user: str) -> bool:
         """Move shards in one change, without pinning them. Returns whether that has changed the map.
 
-        The command is a `Loss` in which no group is lost, which is the only one with which older releases apply
-        an arbitrary change. It is rejected if the map changes first, so it needs no session. Raises RaftError.
+        Raises RaftError.
         """
-        change = planner.move_many(self._machine.config, targets, reason)
-        if not change.moves or self._machine.level < LOSS_LEVEL:
+        change = planner.move_many(self.machine.config, targets, reason)
+        if not change.moves or self.machine.level < LOSS_LEVEL:
             return False
-        loss = pb.Loss(num=self._machine.config.num, change=change_to_pb(change))
-        reply = await self._replica.propose(pb.AdminRequest(loss=loss, user=user).SerializeToString())
+        return await self._commit_moves(change, user)
+
+    async def _commit_moves(self, change: Change, user: str) -> bool:
+        """The command is a `Loss` in which no group is lost, which is the only one with which older releases
+        apply an arbitrary change. It is rejected if the map changes first, so it needs no session.
+        """
+        loss = pb.Loss(num=self.machine.config.num, change=change_to_pb(change))
+        reply = await self.replica.propose(pb.AdminRequest(loss=loss, user=user).SerializeToString())
         return not pb.AdminReply.FromString(reply).refusal

@@ -204,9 +204,12 @@ class NodeService:
 
     # ---- The number of groups after a leave (`NodeTable.record_leave`)
 
-    def leave_note(self, before: pb.Settings) -> str:
-        """Tell the operator if the number of groups is no longer as in `before`, and how to undo that."""
-        settings = self._machine.nodes.settings
+    def leave_note(self, before: pb.Settings, after: pb.Settings | None = None) -> str:
+        """Tell the operator if the number of groups is no longer as in `before`, and how to undo that.
+
+        `after` replaces the current settings.
+        """
+        settings = self._machine.nodes.settings if after is None else after
         was_fixed_there = before.HasField("groups") and before.groups == settings.groups
         if not settings.HasField("groups") or was_fixed_there:
             return ""

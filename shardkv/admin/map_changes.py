@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.repetition import is_repetition
@@ -23,11 +23,14 @@ async def submit_change(
     timeout: float,
     on_warning: Callable[[str], None],
     may_repeat: bool = False,
+    *,
+    send: Callable[[pb.AdminRequest, float], Awaitable[tuple[int, str]]] | None = None,
 ) -> tuple[int, int]:
     """Send a change, and return the numbers of the configurations before and after it.
 
     They are equal if `request` is None, if a rebalance had nothing to do, or if `may_repeat` is set and the
-    change is made already. `leaving` has the groups that the change removes.
+    change is made already. `leaving` has the groups that the change removes. A dry run passes `send`, which
+    takes the place of `ControllerClient.change`.
     """
     before = 0
     if request is None or request.HasField("rebalance"):  # These may not create a new configuration.
@@ -37,7 +40,7 @@ async def submit_change(
     losses = await warnings_for_leave(session, leaving, timeout)
     try:
         await _check_neighbours(session, request.merge, timeout)
-        num, warning = await session.controller.change(request, timeout)
+        num, warning = await (send or session.controller.change)(request, timeout)
     except AdminRefused as rejection:
         losses = []
         if not await is_repetition(session, request, rejection, timeout):

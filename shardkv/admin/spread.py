@@ -8,7 +8,7 @@ request. If the command is interrupted, the map is valid, and `admin rebalance` 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import takewhile
 
@@ -20,7 +20,7 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.planner import MAX_SPLIT_KEY_BYTES
 from shardkv.shardctrler.rejections import RejectionCode
-from shardkv.shardctrler.shard_map import Shard, shortest_separator
+from shardkv.shardctrler.shard_map import Config, Shard, shortest_separator
 
 PRINTABLE, ALL_BYTES = range(0x20, 0x7F), range(0x100)
 DIGITS = 4  # The number of leading bytes of a key that determine its position in a range.
@@ -86,21 +86,15 @@ async def _spread(
         return await controller.admin(pb.AdminRequest(rebalance=pb.Rebalance()), timeout) if is_retry else 0
     candidates = await _candidates(session, timeout, wait_timeout, show)
     config = await controller.query(None, timeout)
-    async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:
-        while candidates and len(config.by_id) < len(config.groups):
-            largest = max(candidates, key=SplitCandidate.priority)
-            candidates.remove(largest)
-            shard = largest.shard
-            key, keys = await _median(clerk, largest, timeout, show)
-            if not (key := key or midpoint(shard.start, shard.end)):
-                continue
-            await controller.change(pb.AdminRequest(split=pb.SplitShard(shard=shard.id, key=key)), timeout)
-            config = await controller.query(None, timeout)
-            lower, upper = config.lookup_below(key), config.lookup(key)
-            # No operator chose this boundary, so automatic balancing may remove it.
-            await controller.admin(pb.AdminRequest(pin=pb.Pin(shard=upper.id, pinned=False)), timeout)
-            size = largest.size // 2 if keys > 2 else 0  # A single key cannot be divided again.
-            candidates += [SplitCandidate(half, size, keys // 2) for half in (lower, upper)]
+
+    async def split(shard: Shard, key: bytes) -> Config:
+        await controller.change(pb.AdminRequest(split=pb.SplitShard(shard=shard.id, key=key)), timeout)
+        after = await controller.query(None, timeout)
+        # No operator chose this boundary, so automatic balancing may remove it.
+        await controller.admin(pb.AdminRequest(pin=pb.Pin(shard=after.lookup(key).id, pinned=False)), timeout)
+        return after
+
+    config = await split_largest(session, config, candidates, split, timeout, show)
     num = await controller.admin(pb.AdminRequest(rebalance=pb.Rebalance()), timeout)
     if len(config.by_id) < len(config.groups):
         warn(
@@ -108,6 +102,34 @@ async def _spread(
             "run `shardkv admin rebalance` when `shardkv status` shows no problem"
         )
     return num
+
+
+async def split_largest(
+    session: Session,
+    config: Config,
+    candidates: list[SplitCandidate],
+    split: Callable[[Shard, bytes], Awaitable[Config]],
+    timeout: float,
+    show: Show,
+    can_read: bool = True,
+) -> Config:
+    """Split the largest candidates until there are as many shards as groups, and return the resulting map.
+
+    `split` makes one split, and returns the map after it. Unless it `can_read` them, the shards count as empty.
+    """
+    async with AsyncShardClerk(session.addresses, timeout, dialer=session.dialer) as clerk:
+        while candidates and len(config.by_id) < len(config.groups):
+            largest = max(candidates, key=SplitCandidate.priority)
+            candidates.remove(largest)
+            shard = largest.shard
+            key, keys = await _median(clerk, largest, timeout, show) if can_read else (b"", 0)
+            if not (key := key or midpoint(shard.start, shard.end)):
+                continue
+            config = await split(shard, key)
+            lower, upper = config.lookup_below(key), config.lookup(key)
+            size = largest.size // 2 if keys > 2 else 0  # A single key cannot be divided again.
+            candidates += [SplitCandidate(half, size, keys // 2) for half in (lower, upper)]
+    return config
 
 
 async def _candidates(

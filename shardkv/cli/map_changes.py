@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from shardkv.cli.output import json_bytes, print_line
-from shardkv.shardctrler.shard_map import Change, Move, quote_key
+from shardkv.shardctrler.shard_map import Change, Move, Split, quote_key
 
 # Longer lists of changes are truncated, except in JSON.
 MAX_LINES = 20
@@ -15,18 +15,20 @@ def print_changes(changes: Sequence[Change]) -> None:
     """Print one line for each split and each migration."""
     lines = []
     for change in changes:
-        if (split := change.split) is not None:
-            lines.append(
-                f"shard {split.shard} is split at {quote_key(split.key)}, where shard {split.new_shard} begins"
-            )
-        lines += map(_describe, change.moves)
+        if change.split is not None:
+            lines.append(describe_split(change.split))
+        lines += map(describe_move, change.moves)
     for line in lines[:MAX_LINES]:
         print_line(line)
     if len(lines) > MAX_LINES:
         print_line(f"and {len(lines) - MAX_LINES:,} more: `shardkv admin query | less` shows the map")
 
 
-def _describe(move: Move) -> str:
+def describe_split(split: Split) -> str:
+    return f"shard {split.shard} is split at {quote_key(split.key)}, where shard {split.new_shard} begins"
+
+
+def describe_move(move: Move) -> str:
     bounds = [f"{word} {quote_key(key)}" for word, key in (("from", move.start), ("below", move.end)) if key]
     shard = f"shard {move.shard} ({'keys ' + ', '.join(bounds) if bounds else 'all keys'})"
     if move.target is None:
@@ -42,8 +44,13 @@ def merges_json(changes: Sequence[Change]) -> list[dict[str, int]]:
     return [{"shard": merge.shard, "right": merge.right} for merge in merges]
 
 
-def changes_json(changes: Sequence[Change]) -> dict[str, object]:
-    """Return the JSON fields `splits` and `moves`. Group 0 means no group; an empty key is an open end."""
+def changes_json(
+    changes: Sequence[Change], details: Callable[[int, Move], dict[str, object]] = lambda num, move: {}
+) -> dict[str, object]:
+    """Return the JSON fields `splits` and `moves`. Group 0 means no group; an empty key is an open end.
+
+    `details` returns further fields of a move, given the number of its configuration.
+    """
     return {
         "splits": [
             {"shard": split.shard, "key": json_bytes(split.key), "new_shard": split.new_shard}
@@ -57,6 +64,7 @@ def changes_json(changes: Sequence[Change]) -> dict[str, object]:
                 "end": json_bytes(move.end),
                 "from": move.source.gid if move.source else 0,
                 "to": move.target.gid if move.target else 0,
+                **details(change.num, move),
             }
             for change in changes
             for move in change.moves

@@ -28,6 +28,7 @@ from shardkv.process.serving.wiring import build_controller_server
 from shardkv.raft.replica import Replica, voters
 from shardkv.shardctrler import nodes_pb2
 from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler._draft import Draft
 from shardkv.shardctrler.client import POLL_SECONDS, ControllerClient
 from shardkv.shardctrler.server import ControllerServer
 from shardkv.wire.rpc.server_stream import REVOCATION_GRACE_SECONDS
@@ -116,8 +117,8 @@ class ControllerProcess(ServerProcess):
 
     # ---- The rest of `ControllerHost`
 
-    async def preflight(self, request: pb.AdminRequest) -> str:
-        return await self._preflight.check(request)
+    async def preflight(self, request: pb.AdminRequest, draft: Draft | None = None) -> str:
+        return await self._preflight.check(request, draft)
 
     async def wait_for_users(self, request: pb.AdminRequest, timeout: float) -> list[str]:
         unconfirmed = await UsersWait(self.server, self.server.outward_dialer, timeout).unconfirmed()

@@ -57,8 +57,8 @@ class SimControllerHost(SimHost):
         view = ControllerView(client, dialer, lambda: server.machine.config, partial(voters, server.replica))
         self._checks = PreflightChecks(server, server.outward_dialer, view.overview)
 
-    async def preflight(self, request):
-        return await self._checks.check(request) if self._checks else ""
+    async def preflight(self, request, draft=None):
+        return await self._checks.check(request, draft) if self._checks else ""
 
     async def wait_for_users(self, request, timeout):
         return await UsersWait(self.server, self.dialer, timeout).unconfirmed() if self.server else []

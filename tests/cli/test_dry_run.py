@@ -1,0 +1,232 @@
+"""`--dry-run` prints what `admin join`, `leave` and `rebalance` then do, and changes nothing."""
+
+import asyncio
+import json
+from unittest import mock
+
+import pytest
+
+from shardkv.admin import retention
+from shardkv.shardctrler import shardctrler_pb2 as pb
+from shardkv.shardctrler.client import BadQuery
+from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
+from shardkv.shardctrler.server import ControllerServer
+from tests.cli.test_spread import join
+from tests.cluster.test_small_disks import fill as fill_shards
+from tests.cluster.test_small_disks import set_disks
+from tests.helpers.refusals import assert_refused
+from tests.server.retained_changes import passed_time, retain
+from tests.shardctrler.test_redirects import use_preflight
+from tests.sim.nodes.node_world import with_nodes
+from tests.sim.workloads.console import Console
+from tests.sim.world import in_world
+
+pytestmark = pytest.mark.costly
+
+PAIR_BYTES = 1000
+small = {"controllers": 1, "replicas": 1}
+
+
+async def fill(world, **counts):
+    """Write this many pairs below each of the prefixes."""
+    async with world.clerk().batch() as batch:
+        for prefix, count in counts.items():
+            for number in range(count):
+                key = f"{prefix}/{number:03}"
+                batch.put(key, bytes(PAIR_BYTES - len(key)))
+    await asyncio.sleep(1)  # The groups measure their shards in the background.
+
+
+async def dry_run(world, *words):
+    """Run the command with --dry-run, and check that the controllers' state stays as it is."""
+    machine = (await world.leader(0)).controller.machine
+
+    def state():
+        return machine.config.copy(), len(machine.history), machine.nodes.settings
+
+    before = state()
+    result = await Console(world).type(*words, "--dry-run")
+    assert state() == before
+    return result
+
+
+def warnings_of(result):
+    return [line for line in result.stderr.splitlines() if line.startswith("shardkv: ")]
+
+
+async def assert_predicted(world, *words):
+    """Check the dry run against the real command and its outcome. Returns the dry run's document."""
+    planned = await dry_run(world, *words, "-o", "json")
+    assert planned.exit_code == 0, planned.output
+    real = await Console(world).type(*words, "-o", "json")
+    plan, done = json.loads(planned.stdout), json.loads(real.stdout)
+    assert plan["dry_run"] and plan["ok"] and not plan["changed"]
+    assert plan["splits"] == done["splits"]
+    assert [{field: move[field] for field in done["moves"][0]} for move in plan["moves"]] == done["moves"]
+    assert warnings_of(planned) == warnings_of(real)
+    await world.settle()
+    config, clerk = await world.config(), world.clerk()
+    for gid, group in plan["groups"].items():
+        shards = [shard for shard in config.shards() if shard.gid == int(gid)]
+        keys = sum([await clerk.count(shard.start, shard.end) for shard in shards])
+        assert group["after"] == {"shards": len(shards), "bytes": keys * PAIR_BYTES, "partial": False}
+    return plan
+
+
+@in_world(groups=(1, 2, 3), shards=6, **small)
+async def test_a_leave_a_join_and_a_rebalance_are_predicted(world):
+    use_preflight(world)
+    await fill(world, A=30, Z=20, a=10, z=5)
+    addresses = ",".join((await world.config()).groups[2].addresses)
+    plan = await assert_predicted(world, "admin", "leave", "2")
+    assert sum(move["bytes"] for move in plan["moves"]) == plan["groups"]["2"]["before"]["bytes"] > 0
+    assert (await assert_predicted(world, "admin", "join", "2", addresses))["moves"]
+    for shard in (1, 2, 3, 4, 5, 6):
+        if (await world.config()).by_id[shard].gid != 1:
+            await world.move(shard, 1)
+    await world.settle()
+    assert len((await assert_predicted(world, "admin", "rebalance"))["moves"]) == 4
+    assert "no shard moves" in (await dry_run(world, "admin", "rebalance")).stdout
+
+
+@pytest.mark.parametrize("keys", [0, 1, 101])
+def test_the_splits_of_a_join_are_predicted(keys):
+    @in_world(groups=(1,), shards=2, **small)
+    async def scenario(world):
+        await world.split(1, b"1")
+        await world.merge(1)  # So the next new shard does not get the lowest free id.
+        await fill(world, user=keys)
+        plan = await assert_predicted(world, *await join(world, 2, 3, 4, 5))
+        assert [split["new_shard"] for split in plan["splits"]] == [4, 5, 6]
+
+    scenario()
+
+
+@in_world(groups=(), shards=1, **small)
+async def test_the_first_join_of_a_cluster_is_predicted(world):
+    plan = await assert_predicted(world, *await join(world, 1, 2))
+    assert len(plan["splits"]) == 1
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_the_text_has_the_moves_and_the_groups(world):
+    await fill(world, A=100, a=200)
+    result = await dry_run(world, *await join(world, 3), "--wait")
+    assert result.stdout.splitlines() == [
+        "shard 2 is split at 'a/1', where shard 3 begins",
+        "shard 3 (keys from 'a/1') moves from group 2 to group 3: 100.0 kB",
+        "group  shards  data      shards afterwards  data afterwards",
+        "1      1       100.0 kB  1                  100.0 kB",
+        "2      1       200.0 kB  1                  100.0 kB",
+        "3      0       0 bytes   1                  100.0 kB",
+        "dry run: nothing was changed. The plan can differ once the data or the load has changed",
+    ]
+
+
+@pytest.mark.parametrize("command", ["leave 1 2", "leave 7", "join 2 elsewhere:1", "leave 1"])
+def test_a_refusal_is_that_of_the_real_command(command):
+    @in_world(groups=(1, 2), shards=2, **small)
+    async def scenario(world):
+        use_preflight(world)
+        set_disks(world, 10_000_000)
+        await fill_shards(world, 200_000)
+        world.of(2)[0].disk_bytes = 400_000
+        await asyncio.sleep(1)
+        planned = await dry_run(world, "admin", *command.split())
+        real = await Console(world).type("admin", *command.split())
+        assert planned.exit_code == real.exit_code == 1
+        assert planned.output == real.output
+
+    scenario()
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_a_repetition_succeeds_only_if_the_real_command_would(world):
+    await world.leave(2)
+    await world.settle()
+    assert_refused(await dry_run(world, "admin", "leave", "2"), 1, "The map has this change already")
+    for option in ("--wait", "--if-needed"):
+        result = await dry_run(world, "admin", "leave", "2", option)
+        assert result.exit_code == 0 and "no shard moves" in result.stdout
+
+
+@in_world(groups=(1, 2, 3), shards=3, **small)
+async def test_a_dead_group_gets_a_warning_and_an_unknown_size(world):
+    use_preflight(world)
+    await world.crash(world.of(3)[0])
+    result = await dry_run(world, "admin", "leave", "1", "2")
+    assert result.exit_code == 0 and "group 3 gets shards, but has no leader" in result.stderr
+    assert "unknown size" in result.stdout
+
+
+@pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
+@pytest.mark.parametrize("command", ["leave", "join", "rebalance"])
+def test_unfinished_moves_are_cancelled_only_in_the_plan(command, level):
+    @in_world(groups=(1, 2, 3), shards=3, **small)
+    async def scenario(world):
+        machine = world.of(0)[0].controller.machine
+        await world.split(1, b"1")
+        await world.settle()
+        await world.crash(world.of(3)[0])
+        await world.move(4, 3)
+        if command == "rebalance":
+            await world.move(2, 3)
+        use_preflight(world)
+        words = {"leave": ["admin", "leave", "3"], "rebalance": ["admin", "rebalance"]}.get(command)
+        await assert_same_history(world, machine, level, words or await join(world, 4))
+
+    scenario()
+
+
+@pytest.mark.parametrize("level", [POLICY_LEVEL, PLACEMENT_LEVEL])
+def test_a_join_under_load_has_the_moves_that_suit_the_load(level):
+    @in_world(groups=(1, 2), shards=6, **small)
+    async def scenario(world):
+        server = world.of(0)[0].controller
+        server.redistributor.shard_loads = lambda: {1: 900.0, 2: 800.0, 3: 1.0, 4: 700.0, 5: 1.0, 6: 1.0}
+        await assert_same_history(world, server.machine, level, await join(world, 3))
+
+    scenario()
+
+
+async def assert_same_history(world, machine, level, words):
+    """The plan has the moves of all changes of the real command, including those that it does not print."""
+    with mock.patch.object(machine, "level", level), mock.patch.object(machine, "_upgrade_level"):
+        plan = json.loads((await dry_run(world, *words, "-o", "json")).stdout)
+        assert (await Console(world).type(*words)).exit_code == 0
+    changes = machine.changes_since(plan["num"], 100)
+    made = [(move.shard, move.source.gid, move.target.gid) for change in changes for move in change.moves]
+    assert made and [(move["shard"], move["from"], move["to"]) for move in plan["moves"]] == made
+
+
+@with_nodes(slots=(2, 2, 2))
+async def test_a_leave_on_nodes_has_the_warnings_of_the_real_command(world):
+    await retain(world, b"a/")
+    now = await passed_time(world)
+    await world.clerk().put("a/1", "1")
+    gid = str((await world.config()).lookup(b"a/").gid)
+    with mock.patch.object(retention, "time", time=lambda: now):
+        planned = await dry_run(world, "admin", "leave", gid)
+        real = await Console(world).type("admin", "leave", gid)
+    assert "retained changes" in planned.stderr and "planner stops adding groups" in planned.stderr
+    assert planned.stderr == real.stderr
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_a_loss_is_not_confirmed_by_a_dry_run(world):
+    await world.crash(world.of(2)[0])
+    result = await dry_run(world, "admin", "leave", "2", "--data-is-lost", "--yes", "--wait")
+    assert "nothing is written yet" in result.stdout
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_an_older_controller_refuses_a_dry_run(world):
+    with mock.patch.dict(ControllerServer.HANDLERS):
+        del ControllerServer.HANDLERS["ctl.preview"]
+        assert_refused(await dry_run(world, "admin", "leave", "2"), 1, "needs controllers of version 0.17")
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_no_other_request_can_be_previewed(world):
+    with pytest.raises(BadQuery, match="only a join, a leave or a rebalance"):
+        await world.controller.preview(pb.AdminRequest(initialize={}), 5)
