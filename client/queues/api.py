@@ -113,6 +113,10 @@ class AsyncQueues(AsyncKeys):
     def _seconds(self, timeout: float | None) -> float:
         return self.timeout if timeout is None else check_seconds(timeout)
 
+    def _countdown(self, timeout: float | None) -> Callable[[], float]:
+        """Return a function that gives the seconds which are left of a timeout that begins now."""
+        return partial(self._remaining, self._deadline(timeout))
+
     def _queue_store(self) -> Store:
         self._check_caller()
         return Store(self._core, self._limits)
@@ -424,7 +428,7 @@ class AsyncQueue(Generic[ValueT]):
             claims.finish_writes(atomic, claim)
         if atomic.is_empty:
             return
-        deadline = self._clerk._deadline(timeout)
+        seconds_left = self._clerk._countdown(timeout)
         if await atomic.commit(timeout=timeout):
             claims.forget_claims(by_claim)
             return
@@ -435,7 +439,7 @@ class AsyncQueue(Generic[ValueT]):
             self._clerk._queue_store(),
             list(by_claim),
             unexpected,
-            self._clerk._remaining(deadline),
+            seconds_left(),
         )
         lost = await self._clerk._run_for_queue(work)
         if lost:

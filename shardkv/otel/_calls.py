@@ -219,7 +219,7 @@ class AcquireCall(LockCall):
         if holder in lock._blocks:
             lock._blocks.remove(holder)
         with suppress(ShardKVError):  # The caller must get the interruption.
-            lock._release(holder, lease)  # `release` might choose another slot of a semaphore.
+            lock._release(holder, lease, None)  # `release` might choose another slot of a semaphore.
 
     def _on_error(self, error: BaseException) -> None:
         _request, public_frame = self.args
