@@ -95,6 +95,7 @@ def start_call_of(dialer: Dialer) -> StartCall:
         def on_done(task: asyncio.Task[bytes]) -> None:
             tasks.discard(task)
             if task.cancelled():
+                done(Unreachable(f"{address}: the call's task was cancelled", was_sent=True))
                 return
             error = task.exception()
             if error is not None and not isinstance(error, Unreachable):

@@ -534,7 +534,15 @@ class Connection:
         self._stream = self._new_stream(reload_users)
         self._requested_reload = reload_users
         self._connecting = self._loop.create_task(self._connect(self._stream, reload_users))
+        self._connecting.add_done_callback(partial(self._on_dial_ended, self._stream))
         return self._stream
+
+    def _on_dial_ended(self, stream: _ClientStream, dial: asyncio.Task[None]) -> None:
+        """Give up a stream whose dial was cancelled, even before its first step, so that calls dial again."""
+        if dial.cancelled():
+            stream.stop_keepalive()
+            if not self._closed:
+                self.on_broken(stream, "cannot connect: the attempt was cancelled")
 
     def _new_stream(self, reload_users: bool) -> _ClientStream:
         handshake = ClientHandshake(
@@ -595,9 +603,6 @@ class Connection:
             stream.stop_keepalive()
             log.warning("cannot connect to %s: %s", self.address[:64], error)
             self.on_broken(stream, f"cannot connect: {error}")
-        except asyncio.CancelledError:
-            stream.stop_keepalive()
-            raise
         finally:
             if failover_timer is not None:
                 failover_timer.cancel()
