@@ -63,7 +63,7 @@ class SnapshotClient:
         self._load_map = load_map
         self._refreshed_at: dict[bytes, float] = {}  # By snapshot id, the least recently refreshed first.
         self._owned: dict[bytes, SnapshotHandle] = {}  # The snapshots that are closed together with the clerk.
-        self._kept_alive: dict[bytes, asyncio.Task[None]] = {}
+        self._kept_alive: dict[bytes, asyncio.TimerHandle] = {}
         # The replica of each group that served the last read after another one had failed.
         self._substitutes: dict[Gid, str] = {}
 
@@ -84,7 +84,7 @@ class SnapshotClient:
         self._mark_refreshed(handle.id)
         if pins is not None:
             self._owned[handle.id] = handle
-            self._kept_alive[handle.id] = self._calls.spawn(self._keep_alive(handle, ref(pins)))
+            self._keep_alive(handle, ref(pins))
             close = partial(self._release_abandoned, handle)
             call_when_collected(pins, asyncio.get_running_loop(), close, lambda: handle.id in self._owned)
         return handle
@@ -126,15 +126,17 @@ class SnapshotClient:
 
     # ---- The idle timeout
 
-    async def _keep_alive(self, handle: SnapshotHandle, pins: ref[Sized]) -> None:
+    def _keep_alive(self, handle: SnapshotHandle, pins: ref[Sized]) -> None:
         """Keep a snapshot from becoming idle while it has pins, however rarely it is read."""
-        try:
-            while self._seconds_since_refresh(handle) < 2 * IDLE_SECONDS:
-                await asyncio.sleep(REFRESH_SECONDS)
-                if pins():
-                    self._refresh(handle)
-        finally:
-            self._kept_alive.pop(handle.id, None)
+        loop = asyncio.get_running_loop()
+        self._kept_alive[handle.id] = loop.call_later(REFRESH_SECONDS, self._on_refresh_due, handle, pins)
+
+    def _on_refresh_due(self, handle: SnapshotHandle, pins: ref[Sized]) -> None:
+        del self._kept_alive[handle.id]
+        if pins() and not self._calls.is_closed:
+            self._refresh(handle)
+        if self._seconds_since_refresh(handle) < 2 * IDLE_SECONDS:
+            self._keep_alive(handle, pins)
 
     def _seconds_since_refresh(self, handle: SnapshotHandle) -> float:
         return self._calls.now() - self._refreshed_at.get(handle.id, -inf)

@@ -23,6 +23,10 @@ class ReadAhead:
 
     async def next_page(self, timeout: float) -> Pairs | None:
         """The next keys with their packed entries, or None at the end of the range. Raises ShardKVError."""
+        if self._reading is not None:
+            await asyncio.wait([self._reading])
+            if self._reading.cancelled():  # The program may have cancelled all tasks since the last page.
+                self._reading = None
         page = await (self._reading or self._read(timeout))
         if page is not None:
             self._reading = self._calls.spawn(self._read(timeout))

@@ -11,6 +11,7 @@ if __name__ == "__main__":
 import gc
 import sys
 import warnings
+import weakref
 from contextlib import contextmanager
 
 from shardkv.client import ShardClerk
@@ -92,9 +93,10 @@ class Interrupter:
 def holds_nothing(clerk):
     """Whether the clerk renews no lease, claim or snapshot, and has no turn."""
     core = clerk._core
-    # The clerk's thread may finish a coroutine while its frame is being read, so this list keeps them alive.
-    coroutines = [task.get_coro() for task in list(core.snapshots._kept_alive.values())]
-    is_pinned = any((frame := each.cr_frame) and frame.f_locals["pins"]() for each in coroutines)
+    # A timer's arguments include the weak reference to the pins. uvloop shows them only to the collector.
+    timers = list(core.snapshots._kept_alive.values())
+    arguments = [each for held in gc.get_referents(*timers) if type(held) is tuple for each in held]
+    is_pinned = any(isinstance(each, weakref.ref) and each() for each in arguments)
     has_jobs = any(holder._claims for holder in list(core.renewals._holders) if holder is not core.keep_alive)
     return not (core.keep_alive._leases or core.reservations.active or is_pinned or has_jobs)
 
