@@ -229,6 +229,8 @@ class Search:
             end_ns = min(end_ns, self._last_scan.next_due_ns)
         start = self._cursor if self._uses_cursor else self._jobs.start
         self._watching = self._loop.create_task(self._watch(start, end_ns))
+        # If the program cancels the task, a waiting call must start another.
+        self._watching.add_done_callback(lambda _: resolve(self._woken))
 
     async def _watch(self, start: bytes, end_ns: int) -> None:
         """Until `end_ns`, turn changes into hints. It covers the jobs from `start` that are due by then."""

@@ -57,6 +57,13 @@ class Turns:
         if self._in_line is None:
             self._has_rivals = False
             self._in_line = self._loop.create_task(self._stay_in_line())
+            self._in_line.add_done_callback(self._on_out_of_line)
+
+    def _on_out_of_line(self, task: asyncio.Task[None]) -> None:
+        """If the program has cancelled the task, watch for jobs, and let the next wait join the line again."""
+        if task is self._in_line and task.cancelled():
+            self._in_line = None
+            self._set_standing_by(False)
 
     def leave(self) -> None:
         """Give up the place or the turn. A lone worker goes on watching, because it will be first again."""
