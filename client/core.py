@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from random import Random
 from typing import Any
 
@@ -44,6 +44,7 @@ from shardkv.client.operations import (
     TransactionOperation,
 )
 from shardkv.client.runtime import forks
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.direct import DirectPath
 from shardkv.client.transport.dispatcher import Dispatcher
 from shardkv.client.transport.overflow import Overflow
@@ -115,9 +116,10 @@ class ClerkCore:
         self.deadlines = DeadlineSweeper(
             self.operations, self._router, self.dispatcher, self._controller, dialer, rng, self._before_sweep
         )
-        self._loading: asyncio.Task[None] | None = None
+        self._background: dict[asyncio.Future[None], None] = {}  # An ordered set, so that simulations repeat.
+        self._loading: asyncio.Future[None] | None = None
         self.direct: DirectPath[Any] | None = None  # Only the blocking clerk sets this.
-        self._closing: asyncio.Task[None] | None = None
+        self._closing: asyncio.Future[None] | None = None
         self._forks = forks.generation
         self._closed = False
         self._is_giving_up = False  # Whether `close` has begun, and `_give_up_holdings` has not ended.
@@ -186,25 +188,33 @@ class ClerkCore:
                 "this began before a fork, and belongs to the parent: begin it again in the child"
             )
 
+    def keep_running(self, work: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Future[None]:
+        """Run `work` as a `RestartingTask`, which ends with the clerk at the latest."""
+        task = RestartingTask(work)
+        self._background[task] = None
+        task.add_done_callback(self._background.pop)
+        return task
+
     async def close(self) -> None:
-        """End the outstanding operations, then close the connections."""
-        if self._closed or forks.generation != self._forks:  # A parent's connections stay open.
+        """End the outstanding operations, then close the connections. A later call waits for the first."""
+        if forks.generation != self._forks:  # A parent's connections stay open.
             return
-        self._closed = self._is_giving_up = True
-        # If the caller's cancellation stopped this halfway, the leases would be renewed for ever.
-        self._closing = self.loop.create_task(self._close())
-        await shielded(self._closing)
+        if self._closing is None:
+            self._closed = self._is_giving_up = True
+            # If a cancellation stopped this halfway, the leases would be renewed for ever.
+            self._closing = RestartingTask(self._close)
+        if not self._closing.done():
+            await shielded(self._closing)
 
     async def _close(self) -> None:
+        """Each step may be repeated."""
         if self.direct is not None:
             await self.direct.close()
         await self._end_streams()
         self.reservations.close()
         await self.limits.close()
-        try:
-            await self._give_up_holdings()
-        finally:
-            self._is_giving_up = False
+        await self._give_up_holdings()
+        self._is_giving_up = False
         await self._coordinator.close(CLOSE_SECONDS)
         self.deadlines.stop()
         for operation in list(self.operations.outstanding):
@@ -217,7 +227,7 @@ class ClerkCore:
                 error.claim = operation.claim() if isinstance(operation, TransactionOperation) else None
             self.operations.fail(operation, error)
         self.dispatcher.close()
-        await cancel_and_wait(self._loading)
+        await cancel_and_wait(*self._background)
         await self._router.close()
         await self._dialer.close()
 
@@ -320,7 +330,7 @@ class ClerkCore:
     def load_map(self) -> None:
         """Start to load the first shard map. Operations that are submitted meanwhile wait for it."""
         if self._loading is None:
-            self._loading = self.loop.create_task(self._run_load())
+            self._loading = self.keep_running(self._run_load)
 
     async def _run_load(self) -> None:
         while True:

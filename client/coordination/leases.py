@@ -72,7 +72,7 @@ class LeaseOptions:
     early_renewal_fraction: float = 1 / 12
     # The longest delay before a failed renewal or watch is tried again.
     check_seconds: float = 1.0
-    # The clerk tries for this long to learn the outcome of an acquisition or a release.
+    # The clerk tries for this long to learn the outcome of an acquisition, or of one attempt to release.
     outcome_timeout_seconds: float = 60.0
     # A first waiter that watches the keys itself reports to the queue at this interval, which keeps its place.
     first_waiter_seconds: float = 0.5
@@ -587,6 +587,7 @@ class LeaseKeepAlive:
         if not request.slots and not request.is_registration:
             self._locks[lease.key] = lease
         self._scheduler.add(self)
+        self._scheduler.call_by(lease.renew_at)
         return True
 
     async def _wait_for_acquisition(
@@ -648,6 +649,7 @@ class LeaseKeepAlive:
             return  # The registration was updated meanwhile, and has another token.
         if not _has_result(reply):
             lease.renew_at = boot_time() + OPTIONS.retry_seconds(lease.ttl)
+            self._scheduler.call_by(lease.renew_at)
             return
         lease.renew_at = boot_time() + lease.ttl / OPTIONS.renewals_per_ttl
         status, new_fence = reply.result()
@@ -657,6 +659,7 @@ class LeaseKeepAlive:
                 lease.extend(sent_at, new_fence)
         elif lease.is_owned:
             self._on_renewal_rejected(lease, is_absent=status == Status.NOT_FOUND)
+        self._scheduler.call_by(lease.renew_at)
 
     def _on_renewal_rejected(self, lease: Lease, is_absent: bool) -> None:
         """Report that the key no longer has the lease's token. A registration returns once the key is free."""
@@ -679,8 +682,19 @@ class LeaseKeepAlive:
             RELEASE, lease.key, pack_release(lease.fence), OPTIONS.outcome_timeout_seconds
         )
         self._releases.add(reply)
-        reply.add_done_callback(self._releases.discard)
+        reply.add_done_callback(partial(self._on_release_reply, lease))
         return reply
+
+    def _on_release_reply(self, lease: Lease, reply: ReplyFuture) -> None:
+        """Repeat an unanswered release. The key does not expire meanwhile, because TTLs pause in an outage."""
+        self._releases.discard(reply)
+        if not reply.cancelled() and isinstance(reply.exception(), TRANSIENT_ERRORS):
+            self.loop.call_later(OPTIONS.check_seconds, self._release_again, lease)
+
+    def _release_again(self, lease: Lease) -> None:
+        """This cannot affect a later holder, because a release names its fencing token."""
+        if not self.is_closed:
+            self._release(lease)
 
     def _submit_acquire(self, lease: Lease, flags: int) -> tuple[Operation, ReplyFuture]:
         value = pack_hold(lease.request.ttl_ms, flags, lease.request.text)

@@ -1,20 +1,22 @@
 """The one timer of a clerk that renews whatever it holds: the leases of locks, and the claims on jobs.
 
 The scheduler knows nothing of keys. It calls each holder, and sleeps until the earliest time that one of them
-has asked for. It runs only while something is held.
+has asked for. It runs only while something is held. It is a timer and not a task, so it goes on when a program
+cancels all tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
 import traceback
+from math import inf
 from typing import Protocol
 
 from shardkv.wire.util import platform
 from shardkv.wire.util.tasks import cancel
 
 # The longest interval between two checks of the clock, so that a holder soon notices that its machine was
-# suspended. It is at most half of the shortest TTL, so something that is acquired meanwhile is renewed in time.
+# suspended.
 CHECK_SECONDS = 1.0
 # The shortest interval, which lets renewals that are due at almost the same time share a frame.
 MIN_SLEEP_SECONDS = 0.01
@@ -38,7 +40,8 @@ class RenewalScheduler:
 
     def __init__(self) -> None:
         self._holders: dict[Renewable, None] = {}  # An ordered set, so that simulations repeat.
-        self._task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._call_at = inf  # The `boot_time` at which the timer fires, or `inf` if there is no timer.
         self._is_closed = False
 
     def add(self, holder: Renewable) -> None:
@@ -46,27 +49,33 @@ class RenewalScheduler:
         if self._is_closed:
             return
         self._holders[holder] = None
-        if self._task is None or self._task.done():
-            self._task = asyncio.get_running_loop().create_task(self._renew_forever())
+        self.call_by(platform.boot_time() + CHECK_SECONDS)
+
+    def call_by(self, time: float) -> None:
+        """Call the holders at this `boot_time` at the latest. After a slow reply, it may have passed."""
+        if time < self._call_at and not self._is_closed:
+            cancel(self._timer)
+            self._call_at = time
+            self._timer = asyncio.get_running_loop().call_later(time - platform.boot_time(), self._call_holders)
 
     def stop(self) -> list[Renewable]:
         """Stop renewing for good, and return the holders that may still hold something."""
         self._is_closed = True
-        cancel(self._task)
+        cancel(self._timer)
         return list(self._holders)
 
-    async def _renew_forever(self) -> None:
-        while self._holders:
-            now = platform.boot_time()
-            next_call = now + CHECK_SECONDS
-            for holder in list(self._holders):
-                wanted = _renew_due(holder, now)
-                if wanted is None:
-                    del self._holders[holder]
-                else:
-                    next_call = min(next_call, wanted)
-            if self._holders:
-                await asyncio.sleep(max(MIN_SLEEP_SECONDS, next_call - now))
+    def _call_holders(self) -> None:
+        self._call_at = inf
+        now = platform.boot_time()
+        next_call = now + CHECK_SECONDS
+        for holder in list(self._holders):
+            wanted = _renew_due(holder, now)
+            if wanted is None:
+                del self._holders[holder]
+            else:
+                next_call = min(next_call, wanted)
+        if self._holders:
+            self.call_by(max(now + MIN_SLEEP_SECONDS, next_call))
 
 
 def _renew_due(holder: Renewable, now: float) -> float | None:

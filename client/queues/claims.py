@@ -39,6 +39,7 @@ import logging
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from random import Random
 from typing import Any
@@ -247,8 +248,8 @@ class ClaimKeepAlive:
         self._store, self._name, self._options, self._on_ended = store, name, options, on_ended
         self._generation = forks.generation
         self._claims: dict[bytes, JobClaim] = {}  # The newest claim on each job, confirmed or not.
-        self._renewals: set[asyncio.Task[None]] = set()
-        self._endings: set[asyncio.Task[None]] = set()
+        self._renewals: set[asyncio.Future[None]] = set()
+        self._endings: set[asyncio.Future[None]] = set()
         self._is_closed = False
 
     @property
@@ -267,10 +268,7 @@ class ClaimKeepAlive:
         self._store.clerk_core.renewals.add(self)
 
     def confirm(self, claim: JobClaim, version: int, sent_at: float) -> None:
-        """Begin to renew a claim, whose transaction was first sent at `sent_at`.
-
-        The scheduler needs no wake-up: since `add`, it calls `renew_due` at least once a second.
-        """
+        """Begin to renew a claim, whose transaction was first sent at `sent_at`."""
         claim.version = version
         claim.time_limit = platform.boot_time() + self._options.max_duration
         self._extend(claim, sent_at)
@@ -334,7 +332,7 @@ class ClaimKeepAlive:
         for claim in due:
             claim.renew_at = inf
         for first in range(0, len(due), JOBS_PER_COMMIT):
-            self._start(self._renew(due[first : first + JOBS_PER_COMMIT]), self._renewals)
+            self._start(partial(self._renew, due[first : first + JOBS_PER_COMMIT]), self._renewals)
         if not self._claims and not self._endings:
             return None
         return min([min(claim.renew_at, claim.time_limit) for claim in self._claims.values()], default=inf)
@@ -385,7 +383,7 @@ class ClaimKeepAlive:
             lost = await write_if_held(self._store, claims, renewal_writes, timeout=ttl, is_renewal=True)
         except ShardKVError as error:
             for claim in claims:
-                claim.renew_at = platform.boot_time() + LEASES.retry_seconds(ttl)
+                self._renew_at(claim, platform.boot_time() + LEASES.retry_seconds(ttl))
             log.info("queue %s: cannot renew the claims, and will try again: %s", quoted(self._name), error)
             return
         self.forget(lost)
@@ -394,13 +392,17 @@ class ClaimKeepAlive:
 
     def _extend(self, claim: JobClaim, sent_at: float) -> None:
         claim.valid_until = sent_at + self._options.ttl * LEASES.lease_valid_fraction
-        claim.renew_at = sent_at + self._options.ttl / LEASES.renewals_per_ttl
+        self._renew_at(claim, sent_at + self._options.ttl / LEASES.renewals_per_ttl)
+
+    def _renew_at(self, claim: JobClaim, time: float) -> None:
+        claim.renew_at = time
+        self._store.clerk_core.renewals.call_by(time)
 
     def _end_in_background(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
         """Stop renewing these claims, and start to commit `writes`. If that fails, the claims expire."""
         if claims:
             self.forget(claims)
-            self._start(self._try_to_end(claims, writes), self._endings)
+            self._start(partial(self._try_to_end, claims, writes), self._endings)
 
     async def _try_to_end(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
         try:
@@ -409,21 +411,22 @@ class ClaimKeepAlive:
             log.info("queue %s: cannot give jobs back, so their claims expire: %s", quoted(self._name), error)
 
     async def _write_despite_outage(self, claims: Sequence[JobClaim], writes: ClaimWrites) -> None:
-        """Repeat the commit while the worker is open, because an expired claim counts as a failed attempt.
+        """Repeat the commit while the clerk is open, because an expired claim counts as a failed attempt.
 
         That is safe, because each commit expects the stamps. The worker takes no further jobs meanwhile.
+        A closed worker gives up unconfirmed claims, or each new worker could add some during the outage.
         """
         while True:
             try:
                 await write_if_held(self._store, claims, writes, LEASES.outcome_timeout_seconds)
                 return
             except TRANSIENT_ERRORS:
-                if self._is_closed:
+                if self._is_closed and all(claim.version is None for claim in claims):
                     raise
             await asyncio.sleep(LEASES.retry_seconds(self._options.ttl))
 
-    def _start(self, work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> None:
+    def _start(self, work: Callable[[], Coroutine[Any, Any, None]], tasks: set[asyncio.Future[None]]) -> None:
         """Run `work` as a task that belongs to `tasks` until it ends."""
-        task = self._store.loop.create_task(work)
+        task = self._store.clerk_core.keep_running(work)
         tasks.add(task)
         task.add_done_callback(tasks.discard)

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Any, Self
 
@@ -85,7 +86,7 @@ class Feed:
         self.confirmed_at: float = platform.boot_time() if previous is None else previous.confirmed_at
         self.buffer: WatchBuffer | None = None  # There is no buffer until the servers' first reply.
         self.error: ShardKVError | None = None
-        self._starting: asyncio.Task[None] | None = None
+        self._starting: asyncio.Future[None] | None = None
         self._is_closed = False
         self._waiters: dict[Callable[[], None], None] = {}
         self._successor: dict[None, Self] = {}
@@ -183,7 +184,8 @@ class Feed:
 
     def _begin(self, resume_point: ResumePoint | None) -> None:
         if not self._is_closed:
-            self._starting = self.loop.create_task(self._register(resume_point))
+            self._starting = self._core.keep_running(partial(self._register, resume_point))
+            self._starting.add_done_callback(self._on_registration_ended)
 
     async def _register(self, resume_point: ResumePoint | None) -> None:
         """Register the watch, after a read that checks that the cluster replies and that this user may read."""
@@ -198,11 +200,11 @@ class Feed:
             self.buffer, self.error = buffer, buffer.error
         except ShardKVError as error:
             self.error = error
-        except asyncio.CancelledError:
-            self.error = self.error or ClerkClosed("the clerk's event loop was shut down during the watch")
-            raise
-        finally:
-            self._wake()
+
+    def _on_registration_ended(self, registration: asyncio.Future[None]) -> None:
+        if registration.cancelled():
+            self.error = self.error or ClerkClosed("the clerk was closed during the watch")
+        self._wake()
 
     def _end(self) -> None:
         if self.buffer is not None:

@@ -22,6 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice, repeat
 from math import inf
 from random import Random
@@ -39,6 +40,7 @@ from shardkv.client.generics import KeyT, ValueT
 from shardkv.client.legacy import restore_change
 from shardkv.client.ranges.fan_out import next_width, pieces_of
 from shardkv.client.requests import check_token, quoted
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.certificate_rejections import CertificateRejections
 from shardkv.client.transport.router import Router
 from shardkv.client.watches.outages import WatchOutage
@@ -445,7 +447,7 @@ class WatchManager:
         self._began = self._loop.time()
         self._watches: dict[WatchBuffer, None] = {}
         self._subscriptions: defaultdict[Gid, dict[Subscription, None]] = defaultdict(dict)
-        self._polls: dict[Gid, asyncio.Task[None]] = {}
+        self._polls: dict[Gid, asyncio.Future[None]] = {}
         self._starting: set[Gid] = set()  # The groups whose polls are about to be restarted.
         self._processing_gid: Gid = NO_GROUP  # The group whose reply is being processed.
 
@@ -558,7 +560,7 @@ class WatchManager:
         self._starting.discard(gid)
         cancel(self._polls.pop(gid, None))  # The next poll covers everything that this one would have returned.
         if self._subscriptions[gid]:
-            self._polls[gid] = self._loop.create_task(self._follow(gid))
+            self._polls[gid] = RestartingTask(partial(self._follow, gid))
 
     def _merge_segments(self, gid: Gid) -> None:
         """Merge a watch's segments that have reached the same cursor, to keep polls and tokens short."""
@@ -652,8 +654,7 @@ class WatchManager:
             await asyncio.sleep(max(retry_after, delay))
         if not self._subscriptions[gid]:  # The group may have left for good.
             del self._subscriptions[gid]
-            if self._polls.get(gid) is asyncio.current_task():
-                del self._polls[gid]
+            self._polls.pop(gid, None)
 
     def _record_failure(self, subscriptions: Sequence[Subscription], gid: Gid) -> None:
         """Begin or continue the outage of these subscriptions. `gid` is the group that has failed, if any."""

@@ -1,0 +1,55 @@
+"""A supervisor for one background task, which restarts it if the program cancels it.
+
+A program that shuts down often cancels everything in `asyncio.all_tasks()`, and then goes on using its clerk.
+So the clerk never relies on a plain task for work that no caller would start again. It uses a timer, which the
+program cannot see, or a `RestartingTask`.
+
+The cancelled task does end, so the program can await it, and `asyncio.run` can exit. A timer starts the next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+# The delay before a restart. It lets a program cancel tasks until none is left, and then close its loop.
+RESTART_SECONDS = 0.05
+
+
+class RestartingTask(asyncio.Future[T]):
+    """The result of `work()`, which must be safe to start again from its beginning at any `await`.
+
+    Only this future's own `cancel` stops the work. Its owner must call that when the clerk closes.
+    """
+
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, T]]) -> None:
+        super().__init__(loop=asyncio.get_running_loop())
+        self._work = work
+        self._is_stopping = False
+        self._pending: asyncio.Task[T] | asyncio.TimerHandle  # The running task, or the timer of the next.
+        self._start()
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Stop the work for good. Like a task, this future is done only once the work has cleaned up."""
+        self._is_stopping = True
+        if isinstance(self._pending, asyncio.Future):
+            return self._pending.cancel(msg)
+        self._pending.cancel()
+        return super().cancel(msg)
+
+    def _start(self) -> None:
+        self._pending = self.get_loop().create_task(self._work())
+        self._pending.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[T]) -> None:
+        if task.cancelled() and self._is_stopping:
+            super().cancel()
+        elif task.cancelled():
+            self._pending = self.get_loop().call_later(RESTART_SECONDS, self._start)
+        elif (error := task.exception()) is not None:
+            self.set_exception(error)
+        else:
+            self.set_result(task.result())

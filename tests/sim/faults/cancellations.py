@@ -1,0 +1,47 @@
+"""The fault of a program that cancels all other tasks, as when it shuts down, and then goes on working."""
+
+from __future__ import annotations
+
+import asyncio
+
+
+def cancel_clerk_tasks() -> list[asyncio.Task]:
+    """Cancel the tasks of all clerks, and return them. The simulated servers keep theirs."""
+    tasks = [task for task in asyncio.all_tasks() if _module_of(task).startswith("shardkv.client.")]
+    tasks.sort(key=lambda task: int(task.get_name().removeprefix("Task-")))  # A set's order does not repeat.
+    for task in tasks:
+        task.cancel()
+    return tasks
+
+
+def _module_of(task: asyncio.Task) -> str:
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    return frame.f_globals["__name__"] if frame else ""
+
+
+async def cancel_as_they_start(coroutine_name: str, steps: int, times: int = 3) -> None:
+    """Cancel the clerks' tasks `steps` loop iterations after each of the next tasks of this name is created."""
+    loop = asyncio.get_running_loop()
+    create_task, finished = loop.create_task, loop.create_future()
+
+    def cancel_after(remaining_steps: int) -> None:
+        if remaining_steps:
+            loop.call_soon(cancel_after, remaining_steps - 1)
+        else:
+            cancel_clerk_tasks()
+
+    def create_and_cancel(coroutine, **options):
+        nonlocal times
+        task = create_task(coroutine, **options)
+        if times and coroutine.__name__ == coroutine_name:
+            times -= 1
+            cancel_after(steps)
+            if not times:
+                finished.set_result(None)
+        return task
+
+    loop.create_task = create_and_cancel
+    try:
+        await finished
+    finally:
+        loop.create_task = create_task
