@@ -233,7 +233,7 @@ class LockLost(ShardKVError):
 class ClaimLost(ShardKVError):
     """A queue's job no longer belongs to this worker. The call had no effect on the jobs in `jobs`.
 
-    Usually another worker has taken the job, because this one was paused or cut off for longer than the TTL.
+    Usually another worker has taken the job, because this one was paused or cut off for over half the TTL.
     """
 
     def __init__(self, text: str, jobs: Sequence[Any] = ()) -> None:

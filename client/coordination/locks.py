@@ -279,6 +279,7 @@ class LockBase:
         """The fencing token: a number that is higher for each later holder.
 
         Pass it to the resource that the lock protects, so that the resource can reject an earlier holder.
+        If a semaphore's slots lie in several groups, its tokens rise only for each slot.
         """
         _, lease = self._current()
         return lease.fence
