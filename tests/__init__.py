@@ -13,6 +13,7 @@ Most folders test the package of the same name:
     resp/, http/, celery/       the Redis proxy, the HTTP proxy, and Celery's broker and result backend
     proxy/                      what the two proxies share
     otel/                       the tracing of the clerk's calls
+    verify/                     the checked load of `shardkv verify`
 
 The others span several packages:
 

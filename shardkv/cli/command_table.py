@@ -54,6 +54,7 @@ SECTIONS = {
         "monitoring": Entry("monitoring:monitoring", "Print the files for Prometheus and Grafana."),
         "admin": Entry("admin:admin", "Administer the map, groups, replicas, users and quotas."),
         "bench": Entry("bench:bench", "Generate load, and report throughput and latency."),
+        "verify": Entry("_verify:verify", "Check the cluster's guarantees under a load."),
     },
     "Back up and recover": {
         "backup": Entry("backup:backup", "Back up the cluster to a directory or to S3."),

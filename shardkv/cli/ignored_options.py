@@ -78,6 +78,7 @@ IGNORED_WHEN = {
     "load --dialect": [_with_format("jsonl"), _with_format("map")],
     "lock --conflict-exit-code": [_without("--wait")],
     "monitoring --controllers": [FOR_STATIC_FILE],
+    **{f"verify --{name}": [_with("--clean")] for name in ("seconds", "rate", "consistency", "no-transfers")},
 }
 
 

@@ -113,6 +113,7 @@ delete-range ! ~
 restore file://{scratch}/backup
 backup delete file://{scratch}/backup ID
 bench --ops 5 --keys 5 --clients 1
+verify --seconds 0.2 --yes
 certs {scratch}/certs
 delete-range ! ~
 upgrade {first}

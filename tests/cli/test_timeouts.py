@@ -70,6 +70,7 @@ ARGUMENTS = {
     "top": "--count 1",
     "ttl": "k",
     "tx": "script.txt",
+    "verify": "--seconds 0.1",
     "watch": "k",
 }
 # These commands have no `--timeout`: they run until they are stopped, or as long as their data needs.

@@ -157,7 +157,7 @@ READ_ONLY = {
     *("admin user list", "backup list", "backup verify"),
 }
 # These run a server, a program or a load, so their work is never done already.
-RUNNERS = {"node", "serve controller", "serve group", "serve http", "serve redis", "lock", "bench"}
+RUNNERS = {"node", "serve controller", "serve group", "serve http", "serve redis", "lock", "bench", "verify"}
 NEEDS_TLS = {"admin revoke"}  # `tests/node/test_revocation.py` repeats it.
 
 

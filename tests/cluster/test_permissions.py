@@ -203,6 +203,7 @@ AT_LARGE = {
     "top",
     "up",
     "upgrade",
+    "verify",
 }
 SCRIPT = Lock.LUA_RELEASE_SCRIPT.encode()  # This script deletes the key of a lock.
 REDIS = (

@@ -139,6 +139,7 @@ ROWS = [
     command("health {other_host}:{port}", ALWAYS, TLS, shows="SERVING"),
     command("lock nightly -- true", WITH_CONTROLLERS, TLS),
     command("bench --ops 20 --keys 20 --clients 2 --processes 1 --warm-up 0", WITH_CONTROLLERS, TLS),
+    command("verify --seconds 1 --prefix drill/", WITH_CONTROLLERS, TLS, shows="PASSED"),
     Row("node", add_node, ALWAYS, TLS),
     Row("serve redis", serve_redis, ALWAYS._replace(no_controllers=NO_MAP_FOR_PROXY), LOCAL),
     Row("serve http", serve_http, ALWAYS._replace(no_controllers=NO_MAP_FOR_PROXY), LOCAL),

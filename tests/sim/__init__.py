@@ -39,6 +39,7 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     queue_soak.py          a work queue
     disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
+    verify_soak.py         `shardkv verify` under the faults of `soak.py`, which must raise no alarm
     raft_soak.py           one Raft group, with its log on a disk
     run_soaks.py           many seeds of each soak, for `make sim-soak`
     reach.py               the branches that those seeds do not take, for `make sim-reach`

@@ -37,6 +37,7 @@ SOAKS = {
     "balance": Soak("tests.sim.balance_soak"),
     "strike": Soak("tests.sim.strike_soak"),
     "shared": Soak("tests.sim.shared_soak"),
+    "verify": Soak("tests.sim.verify_soak"),
 }
 
 

@@ -31,6 +31,7 @@ SOAKS = {
     "raft": "tests.sim.raft_soak",
     "shared": "tests.sim.shared_soak",
     "strike": "tests.sim.strike_soak",
+    "verify": "tests.sim.verify_soak",
     "version": "tests.sim.version_soak",
 }
 

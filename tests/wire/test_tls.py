@@ -97,6 +97,7 @@ def test_clerks_and_commands_with_a_certificate_are_served(live: LiveCluster, no
     moved = shardkv(live, "admin", "leave", "2", "--wait", *flags(app))
     assert moved.returncode == 0, moved.stderr
     assert shardkv(live, "bench", "--clients", "50", "--ops", "500", *flags(app)).returncode == 0
+    assert shardkv(live, "verify", "--seconds", "0.5", "--yes", *flags(app)).returncode == 0
 
 
 def test_a_caller_without_a_certificate_or_with_one_of_another_ca_is_rejected(

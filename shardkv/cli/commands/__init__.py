@@ -9,7 +9,8 @@ those below `admin`.
     Past changes    `history.py` and `undo.py`
     Processes       `up.py` for a local cluster, `node.py` and `init.py` for a cluster of nodes, and `serve.py`
                     for one process
-    Monitoring      `status.py`, `top.py`, `health.py`, `heat.py`, `check.py`, `monitoring.py` and `bench.py`
+    Monitoring      `status.py`, `top.py`, `health.py`, `heat.py`, `check.py` and `monitoring.py`
+    Loads           `bench.py` measures the speed, and `_verify.py` checks the guarantees
     The shard map   `change_map.py` for join, leave, move, split and merge; `query.py`, `map_history.py`,
                     `balancing.py` and `move_rate.py`
     Replicas        `members.py`, `raise_level.py`, and `nodes.py` for `admin node`

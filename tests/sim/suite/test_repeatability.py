@@ -29,6 +29,7 @@ SEEDS = {
     "raft": 0,
     "shared": 1,
     "strike": 1,
+    "verify": 0,
     "version": 1,
 }
 
