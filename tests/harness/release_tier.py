@@ -49,7 +49,7 @@ PATTERNS = (
     # Checks of the simulations, the benchmarks and the mutation tool.
     r"mutants/test_liveness.py::test_the_\w+_is_found",
     r"mutants/test_mutants.py::test_the_mutant_is_found",
-    r"mutants/test_(queues|versions).py::test_the_violation_is_found",
+    r"mutants/test_(leases|queues|versions).py::test_the_violation_is_found",
     r"state/test_transaction_parts.py::test_a_random_walk_finds_the_mutant",
     r"sim/suite/test_(reach.py::|twins.py::test_a_soak_counts)",
     r"sim/suite/test_rare_paths.py::test_a_few_seeds_strike",

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 import pytest
 
 from shardkv.client.coordination.leases import LeaseKeepAlive
+from shardkv.client.coordination.renewals import RenewalScheduler
 from shardkv.client.legacy import LockStreaks
 from shardkv.server import lock_queues
 from shardkv.server.lock_queues import LockQueues
@@ -21,6 +23,43 @@ def a_cancelled_call_leaves_its_lock(patch: pytest.MonkeyPatch) -> None:
 
 def a_forked_child_releases(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaseKeepAlive, "is_forked", False)
+
+
+def a_slow_acquisition_does_not_wake_the_scheduler(patch: pytest.MonkeyPatch) -> None:
+    call_by = RenewalScheduler.call_by
+
+    def call_unless_asleep(self: RenewalScheduler, time: float) -> None:
+        if self._call_at == inf:
+            call_by(self, time)
+
+    patch.setattr(RenewalScheduler, "call_by", call_unless_asleep)
+
+
+def a_release_gives_up_after_a_minute(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LeaseKeepAlive, "_release_again", lambda self, lease: None)
+
+
+def _skip_if(patch: pytest.MonkeyPatch, method: str, condition) -> None:
+    original = getattr(LeaseKeepAlive, method)
+    patch.setattr(
+        LeaseKeepAlive, method, lambda self, lease: None if condition(lease) else original(self, lease)
+    )
+
+
+def a_lock_is_not_renewed(patch: pytest.MonkeyPatch) -> None:
+    _skip_if(patch, "_renew", lambda lease: not lease.is_registration)
+
+
+def a_registration_is_not_renewed(patch: pytest.MonkeyPatch) -> None:
+    _skip_if(patch, "_renew", lambda lease: lease.is_registration)
+
+
+def a_lost_registration_is_not_restored(patch: pytest.MonkeyPatch) -> None:
+    _skip_if(patch, "_renew", lambda lease: not lease.is_owned)
+
+
+def a_registration_is_renewed_after_its_block(patch: pytest.MonkeyPatch) -> None:
+    _skip_if(patch, "release_in_background", lambda lease: lease.is_registration)
 
 
 def _change_options(patch: pytest.MonkeyPatch, **changes: float) -> None:

@@ -7,6 +7,7 @@ import pytest
 from shardkv.client.queues import claims, worker
 from shardkv.client.queues.api import AsyncQueue
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim
+from shardkv.client.queues.clock import JobClock
 from shardkv.client.queues.keys import id_of, stamp_key
 
 
@@ -41,6 +42,25 @@ def finishing_leaves_the_job(patch: pytest.MonkeyPatch) -> None:
         finished.add(id_of(claim.job))
 
     patch.setattr(claims, "finish_writes", finish_only_repeats)
+
+
+def a_claim_is_renewed_only_once(patch: pytest.MonkeyPatch) -> None:
+    renew, renewed = ClaimKeepAlive._renew, set()
+
+    async def renew_new_claims(self, due) -> None:
+        if not renewed.issuperset(due):
+            renewed.update(due)
+            await renew(self, due)
+
+    patch.setattr(ClaimKeepAlive, "_renew", renew_new_claims)
+
+
+def a_lone_worker_picks_jobs_at_random(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(worker.Worker, "_spread", property(lambda self: 2.0, lambda self, value: None), raising=False)
+
+
+def jobs_with_equal_due_times_have_no_order(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(JobClock, "new_id", lambda self: f"{self._rng.getrandbits(80):020x}")
 
 
 def a_retry_drops_the_job(patch: pytest.MonkeyPatch) -> None:

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import pytest
 
-from tests.mutants import queues
+from tests.mutants import locks, queues
 from tests.sim import queue_soak
 
 pytestmark = pytest.mark.costly
 
 # Each mutant has the first seed to try, and the message of the check that must find it.
 MUTANTS = [
-    (queues.a_claim_ignores_other_claims, 2, "has the valid claims"),
-    (queues.a_claim_counts_as_valid_beyond_its_ttl, 4, "has the valid claims"),
+    (queues.a_claim_ignores_other_claims, 7, "has the valid claims"),
+    (queues.a_claim_counts_as_valid_beyond_its_ttl, 7, "has the valid claims"),
     (queues.finishing_ignores_the_stamp, 4, "had been superseded|finished more than once"),
     (queues.finishing_expects_the_value_of_the_stamp, 7, "had been superseded"),
     (queues.finishing_leaves_the_job, 2, "finished more than once"),
     (queues.a_retry_drops_the_job, 3, "was lost"),
+    (queues.a_claim_is_renewed_only_once, 1, "was connected .* but lost job"),
+    (locks.a_slow_acquisition_does_not_wake_the_scheduler, 10, "was connected .* but lost job"),
+    (queues.a_lone_worker_picks_jobs_at_random, 0, "was overtaken"),
+    (queues.jobs_with_equal_due_times_have_no_order, 6, "was overtaken"),
 ]
 
 

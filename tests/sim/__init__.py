@@ -37,6 +37,7 @@ Every other file is a command, such as `python -m tests.sim.soak`:
     strike_soak.py         changes of the map and restarts while short-lived states are held open
     lane_soak.py           bursts and loads in all lanes of a clerk
     queue_soak.py          a work queue
+    lease_soak.py          locks and registrations, with slow acquisitions and a long outage
     disaster_soak.py       recoveries and losses in the middle of changes of the map
     version_soak.py        versions and resumed watches, through upgrades and disasters
     verify_soak.py         `shardkv verify` under the faults of `soak.py`, which must raise no alarm

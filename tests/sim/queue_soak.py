@@ -2,6 +2,7 @@
 
 Workers are killed and paused, and stamps are written back, while the cluster has the faults of
 `faults/schedule.py`. The queue's shard is split, also between the keys of one job, and its parts move.
+Some claims are slow. Every third seed has only one producer and one worker, so the jobs must keep their order.
 `workloads/queues.py` has the checks.
 """
 
@@ -18,18 +19,26 @@ from shardkv.client import AsyncShardClerk, ShardKVError
 from shardkv.client.queues import clock
 from shardkv.raft.protocol.space import quorum_has_space
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
+from shardkv.wire.kv.frames import TRANSACT_FULL
+from shardkv.wire.kv.transactions import unpack
 from tests.helpers.waiting import eventually
 from tests.sim import loop
 from tests.sim.faults.schedule import ADMIN_SECONDS, Faults
+from tests.sim.faults.slow_acquisitions import slow_acquisitions
 from tests.sim.seeds import (
     run_command,
 )
 from tests.sim.soak import LIMIT_SECONDS, SETTLE_SECONDS, join_if_empty, settings_of
-from tests.sim.workloads.queues import JOBS, Queueing
+from tests.sim.workloads.queues import JOBS, TTL, Queueing
 from tests.sim.workloads.timeouts import checking_timeouts
 from tests.sim.world import World
 
 STEPS = 30
+
+
+def is_claim(kind: int, argument: bytes) -> bool:
+    """Only a transaction that takes jobs expects their claims to be absent, and has a TTL."""
+    return kind == TRANSACT_FULL and any(key.endswith(b"/c") for key, _ in unpack(argument).expected)
 
 
 class Scenario:
@@ -49,7 +58,7 @@ class Scenario:
         )
         self.network_faults = drawn.network_faults
         self.world = World(seed, settings)
-        self.work = Queueing(self.world, self.rng)
+        self.work = Queueing(self.world, self.rng, is_ordered=seed % 3 == 0)
         self.counts = self.work.counts
 
     @checking_timeouts()
@@ -65,25 +74,29 @@ class Scenario:
         await world.start_all()
         await world.join(1, 2)
         await world.settle()
-        for _ in range(2):
+        for _ in range(1 if work.is_ordered else 2):
             work.start_producer()
-        for _ in range(self.rng.randint(2, 5)):
+        for _ in range(1 if work.is_ordered else self.rng.randint(2, 5)):
             work.start_worker()
-        await self.disturb(world.clerk(5.0))
+        with slow_acquisitions(world, self.rng, self.counts, TTL, is_claim):
+            await self.disturb(world.clerk(5.0))
         auditor = world.clerk()
         await work.drain(auditor, SETTLE_SECONDS)
         await work.verify(auditor)
         await world.close()
-        return self.counts + world.twins.counts
+        return self.counts + work.holders.counts + world.twins.counts
 
     async def disturb(self, clerk: AsyncShardClerk) -> None:
         world, work, rng = self.world, self.work, self.rng
         faults = Faults(world, rng, change_rate=0.3)
         world.network.faults = self.network_faults
         admins = []
+        kinds = ["cluster"] * 3 + ["pause", "pause", "reshard"]
+        if not work.is_ordered:
+            kinds += ["kill", "write back"]  # A worker's successor and a stamp's writer count as other workers.
         for _ in range(STEPS):
             await asyncio.sleep(rng.uniform(0, 1.0))
-            match rng.choice(["cluster"] * 3 + ["kill", "pause", "pause", "reshard", "write back"]):
+            match rng.choice(kinds):
                 case "cluster":
                     await faults.step()
                 case "kill":

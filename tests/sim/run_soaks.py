@@ -33,6 +33,7 @@ SOAKS = {
     "disaster": Soak("tests.sim.disaster_soak"),
     "lane": Soak("tests.sim.lane_soak"),
     "queue": Soak("tests.sim.queue_soak"),
+    "lease": Soak("tests.sim.lease_soak"),
     "backup": Soak("tests.sim.backup_soak"),
     "balance": Soak("tests.sim.balance_soak"),
     "strike": Soak("tests.sim.strike_soak"),

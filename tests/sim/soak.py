@@ -34,6 +34,7 @@ from shardkv.shardctrler.client import AdminRefused, ControllerUnavailable
 from shardkv.state import shard_load as work_of_shards
 from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim import loop
+from tests.sim.checks.connected_holders import ConnectedHolders
 from tests.sim.environment.network import NetworkFaults, three_sites
 from tests.sim.faults import stalled_follower
 from tests.sim.faults.replacement import replace_everyone
@@ -223,7 +224,8 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     work, pipelines, spanning = Workload(seed), Pipelines(seed), Spanning(seed)
     faults = StrikingFaults(world, rng, sorted(spanning.keys + work.keys), HOLD_RATE)
     transacting, expiring, watching = Transacting(seed), Expiring(seed), Watching(seed)
-    holding, snapshotting = Holding(seed), Snapshotting(seed, transacting, pause_seconds=4.0)
+    holders = ConnectedHolders(world)
+    holding, snapshotting = Holding(seed, holders), Snapshotting(seed, transacting, pause_seconds=4.0)
     versioning, checks_versions = Versioning(seed), _checks_versions(seed)
     if checks_versions:
         await _start_versioning(world, faults, versioning, retains=_retains_changes(seed))
@@ -327,6 +329,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     outcome.counts["calls beside a transaction loop"] = contended
     outcome.counts["expired keys"] = expired
     outcome.counts["held locks"], outcome.counts["lost locks"] = held, holding.lost
+    outcome.counts.update(holders.counts)
     outcome.counts["watched changes"] = watched
     outcome.counts["resets of watchers"] = sum(watcher.resets for watcher in watching.watchers)
     outcome.counts["unknown outcomes"] = work.unknown

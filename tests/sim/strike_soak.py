@@ -19,6 +19,7 @@ from shardkv.client import AsyncShardClerk
 from shardkv.client.errors import ClerkClosed
 from shardkv.raft.sessions import DEFAULT_TTL_MS
 from tests.sim import loop
+from tests.sim.checks.connected_holders import ConnectedHolders
 from tests.sim.checks.membership_rules import check_membership
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.faults.limits import draw_migration_options, small_constants
@@ -97,7 +98,8 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Counter
     await join_if_empty(world, 1, 2, 3)
     await world.wait_for_levels()
     spanning, work = MortalSpanning(seed), Workload(seed, is_alone=False)
-    further = FURTHER_WORKLOADS[seed % len(FURTHER_WORKLOADS)](seed)
+    kind = FURTHER_WORKLOADS[seed % len(FURTHER_WORKLOADS)]
+    further = Holding(seed, ConnectedHolders(world)) if kind is Holding else kind(seed)
     work.keys, work.weights = [letter + b"/key" for letter in LETTERS], WEIGHTS
     work.counters = [key + b"/n" for key in work.keys]
     work.pause_factor = further.pause_factor = 12.0

@@ -25,6 +25,7 @@ SOAKS = {
     "balance": "tests.sim.balance_soak",
     "disaster": "tests.sim.disaster_soak",
     "lane": "tests.sim.lane_soak",
+    "lease": "tests.sim.lease_soak",
     "liveness": "tests.majority.liveness.soak",
     "node": "tests.sim.node_soak",
     "queue": "tests.sim.queue_soak",

@@ -23,6 +23,7 @@ SEEDS = {
     "balance": 0,
     "disaster": 7007,
     "lane": 0,
+    "lease": 0,
     "liveness": 1,
     "node": 0,
     "queue": 0,

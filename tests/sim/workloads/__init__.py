@@ -17,6 +17,7 @@ A workload starts callers in a world, records what they see, and checks that aga
     returning_shard.py   many keys with TTLs, whose shard leaves and returns
     locks.py             callers that acquire locks
     legacy_locks.py      clerks that acquire locks without a queue
+    registrations.py     processes that register themselves
     queues.py            a work queue
     console.py           an operator's command line
     timeouts.py          the check that each call of any workload ends by its timeout

@@ -7,6 +7,8 @@ may lie in another group. The checks are:
 2. Each job is done once, by the worker whose `finish` has succeeded, and never by one that got ClaimLost.
 3. No two workers have a valid claim on one job, each by its own clock.
 4. A claim that has been superseded, by a successor or because its stamp was written back, finishes nothing.
+5. A worker that is connected all the time keeps its jobs (`checks/connected_holders.py`).
+6. A lone worker gets a lone producer's jobs in order, with the exceptions that `docs/queue.md` names.
 """
 
 from __future__ import annotations
@@ -20,6 +22,10 @@ from math import inf
 from random import Random
 
 from shardkv.client import TEXT, AsyncShardClerk, ClaimLost, Job, OutcomeUnknown, ShardKVError
+from shardkv.client.queues import clock
+from shardkv.client.queues.keys import Part
+from shardkv.client.queues.options import SEARCH
+from tests.sim.checks.connected_holders import CLAIM_METHODS, ConnectedHolders, Tenure
 from tests.sim.loop import Host, world_time
 from tests.sim.world import World
 
@@ -36,6 +42,7 @@ class Holding:
     host: Host
     token: str
     taken_at: float  # The claim was confirmed before this time.
+    tenure: Tenure
     superseded_at: float = inf
     is_ending: bool = False  # Whether a call that ends the claim may have been sent.
 
@@ -51,8 +58,10 @@ async def count_keys(tx) -> int:
 
 
 class Queueing:
-    def __init__(self, world: World, rng: Random) -> None:
+    def __init__(self, world: World, rng: Random, is_ordered: bool) -> None:
+        """With `is_ordered`, the scenario must start only one producer and one worker."""
         self.world, self.rng, self.counts = world, rng, Counter[str]()
+        self.is_ordered, self.holders = is_ordered, ConnectedHolders(world)
         self.options = {
             "ttl": TTL,
             "max_attempts": rng.choice([1, 2, 5]),
@@ -66,6 +75,8 @@ class Queueing:
         self._exists: dict[str, bool | None] = {}  # Whether each job was added. None means unknown.
         self._is_finished_by: dict[str, bool | None] = {}  # The same for each call of `finish`, by its token.
         self._holdings = defaultdict[str, list[Holding]](list)
+        self._written_back: set[bytes] = set()  # The jobs whose stamps may have been written back.
+        self._in_order: list[str] = []  # The jobs that no later one may overtake, oldest first.
 
     def open_queue(self, clerk: AsyncShardClerk):
         return clerk.queue(NAME, codec=TEXT, **self.options)
@@ -96,7 +107,24 @@ class Queueing:
                 self._exists[name] = False
 
     async def _put(self, clerk: AsyncShardClerk, name: str) -> bool:
-        queue, delay = self.open_queue(clerk), self.rng.choice([0, 0, 0, 1.5])
+        delay, began_ns = self.rng.choice([0, 0, 0, 1.5]), clock.wall_time_ns()
+        is_added = await self._add_job(clerk, name, delay)
+        is_late = clock.wall_time_ns() - began_ns > SEARCH.late_commit_seconds * clock.NS_PER_SECOND
+        if self.is_ordered and is_added and not delay and not (is_late and self._may_use_cursor()):
+            self._in_order.append(name)
+        return is_added
+
+    def _may_use_cursor(self) -> bool:
+        """A worker holds too few jobs for a cursor. So it needs an empty shard, which only a split can give."""
+        return any(
+            JOBS < shard.start < JOBS + b"g"
+            for process in self.world.processes.values()
+            if process.gid and process.server is not None
+            for shard in process.server.machine.ownership.descriptors.values()
+        )
+
+    async def _add_job(self, clerk: AsyncShardClerk, name: str, delay: float) -> bool:
+        queue = self.open_queue(clerk)
         if self.rng.random() < 0.6:
             await queue.put(name, delay=delay)
             return True
@@ -110,6 +138,7 @@ class Queueing:
 
     def start_worker(self) -> None:
         clerk = self.world.clerk(self.rng.choice([1.0, 20.0]))
+        self.holders.add(self.world.host_of(clerk))
         self.workers[clerk] = self._spawn(self._work(clerk), clerk)
 
     async def kill_worker(self) -> None:
@@ -138,26 +167,40 @@ class Queueing:
             except ShardKVError:
                 await asyncio.sleep(0.1)
                 continue
-            holdings = [self._record_take(job, host, began) for job in jobs]
+            # One transaction renews all of these claims, so each depends on the keys of the others.
+            keys = [job._key + part.value for job in jobs for part in (Part.CLAIM, Part.STAMP)]
+            holdings = [self._record_take(job, host, began, keys) for job in jobs]
             for holding in holdings:
                 await self._process(clerk, queue, holding)
 
-    def _record_take(self, job: Job[str], host: Host, began: float) -> Holding:
+    def _record_take(self, job: Job[str], host: Host, began: float, keys: list[bytes]) -> Holding:
         name = job.payload
         assert self._exists[name] is not False, f"{name} was taken, although it was never added"
         assert job.attempt <= self.options["max_attempts"], f"{name} has attempt {job.attempt}"
         self._supersede(name, began)
-        holding = Holding(job, host, f"claim-{next(self._numbers)}", world_time())
+        self._check_order(name, job.attempt)
+        holding = Holding(
+            job, host, f"claim-{next(self._numbers)}", world_time(), self._begin_tenure(job, host, keys)
+        )
         self._holdings[name].append(holding)
         self._check_claims(name)
         self.counts["jobs taken" if job.attempt == 1 else "jobs taken again"] += 1
         return holding
+
+    def _begin_tenure(self, job: Job[str], host: Host, keys: list[bytes]) -> Tenure:
+        tenure = self.holders.begin(job.payload, host, keys, lambda: job.held, CLAIM_METHODS)
+        if job._key in self._written_back:
+            tenure.excuse()
+        if max_duration := self.options["max_duration"]:
+            asyncio.get_running_loop().call_later(max_duration - 0.01, tenure.excuse)
+        return tenure
 
     async def _process(self, clerk: AsyncShardClerk, queue, holding: Holding) -> None:
         action = "finish"
         if self._is_erratic:
             await asyncio.sleep(self.rng.choice([0, 0, 0.1, 0.3, 0.6, 1.5 * TTL, 3 * TTL]) * self.rng.random())
             action = self.rng.choice(["finish"] * 5 + ["retry", "release"])
+        holding.tenure.end()
         holding.is_ending = True
         while True:
             try:
@@ -202,8 +245,12 @@ class Queueing:
                 return
             job = self.rng.choice(claimed)
             stamp = entries[job + b"/n"]
+            name = entries[job].value.decode()
+            self._written_back.add(job)
+            for holding in self._holdings[name]:
+                holding.tenure.excuse()
             if await clerk.put_if(job + b"/n", stamp.value, stamp.version):
-                self._supersede(entries[job].value.decode(), began)
+                self._supersede(name, began)
                 self.counts["stamps written back"] += 1
 
     # ---- Checks
@@ -213,6 +260,15 @@ class Queueing:
         for holding in self._holdings[name]:
             if holding.taken_at < began:
                 holding.superseded_at = min(holding.superseded_at, world_time())
+
+    def _check_order(self, name: str, attempt: int) -> None:
+        """A job is a repeat if it was claimed before, even by a `take` that has failed."""
+        if name not in self._in_order or self._holdings[name] or attempt > 1:
+            return
+        later = self._in_order[self._in_order.index(name) + 1 :]
+        overtakers = [other for other in later if self._holdings[other]]
+        assert not overtakers, f"{name} was overtaken by {overtakers}"
+        self.counts["jobs taken in order"] += 1
 
     def _check_claims(self, name: str) -> None:
         valid = [holding.token for holding in self._holdings[name] if holding.is_valid]
@@ -226,9 +282,10 @@ class Queueing:
         async with asyncio.timeout(timeout):
             while True:
                 self.check_failures()
-                self.counts["buried jobs put back"] += await queue.put_back(
-                    *[job async for job in queue.buried()]
-                )
+                buried = [job async for job in queue.buried()]
+                moved_to_the_back = {job.payload for job in buried}
+                self._in_order = [name for name in self._in_order if name not in moved_to_the_back]
+                self.counts["buried jobs put back"] += await queue.put_back(*buried)
                 # A scan is no snapshot, and could miss a job that moves between the two lists.
                 if not await clerk.transact(count_keys):
                     break
