@@ -25,7 +25,7 @@ from shardkv.client import (
     QueueStats,
     TransactionConflict,
 )
-from shardkv.client.queues import claims, clock, store, worker
+from shardkv.client.queues import claims, clock, search, store, worker
 from shardkv.client.queues.options import JOBS_PER_COMMIT, MAX_TAKE, SEARCH
 from tests.helpers.cases import cases
 from tests.sim.loop import world_time
@@ -715,12 +715,19 @@ async def test_a_purge_during_a_take_keeps_later_jobs_in_order(world: World) -> 
 
 
 @pytest.mark.parametrize(
-    ("running", "commit_seconds", "is_retried", "is_overtaken"),
+    ("running", "commit_seconds", "other_job", "is_overtaken"),
     cases(
-        [(65, 0.4, True, True), (64, 0.4, True, False), (65, 0.2, True, False), (65, 0.4, False, False)], fast=1
+        [
+            (65, 0.4, "retried", False),
+            (65, 0.4, "delayed", True),
+            (64, 0.4, "delayed", False),
+            (65, 0.2, "delayed", False),
+            (65, 0.4, None, False),
+        ],
+        fast=2,
     ),
 )
-def test_only_a_late_job_behind_the_cursor_is_overtaken(running, commit_seconds, is_retried, is_overtaken):
+def test_only_a_late_job_behind_a_delayed_one_is_overtaken(running, commit_seconds, other_job, is_overtaken):
     @in_small_world
     async def scenario(world: World) -> None:
         clerk = world.clerk()
@@ -734,8 +741,10 @@ def test_only_a_late_job_behind_the_cursor_is_overtaken(running, commit_seconds,
         atomic = clerk.atomic()
         await producer.put("first", within=atomic)
         await asyncio.sleep(0.01)
-        if is_retried:
+        if other_job == "retried":
             await queue.retry(held.pop())
+        elif other_job == "delayed":
+            await producer.put("delayed", delay=0.01)
         await asyncio.sleep(commit_seconds)
         held += await queue.take(wait=0)
         await atomic.commit()
@@ -745,6 +754,30 @@ def test_only_a_late_job_behind_the_cursor_is_overtaken(running, commit_seconds,
         assert payloads(jobs) == ([b"second", b"first"] if is_overtaken else [b"first", b"second"])
 
     scenario()
+
+
+@in_small_world
+async def test_only_the_first_new_job_after_a_retried_one_costs_a_second_scan(world: World) -> None:
+    clerk = world.clerk()
+    producer, queue = clerk.queue("q"), world.clerk().queue("q", ttl=600)
+    async with clerk.batch() as batch:
+        await put_numbers(producer, 70, within=batch)
+    held = await queue.take(70)
+    assert not await queue.take(wait=0)
+
+    async def scan_starts(prepare):
+        await prepare
+        await asyncio.sleep(1)
+        with mock.patch.object(search, "JobScan", wraps=search.JobScan) as scan:
+            assert len(await queue.take(wait=0)) == 1
+        return [call.args[2] for call in scan.call_args_list]
+
+    assert len(await scan_starts(producer.put("new"))) == 1
+    assert len(await scan_starts(queue.retry(held.pop()))) == 1
+    (before_retry,) = await scan_starts(queue.retry(held.pop()))
+    first, second = await scan_starts(producer.put("new"))
+    assert first > before_retry > second > held[-1]._claim.job, "it begins at the last new job, not at the head"
+    assert len(await scan_starts(producer.put("new"))) == 1
 
 
 @in_small_world
