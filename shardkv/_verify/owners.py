@@ -35,6 +35,7 @@ T = TypeVar("T")
 AUDIT_SECONDS = 5.0  # The minimum interval between two audits of an owner.
 RETRY_SECONDS = (0.05, 1.0)  # The bounds of the backoff between the starts of two failed attempts.
 BURST_SECONDS = 0.1  # The load catches up with this much of its rate after a delay.
+ROUND_CALLS = 4  # A typical round makes this many calls. An owner's first turn counts as such a round.
 RACING_SHARE = 0.25  # An atomic read runs beside this share of the transfers.
 CONCURRENT_DELETES = 16
 
@@ -117,7 +118,7 @@ class Owner:
         while not self.is_ending:
             # A failed round is repeated without a turn, so that the end of an outage is noticed at any rate.
             if self.last_error is None:
-                await self._shared.pacer.wait_for_turn(max(self._calls, 1))
+                await self._shared.pacer.wait_for_turn(self._calls or ROUND_CALLS)
             if not self.is_ending:
                 await self._attempt(self._round)
         while self.may_have_keys:
@@ -305,7 +306,8 @@ class Owner:
         clerk = self._shared.clerks[reader]
         if _needs_atomic_read(subject):
             request = "read_atomic"
-            found = tuple((await self._call("read", clerk.read_atomic(subject.keys))).values())
+            by_key = await self._call("read", clerk.read_atomic(subject.keys))
+            found = tuple(by_key[key] for key in subject.keys)
         else:
             request = "get" if consistency == "leader" else f"get ({consistency})"
             values = [await self._call("read", clerk.get(key, consistency=consistency)) for key in subject.keys]

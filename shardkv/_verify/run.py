@@ -106,11 +106,14 @@ class Verification:
                 next_progress = report.seconds + min(max(report.seconds / 10, min_interval), max_interval)
 
     async def _finish(self) -> None:
-        self.report.announce("the load has ended: reading all keys once more, and deleting them")
+        seconds = FINISH_SECONDS + 3 * self._plan.timeout
+        self.report.announce(
+            f"the load has ended: reading and deleting all its keys, for up to {seconds:,.0f} s"
+        )
         for owner in self._tasks:
             owner.is_ending = True
         self._shared.pacer.release()
-        deadline = now() + FINISH_SECONDS + 3 * self._plan.timeout
+        deadline = now() + seconds
         while self._tasks and now() < deadline and not self._is_abandoned:
             await asyncio.sleep(TICK_SECONDS)
             self._observe_owners()

@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 from dataclasses import asdict, replace
 from random import Random
 
 from shardkv._verify.run import Plan, Verification
+from shardkv.client.errors import SessionExpired
 from shardkv.shardctrler.client import ControllerClient
 from tests.sim import loop
 from tests.sim.environment.network import SimDialer
@@ -31,6 +33,7 @@ LAST_SECONDS = 10.0  # The load goes on for this long in the healthy cluster, to
 async def scenario(seed: int) -> Counter[str]:
     rng = Random(seed)
     settings = replace(settings_of(rng), preflight=True, narrow_links=seed % 5 == 4, certificates=seed % 4 == 2)
+    settings.chunk_bytes = 4096  # As in most seeds of `main`: in tiny chunks, a snapshot can take minutes.
     world = World(seed, settings)
     try:
         return await _scenario(world, rng, seed)
@@ -43,7 +46,9 @@ async def _scenario(world: World, rng: Random, seed: int) -> Counter[str]:
     await join_if_empty(world, 1, 2)
     application = world.clerk()
     for key, value in APPLICATION.items():
-        await application.put(key, value)
+        while await application.get(key) is None:
+            with suppress(SessionExpired):  # The sessions of some seeds last only for seconds.
+                await application.put(key, value)
 
     consistency = rng.choice(["leader", "leader", "any", "stale"])
     plan = Plan(NAME, LIMIT_SECONDS, RATE, consistency=consistency, timeout=rng.choice(TIMEOUTS))

@@ -55,7 +55,7 @@ REPEATED_SIGNAL_SECONDS = 0.5
     type=FiniteRange(1, MAX_RATE),
     default=200,
     show_default=True,
-    help="Calls per second, at most. A slow cluster gets fewer.",
+    help="Approximate number of calls per second. A slow cluster gets fewer.",
 )
 @click.option(
     "--prefix",
