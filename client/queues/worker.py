@@ -33,7 +33,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from shardkv.client.coordination.leases import TRANSIENT_ERRORS
-from shardkv.client.errors import ClerkClosed, OutOfSpace, ShardKVError
+from shardkv.client.errors import ClerkClosed, ShardKVError
 from shardkv.client.queues._claim_line import ClaimLine, timeout_after_turn
 from shardkv.client.queues._shared_scans import SharedScans
 from shardkv.client.queues.claims import ClaimKeepAlive, JobClaim, delete_job
@@ -50,7 +50,6 @@ log = logging.getLogger(__name__)
 
 OUTAGE_BACKOFF_SECONDS = 0.5  # A waiting worker tries again after this time if the servers did not serve it.
 MAX_POSTPONED = 1000  # Beyond this many postponed jobs, a worker takes only jobs that were never taken before.
-BURIAL_BACKOFF_SECONDS = 30.0  # A job that could not be buried for lack of space is postponed for this long.
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +93,7 @@ class Worker:
         self._spread = 1.0
         self._picked: set[bytes] = set()  # The jobs that a call of this worker is trying to claim.
         self._last_attempt: JobClaim | None = None  # The one claim on a job that is on its last attempt.
-        # Other such jobs, and those that could not be buried. The end of that claim or a timer empties the set.
-        self._postponed: set[bytes] = set()
+        self._postponed: set[bytes] = set()  # Other such jobs. It is empty unless there is that claim.
         self._is_closed = False
 
     @property
@@ -282,14 +280,8 @@ class Worker:
             candidate.expect_in(transaction)
             delete_job(transaction, candidate.job)
             transaction.put(self._keys.buried_key(candidate.job), candidate.payload, ttl=candidate.ttl)
-            try:
-                if await transaction.commit(timeout):
-                    log_burial(self._keys.name, id_of(candidate.job), candidate.attempt - 1)
-            except OutOfSpace:
-                # A burial copies the payload. The jobs behind this one must still be taken, which frees space.
-                if not self._postponed:
-                    self.loop.call_later(BURIAL_BACKOFF_SECONDS, self._end_postponements)
-                self._postponed.add(candidate.job)
+            if await transaction.commit(timeout):
+                log_burial(self._keys.name, id_of(candidate.job), candidate.attempt - 1)
 
     async def _claim(self, candidates: list[Candidate], timeout: float) -> list[TakenJob] | None:
         """Return the jobs that this worker has got, or None if the commit has failed because a job is gone."""
@@ -356,9 +348,6 @@ class Worker:
         if claim is not self._last_attempt:
             return
         self._last_attempt = None
-        self._end_postponements()
-
-    def _end_postponements(self) -> None:
         if self._postponed:
             self._postponed.clear()
             self._search.rewind()

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+from contextlib import suppress
 
 import pytest
 
 from shardkv.client import OutOfSpace
-from shardkv.client.queues.worker import BURIAL_BACKOFF_SECONDS
 from shardkv.raft.protocol.space import Space
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
@@ -35,7 +36,7 @@ async def spread_over_both_groups(world, boundary):
 
 # The second job's keys lie in one group, or the boundary between the groups precedes this key of it.
 @pytest.mark.parametrize("boundary", cases([b"/c", None, b"", b"/n"], fast=1))
-def test_workers_and_purge_drain_a_queue(boundary: bytes | None) -> None:
+def test_workers_keep_and_end_their_jobs_and_purge_deletes_the_rest(boundary: bytes | None) -> None:
     @in_two_groups
     async def scenario(world: World) -> None:
         clerk = world.clerk()
@@ -45,18 +46,18 @@ def test_workers_and_purge_drain_a_queue(boundary: bytes | None) -> None:
         if boundary is not None:
             keys = [key async for key in clerk.scan(keys_only=True)]
             await spread_over_both_groups(world, keys[1] + boundary)
+        jobs = await queue.take(4)
         await set_space(world, Space.LOW)
 
-        jobs = await queue.take(3)
         await asyncio.sleep(2 * TTL)
-        assert all(job.held for job in jobs) and (await queue.stats()).running == 3
-        await queue.release(jobs.pop())
+        assert all(job.held for job in jobs) and (await queue.stats()).running == 4
+        await queue.finish(jobs[0], atomic=clerk.atomic().delete("0"))
+        await queue.release(jobs[1])
+        await queue.finish(jobs[2])
         await queue.close()
-        jobs = await other.take(3, wait=0)
-        assert [(job.payload, job.attempt) for job in jobs] == [(b"0", 1), (b"1", 1), (b"2", 1)]
-        await other.finish(jobs[0], atomic=clerk.atomic().delete("0"))
-        await other.release(jobs[1])
-        await other.finish(jobs[2])
+        with pytest.raises(OutOfSpace):
+            await other.take(wait=0)
+        assert (await other.stats()).waiting == 3
         assert await other.purge() == 3 and await clerk.count(prefix="q/") == 0
 
     scenario()
@@ -91,22 +92,27 @@ async def test_a_call_that_stores_a_value_is_rejected_and_changes_nothing(world:
 
 
 @in_small_world
-async def test_jobs_that_cannot_be_buried_block_no_others_and_are_buried_later(world: World) -> None:
-    mortal, queue = world.clerk(), world.clerk().queue("q", ttl=TTL, max_attempts=1)
-    for payload in "exhausted", "exhausted too", "next":
-        await queue.put(payload)
-    await set_space(world, Space.LOW)
-    await mortal.queue("q", ttl=TTL, max_attempts=1).take(2)
-    await world.kill_clerk(mortal)
-    await asyncio.sleep(2 * TTL)
+async def test_a_worker_that_waits_for_space_runs_no_job_and_uses_up_no_attempt(world: World) -> None:
+    clerk = world.clerk()
+    queue = clerk.queue("q", ttl=TTL, max_attempts=2)
+    for number in range(3):
+        await queue.put(b"%d" % number)
+    runs = []
 
-    (job,) = await queue.take(wait=0)
-    assert job.payload == b"next"
-    await queue.finish(job)
+    async def work() -> None:
+        for job in await queue.take(3, wait=0):
+            runs.append(job.payload)
+            await queue.finish(job, atomic=clerk.atomic().add("done"))
+
+    await set_space(world, Space.LOW)
+    for _ in range(5):
+        with suppress(OutOfSpace):
+            await work()
+        gc.collect()  # The program has dropped any jobs that it took, so their claims expire.
+        await asyncio.sleep(3 * TTL)
     await set_space(world, Space.ENOUGH)
-    assert not await queue.take(wait=0) and (await queue.stats()).waiting == 2
-    assert not await queue.take(wait=BURIAL_BACKOFF_SECONDS)
-    assert (await queue.stats()).buried == 2
+    await work()
+    assert runs == [b"0", b"1", b"2"] and await clerk.get("done") == b"3"
 
 
 @in_two_groups

@@ -43,8 +43,8 @@ REJECTED = [
 ]
 
 
-def is_accepted(kind, writes):
-    body = pack(Body(expected=((b"read", None),), writes=writes))
+def is_accepted(kind, writes, absent_key=b"read"):
+    body = pack(Body(expected=((absent_key, None),), writes=writes))
     if kind in PREPARES:
         body = pack_prepare(Prepare(1, ParticipantList(1, ((b"a", b"z"),)), body))
     return is_accepted_on_low_space(kind, body)
@@ -57,6 +57,13 @@ def test_a_transaction_may_store_only_claims_and_stamps(kind):
     for write in REJECTED:
         assert not is_accepted(kind, (DELETION, write)), write
     assert not is_accepted_on_low_space(kind, b"malformed")
+
+
+@pytest.mark.parametrize("kind", sorted(TRANSACTIONS | PREPARES))
+def test_a_claim_can_be_renewed_but_not_taken(kind):
+    writes = ((WITH_TTL, claim_key(JOB), pack_with_ttl(2000, PUT, b"")),)
+    assert is_accepted(kind, writes, absent_key=stamp_key(JOB))
+    assert not is_accepted(kind, writes, absent_key=claim_key(JOB))
 
 
 def test_a_single_write_may_store_nothing():
