@@ -74,9 +74,8 @@ class SnapshotService(Service):
         # A histogram, by `BUCKETS`, of how long this leader's barriers rejected writes, and the sum.
         self.barrier_counts = [0] * (len(BUCKETS) + 1)
         self.barrier_seconds = 0.0
-        self.request_tick: Callable[[], None] = lambda: (
-            None
-        )  # A snapshot's TTLs are as of the last logged time.
+        # Called before a snapshot, because its TTLs are as of the last logged time.
+        self.request_tick: Callable[[], None] = lambda: None
 
     def handlers(self) -> dict[str, CallHandler]:
         return {"kv.snapshot": self._on_snapshot}
