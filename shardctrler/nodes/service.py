@@ -30,6 +30,7 @@ from shardkv.shardctrler.nodes.planner import PAUSED, RECOVERING
 from shardkv.shardctrler.nodes.problems import NodeProblem
 from shardkv.shardctrler.nodes.state import RUNNING, as_order, changed, check_node, describe_replica, name_of
 from shardkv.shardctrler.nodes.survey import NO_MAJORITY, Survey, is_dependable, renewal_needed
+from shardkv.shardctrler.nodes.verdicts import hindrance
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
 from shardkv.wire.calls import NEW_LEADER, Code, Dialer, ok_reply, reject
 from shardkv.wire.util.address import split_address
@@ -348,9 +349,7 @@ class NodeService:
         gids = sorted(node_by_group)
         reasons = [_obstacle_to_stop(reports.get(gid), stopping) for gid in gids]
         if not any(reasons) and not table.settings.is_paused:
-            joining = {
-                each.gid: each for each in self._running_on(nodes) if each.state == pb.Assignment.JOINING
-            }
+            joining = self._soon_promoted(nodes, reports)
             reasons = [_obstacle_after_promotion(reports[gid], joining.get(gid), stopping) for gid in gids]
         if not any(reasons):
             reasons = await asyncio.gather(
@@ -360,6 +359,20 @@ class NodeService:
             if reason:
                 text = f"node {node_by_group[gid].address} cannot stop now: {name_of(gid)} {reason}"
                 raise AdminRejection(RejectionCode.UNSAFE, text)
+
+    def _soon_promoted(
+        self, nodes: Collection[int], reports: dict[int, pb.GroupReport]
+    ) -> dict[int, pb.Assignment]:
+        """The new replicas on these nodes, by group, except those that cannot become voters.
+
+        Those may wait for the very upgrade or repair for which their node is to stop.
+        """
+        joining = [each for each in self._running_on(nodes) if each.state == pb.Assignment.JOINING]
+        if not joining:
+            return {}
+        machine, seen = self._machine, replace(self._observe(), reports=reports)
+        survey = Survey(machine.nodes, machine.config, machine.known_groups, seen, self.executor.options)
+        return {each.gid: each for each in joining if not hindrance(survey, survey.groups[each.gid], each)}
 
     async def _obstacle_to_election(self, report: pb.GroupReport, stopping: Collection[int]) -> str:
         """Like `_obstacle_to_stop`, for the links between the voters that stay."""

@@ -231,6 +231,26 @@ def test_a_replica_that_is_too_old_is_not_added(has_alternative):
 
 
 @with_nodes()
+async def test_a_node_can_stop_for_the_upgrade_for_which_a_recovered_group_waits(world):
+    await world.admin(pause=True)
+    survivor, *lost = world.running(1)
+    for replica in lost:
+        world.lose_directory(world.node_of(replica), replica.replica)
+        world.node_of(replica).level = LEVEL - 1
+    world.crash_node(node := world.node_of(survivor), power=False)
+    await world.force_single_voter(survivor)
+    world.start_node(node)
+    await world.resume()
+    await asyncio.sleep(2 * START)
+    assert f"its version does not know level {LEVEL}" in await said(world)
+    (old,) = (each for each in world.nodes if on(world, each, State.JOINING))
+    await world.admin(can_stop=old.address)
+
+    world.upgrade_node(old)
+    await world.until(lambda: any(each.gid == 1 for each in on(world, old)))
+
+
+@with_nodes()
 async def test_a_group_checks_the_version_of_a_replica_that_starts_late_before_it_promotes_it(world):
     await world.admin(groups=1)
     (old,) = await add_nodes(world, 1, level=LEVEL - 1, start_seconds=4.0)
