@@ -234,8 +234,13 @@ class Workload:
     insert_offset: int = 0  # Inserts skip this many numbers after those of the `keys`.
 
     def for_new_run(self, rng: Random) -> Workload:
-        """Let a run on kept keys insert other ones than any earlier or parallel run, with high probability."""
-        return replace(self, insert_offset=rng.randrange(MAX_INSERT_OFFSET)) if self.is_kept else self
+        """Let a run insert other keys than any earlier or parallel one, with high probability.
+
+        Each phase of an overload test is such a run.
+        """
+        if not self.is_kept and self.shape != SPREAD:
+            return self  # The cleanup finds these keys by counting up from `keys`.
+        return replace(self, insert_offset=rng.randrange(MAX_INSERT_OFFSET))
 
     @property
     def suffix(self) -> bytes:

@@ -118,10 +118,15 @@ def test_runs_on_kept_keys_insert_different_keys_that_a_cleanup_recognizes(shape
     assert all(map(key_pattern(workload.name).fullmatch, keys))
 
 
-def test_a_run_that_removes_its_keys_inserts_consecutive_ones() -> None:
-    """Its cleanup finds them by counting."""
-    workload = Workload(parse_mix("insert=1"), "uniform", 10, 1).for_new_run(random.Random(1))
-    assert OperationGenerator(workload, 0, 1, random.Random(1)).new_key() == bench_key(10)
+@pytest.mark.parametrize("shape", SHAPES)
+def test_a_run_that_removes_its_keys_skips_numbers_only_if_it_can_delete_by_prefix(shape) -> None:
+    workload = Workload(parse_mix("insert=1"), "uniform", 10, 1, shape=shape)
+    phases = [workload.for_new_run(random.Random(seed)) for seed in range(3)]
+    keys = {OperationGenerator(phase, 0, 1, random.Random(1)).new_key() for phase in phases}
+    if shape == "spread":
+        assert len(keys) == 3 and all(key.startswith(tuple(workload.prefixes())) for key in keys)
+    else:
+        assert keys == {workload.key_function()(10)}
 
 
 def test_workers_insert_different_keys_and_share_the_work() -> None:
