@@ -21,7 +21,8 @@ class Draft(Redistributor):
         machine = copy.copy(real.machine)
         machine.config = machine.config.copy()
         machine.nodes = replace(machine.nodes, forced=set(machine.nodes.forced))
-        super().__init__(real.replica, machine, real.dialer, real.shard_loads)
+        loads = real.shard_loads()  # Later loads could lack a shard that the real map has merged meanwhile.
+        super().__init__(real.replica, machine, real.dialer, lambda: loads)
         self.base_num = machine.config.num  # The configuration that was copied.
         self.changes: list[Change] = []
 

@@ -190,6 +190,7 @@ class AdminRequests:
         request.ClearField("placement")
         draft = Draft(self._redistributor)
         preview = pb.PreviewReply(base_num=draft.base_num, next_shard=self._machine.next_shard)
+        preview.loads.update(draft.shard_loads())
         settings_before = draft.machine.nodes.settings
         try:
             self._check_not_recovering()

@@ -279,16 +279,25 @@ class ExportedState(_message.Message):
     def __init__(self, format: _Optional[int] = ..., accounts: _Optional[bytes] = ..., auto: _Optional[str] = ..., config: _Optional[_Union[_controller_pb2.Config, _Mapping]] = ...) -> None: ...
 
 class PreviewReply(_message.Message):
-    __slots__ = ("reply", "base_num", "changes", "next_shard")
+    __slots__ = ("reply", "base_num", "changes", "next_shard", "loads")
+    class LoadsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
     REPLY_FIELD_NUMBER: _ClassVar[int]
     BASE_NUM_FIELD_NUMBER: _ClassVar[int]
     CHANGES_FIELD_NUMBER: _ClassVar[int]
     NEXT_SHARD_FIELD_NUMBER: _ClassVar[int]
+    LOADS_FIELD_NUMBER: _ClassVar[int]
     reply: _controller_pb2.AdminReply
     base_num: int
     changes: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Change]
     next_shard: int
-    def __init__(self, reply: _Optional[_Union[_controller_pb2.AdminReply, _Mapping]] = ..., base_num: _Optional[int] = ..., changes: _Optional[_Iterable[_Union[_controller_pb2.Change, _Mapping]]] = ..., next_shard: _Optional[int] = ...) -> None: ...
+    loads: _containers.ScalarMap[int, float]
+    def __init__(self, reply: _Optional[_Union[_controller_pb2.AdminReply, _Mapping]] = ..., base_num: _Optional[int] = ..., changes: _Optional[_Iterable[_Union[_controller_pb2.Change, _Mapping]]] = ..., next_shard: _Optional[int] = ..., loads: _Optional[_Mapping[int, float]] = ...) -> None: ...
 
 class ExportRequest(_message.Message):
     __slots__ = ("key",)

@@ -7,18 +7,21 @@ are then chosen as by the real command (`spread.py`), on a copy of the map.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.session import Session
-from shardkv.admin.spread import Show, SplitCandidate, split_largest
+from shardkv.admin.spread import TOO_FEW_SHARDS, Show, SplitCandidate, split_largest
 from shardkv.observe.collecting.overview import POLL_INTERVAL_SECONDS
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import AdminRefused, BadQuery
 from shardkv.shardctrler.codec import change_from_pb
+from shardkv.shardctrler.even_shares import plan_by_load
+from shardkv.shardctrler.locating.whereabouts import poll_groups
 from shardkv.shardctrler.shard_map import Change, Config, Shard, ShardId
+from shardkv.wire.status import ShardStatus
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,7 @@ class Preview:
     """The changes that a command would make. Call `plan_request`, and then `complete`."""
 
     session: Session
+    warn: Show
     changes: list[Change] = field(default_factory=list)
     # The map and the sizes of its shards, before and after the changes.
     before: Config = field(default_factory=Config)
@@ -56,7 +60,7 @@ class Preview:
     sizes_after: dict[ShardId, Size] = field(default_factory=dict)
     # The size of each move, by configuration and shard. A later split changes the size of that shard.
     move_sizes: dict[tuple[int, ShardId], Size] = field(default_factory=dict)
-    _plan: pb.PreviewReply | None = None
+    _plan: pb.PreviewReply = field(default_factory=pb.PreviewReply)  # It stays empty without a request.
 
     async def plan_request(self, request: pb.AdminRequest, timeout: float) -> tuple[int, str]:
         """Take the place of `ControllerClient.change`, with the same result and errors."""
@@ -72,20 +76,39 @@ class Preview:
 
     async def complete(self, may_split: bool, timeout: float, show: Show) -> None:
         """Measure the shards, and add the splits and moves that give every group a shard if `may_split`."""
-        plan = self._plan or await self._plan_nothing(timeout)
-        self.before = await self.session.controller.query(plan.base_num, timeout)
-        self.sizes_before = await _measure(self.session, self.before, timeout, show)
+        self.before = await self.session.controller.query(self._plan.base_num or None, timeout)
+        served = await self._served_shards(timeout, show)
+        for shard in self.before.shards():
+            if status := served.get(shard.id):
+                self.sizes_before[shard.id] = Size(status.bytes, status.keys, status.is_size_partial)
+            else:  # A shard without a holder has never had data.
+                self.sizes_before[shard.id] = Size(is_partial=bool(shard.holder))
         self.after, self.sizes_after = self.before.copy(), self.sizes_before.copy()
-        for change in plan.changes:
+        for change in self._plan.changes:
             self._apply(change_from_pb(change))
         if may_split and len(self.after.by_id) < len(self.after.groups):
-            await self._spread(plan.next_shard, timeout, show)
+            # In a map without groups, no shard is served before the join.
+            await self._spread(served if self.before.groups else self.before.by_id, timeout, show)
 
-    async def _plan_nothing(self, timeout: float) -> pb.PreviewReply:
-        """The plan of a command whose change the map has already. It may still have shards to split."""
-        await self.plan_request(pb.AdminRequest(rebalance=pb.Rebalance()), timeout)
-        assert self._plan is not None
-        return pb.PreviewReply(base_num=self._plan.base_num, next_shard=self._plan.next_shard)
+    async def _served_shards(self, timeout: float, show: Show) -> dict[ShardId, ShardStatus]:
+        """The status of each shard that is served. The wait for their sizes is limited to half of `timeout`."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout / 2
+        spans = {shard.id: (shard.start, shard.end) for shard in self.before.shards()}
+        while True:
+            overview = await self.session.overview(timeout)
+            served = {
+                shard: status
+                for _, shard, status in overview.all_shards()
+                if status.is_served and status.span in (None, spans.get(shard))
+            }
+            if not any(status.is_size_partial for status in served.values()):
+                return served
+            if clock() >= deadline:
+                self.warn("the groups are still measuring their shards: for all sizes, give a longer --timeout")
+                return served
+            show("waiting for the sizes of the shards")
+            await asyncio.sleep(POLL_INTERVAL_SECONDS[0])
 
     def _apply(self, change: Change) -> None:
         self.after.apply(change)
@@ -95,37 +118,26 @@ class Preview:
             self.sizes_after |= {split.shard: lower, split.new_shard: upper}
         self.move_sizes |= {(change.num, move.shard): self.sizes_after[move.shard] for move in change.moves}
 
-    async def _spread(self, next_shard: ShardId, timeout: float, show: Show) -> None:
+    async def _spread(self, served: Collection[ShardId], timeout: float, show: Show) -> None:
+        """Add the splits and the rebalance of `spread_shards`, which splits only what the new owners serve."""
+
         async def split(shard: Shard, key: bytes) -> Config:
             split_count = len(self.after.by_id) - len(self.before.by_id)
-            self._apply(planner.split(self.after, shard.id, key, next_shard + split_count))
+            self._apply(planner.split(self.after, shard.id, key, self._plan.next_shard + split_count))
             return self.after
 
-        sizes = self.sizes_after
+        config, sizes = self.after, self.sizes_after
+        statuses = await poll_groups(self.session.dialer, config.groups.values())
+        running = {gid for gid, status in statuses.items() if status.is_leader}
         candidates = [
-            SplitCandidate(each, sizes[each.id].bytes, sizes[each.id].keys) for each in self.after.shards()
+            SplitCandidate(shard, sizes[shard.id].bytes, sizes[shard.id].keys)
+            for shard in config.shards()
+            if shard.id in served and shard.gid in running
         ]
         has_groups = bool(self.before.groups)
-        await split_largest(self.session, self.after, candidates, split, timeout, show, can_read=has_groups)
-        self._apply(planner.rebalance(self.after))
-
-
-async def _measure(session: Session, config: Config, timeout: float, show: Show) -> dict[ShardId, Size]:
-    """The size of each shard. The wait for the groups' measurements is limited to half of `timeout`."""
-    clock = asyncio.get_running_loop().time
-    deadline = clock() + timeout / 2
-    while True:
-        overview = await session.overview(timeout)
-        served = {shard: status for _, shard, status in overview.all_shards() if status.is_served}
-        if clock() >= deadline or not any(status.is_size_partial for status in served.values()):
-            break
-        show("waiting for the sizes of the shards")
-        await asyncio.sleep(POLL_INTERVAL_SECONDS[0])
-    sizes = {}
-    for shard in config.shards():
-        status = served.get(shard.id)
-        if status is None or status.span not in (None, (shard.start, shard.end)):
-            sizes[shard.id] = Size(is_partial=bool(shard.holder))  # Without a holder, it has never had data.
-        else:
-            sizes[shard.id] = Size(status.bytes, status.keys, status.is_size_partial)
-    return sizes
+        await split_largest(self.session, config, candidates, split, timeout, show, can_read=has_groups)
+        loads = dict.fromkeys(config.by_id, 0.0) | dict(self._plan.loads)  # New shards have no load at first.
+        placement = plan_by_load(planner.holders(config), config.groups, loads) if self._plan.loads else None
+        self._apply(planner.rebalance(config, placement))
+        if len(config.by_id) < len(config.groups):
+            self.warn(TOO_FEW_SHARDS)

@@ -28,6 +28,10 @@ DIGITS = 4  # The number of leading bytes of a key that determine its position i
 CONFLICTS = (RejectionCode.KEY_OUTSIDE_SHARD, RejectionCode.UNKNOWN_SHARD)
 # The operation fails after this many conflicts.
 MAX_CONFLICTS = 20
+TOO_FEW_SHARDS = (
+    "some groups have no shard yet, because only a shard that is served can be split: run `shardkv admin "
+    "rebalance` when `shardkv status` shows no problem"
+)
 
 Show = Callable[[str], None]
 
@@ -97,10 +101,7 @@ async def _spread(
     config = await split_largest(session, config, candidates, split, timeout, show)
     num = await controller.admin(pb.AdminRequest(rebalance=pb.Rebalance()), timeout)
     if len(config.by_id) < len(config.groups):
-        warn(
-            "shardkv: some groups have no shard yet, because only a shard that is served can be split: "
-            "run `shardkv admin rebalance` when `shardkv status` shows no problem"
-        )
+        warn(f"shardkv: {TOO_FEW_SHARDS}")
     return num
 
 

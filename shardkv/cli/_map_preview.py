@@ -39,7 +39,7 @@ async def preview_change(
     def warn(text: str) -> None:
         print_line(f"shardkv: {text}", err=True)
 
-    preview = Preview(session)
+    preview = Preview(session, warn)
     await submit_change(session, request, leaving, timeout, warn, may_repeat, send=preview.plan_request)
     with ProgressLine(output) as progress:
         may_split = request is not None and not leaving

@@ -95,6 +95,7 @@ def test_the_splits_of_a_join_are_predicted(keys):
     async def scenario(world):
         await world.split(1, b"1")
         await world.merge(1)  # So the next new shard does not get the lowest free id.
+        use_preflight(world)  # It waits until the new groups have leaders.
         await fill(world, user=keys)
         plan = await assert_predicted(world, *await join(world, 2, 3, 4, 5))
         assert [split["new_shard"] for split in plan["splits"]] == [4, 5, 6]
@@ -102,8 +103,64 @@ def test_the_splits_of_a_join_are_predicted(keys):
     scenario()
 
 
+async def assert_same_plan(world, *words):
+    """Like `assert_predicted`, without the outcome. Returns the dry run's warnings."""
+    planned = await dry_run(world, *words, "-o", "json")
+    real = await Console(world).type(*words, "-o", "json")
+    assert planned.exit_code == real.exit_code == 0, planned.output
+    plan, done = json.loads(planned.stdout), json.loads(real.stdout)
+    for move in plan["moves"]:
+        del move["bytes"], move["partial"]
+    assert (plan["splits"], plan["moves"]) == (done["splits"], done["moves"])
+    assert warnings_of(planned) == warnings_of(real)
+    return warnings_of(planned)
+
+
+@pytest.mark.parametrize(
+    ("groups", "shards", "dead"), [((1, 2), 2, 2), ((1,), 1, 1), ((1,), 2, 3), ((1,), 2, 1)]
+)
+def test_a_join_splits_no_shard_that_a_dead_group_has_or_gets(groups, shards, dead):
+    @in_world(groups=groups, shards=shards, **small)
+    async def scenario(world):
+        use_preflight(world)
+        if dead not in groups:
+            await fill(world, A=10, a=100)
+        words = await join(world, 3, 4)
+        await world.crash(world.of(dead)[0])
+        warnings = await assert_same_plan(world, *words)
+        assert any("some groups have no shard yet" in line for line in warnings) == (groups == (dead,))
+
+    scenario()
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_the_moves_after_the_splits_suit_the_load(world):
+    use_preflight(world)
+    await fill(world, A=10, a=100)
+    server = world.of(0)[0].controller
+    loads = {1: 100.0, 2: 900.0}
+    server.redistributor.shard_loads = lambda: dict.fromkeys(server.machine.config.by_id, 0.0) | loads
+    await assert_same_plan(world, *await join(world, 3, 4, 5))
+
+
+@in_world(groups=(1, 2), shards=300, **small)
+async def test_many_shards_need_a_longer_timeout_for_their_sizes(world):
+    hurried = await dry_run(world, "admin", "leave", "2")
+    assert "unknown size" in hurried.stdout and "give a longer --timeout" in hurried.stderr
+    patient = await dry_run(world, "admin", "leave", "2", "--timeout", "60")
+    assert "unknown size" not in patient.stdout and not warnings_of(patient)
+
+
+@in_world(groups=(1, 2), shards=2, **small)
+async def test_a_join_without_new_groups_is_not_refused_for_another_request(world):
+    addresses = ",".join((await world.config()).groups[2].addresses)
+    with mock.patch.object(world.of(0)[0].controller.machine, "in_doubt", True):
+        await assert_same_plan(world, "admin", "join", "2", addresses, "--if-new")
+
+
 @in_world(groups=(), shards=1, **small)
 async def test_the_first_join_of_a_cluster_is_predicted(world):
+    use_preflight(world)
     plan = await assert_predicted(world, *await join(world, 1, 2))
     assert len(plan["splits"]) == 1
 
