@@ -17,6 +17,9 @@ T = TypeVar("T")
 
 # The delay before a restart. It lets a program cancel tasks until none is left, and then close its loop.
 RESTART_SECONDS = 0.05
+# The delay doubles up to this value while the cancellations continue. Otherwise a program that sleeps between
+# its rounds of cancelling would always find a new task, and never end.
+MAX_RESTART_SECONDS = 2.0
 
 
 class RestartingTask(asyncio.Future[T]):
@@ -29,6 +32,7 @@ class RestartingTask(asyncio.Future[T]):
         super().__init__(loop=asyncio.get_running_loop())
         self._work = work
         self._is_stopping = False
+        self._restart_seconds = RESTART_SECONDS
         self._pending: asyncio.Task[T] | asyncio.TimerHandle  # The running task, or the timer of the next.
         self._start()
 
@@ -41,6 +45,7 @@ class RestartingTask(asyncio.Future[T]):
         return super().cancel(msg)
 
     def _start(self) -> None:
+        self._started_at = self.get_loop().time()
         self._pending = self.get_loop().create_task(self._work())
         self._pending.add_done_callback(self._on_task_done)
 
@@ -48,8 +53,15 @@ class RestartingTask(asyncio.Future[T]):
         if task.cancelled() and self._is_stopping:
             super().cancel()
         elif task.cancelled():
-            self._pending = self.get_loop().call_later(RESTART_SECONDS, self._start)
+            self._restart_later()
         elif (error := task.exception()) is not None:
             self.set_exception(error)
         else:
             self.set_result(task.result())
+
+    def _restart_later(self) -> None:
+        loop = self.get_loop()
+        if loop.time() - self._started_at >= MAX_RESTART_SECONDS:
+            self._restart_seconds = RESTART_SECONDS
+        self._pending = loop.call_later(self._restart_seconds, self._start)
+        self._restart_seconds = min(2 * self._restart_seconds, MAX_RESTART_SECONDS)

@@ -12,13 +12,14 @@ from unittest import mock
 import pytest
 
 from shardkv.client import AsyncShardClerk, ClerkClosed, ShardKVError, ValueTooLarge
-from shardkv.client.runtime._restarting import RESTART_SECONDS, RestartingTask
+from shardkv.client.runtime._restarting import MAX_RESTART_SECONDS, RESTART_SECONDS, RestartingTask
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.testing import ThrowawayCluster
 from shardkv.wire.calls import Unreachable
 from shardkv.wire.kv.snapshots import IDLE_SECONDS
 from shardkv.wire.rpc._optional_members import start_call_of
 from shardkv.wire.rpc.dialer import TcpDialer
+from shardkv.wire.util.tasks import cancel, cancel_and_wait
 from tests.client.one_group import OneGroup
 from tests.sim.faults.cancellations import cancel_as_they_start, cancel_clerk_tasks
 from tests.sim.loop import virtual_loop
@@ -63,9 +64,47 @@ def test_work_starts_again_until_it_has_a_result() -> None:
         task = RestartingTask(work)
         for _ in range(3):  # The first cancellation comes before the first step.
             await cancel_other_tasks()
-            await asyncio.sleep(2 * RESTART_SECONDS)
+            await asyncio.sleep(5 * RESTART_SECONDS)
         assert await task == 3
         assert not task.cancel()
+
+    run(main())
+
+
+def test_restarts_back_off_until_a_task_has_run_undisturbed() -> None:
+    async def main() -> None:
+        loop, starts, delays = asyncio.get_running_loop(), asyncio.Queue(), []
+
+        async def work() -> None:
+            starts.put_nowait(loop.time())
+            await asyncio.Event().wait()
+
+        task = RestartingTask(work)
+        await starts.get()
+        for seconds in [0] * 7 + [MAX_RESTART_SECONDS - 0.01, MAX_RESTART_SECONDS + 0.01, 0]:
+            await asyncio.sleep(seconds)
+            await cancel_other_tasks()
+            cancelled_at = loop.time()
+            delays.append(await starts.get() - cancelled_at)
+        assert delays == pytest.approx([0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 2, 2, 0.05, 0.1])
+        await cancel_and_wait(task)
+
+    run(main())
+
+
+@pytest.mark.parametrize("seconds", [0.1, 1.0])
+def test_a_program_with_a_mirror_ends_although_it_sleeps_between_its_cancellations(seconds: float) -> None:
+    async def main() -> None:
+        async with AsyncShardClerk(["c:1"], dialer=OneGroup()) as clerk:
+            mirror, rounds = await clerk.mirror("m/"), 0
+            while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+                rounds += 1
+                assert rounds < 10
+                cancel(*tasks)
+                await asyncio.sleep(seconds)
+            await clerk.put("m/a", "1")
+            await asyncio.sleep(MAX_RESTART_SECONDS)
+            assert mirror["m/a"] == b"1"
 
     run(main())
 
