@@ -255,7 +255,7 @@ class Coordinator:
             if task.cancelled():  # The task may have been cancelled before it began to wait for the votes.
                 state.cancel_requests()
             try:
-                state.report_task_result(task)
+                state.report_task_result(task, self._is_closing)
             finally:
                 self._owner.finish_transaction(transaction)
 
@@ -1156,8 +1156,8 @@ class CommitState:
             text = f"the transaction was not done before the timeout: {self.reason}"
             self._fail(with_certificate_reason(DeadlineExceeded(text), self.reason))
 
-    def report_task_result(self, task: asyncio.Task[tuple[int, bytes]]) -> None:
-        """Notify the caller of the task's outcome, or that the clerk was closed during the transaction."""
+    def report_task_result(self, task: asyncio.Task[tuple[int, bytes]], is_closing: bool) -> None:
+        """Notify the caller of the task's outcome, or that `close` or the program has cancelled the task."""
         failure = None if task.cancelled() else task.exception()
         # Any other exception is a bug in this library.
         if failure is not None and not isinstance(failure, ShardKVError):
@@ -1166,7 +1166,11 @@ class CommitState:
             raise failure
         if self.is_notified():
             return
-        if task.cancelled():
+        if task.cancelled() and not is_closing:
+            self.reason = "the program has cancelled the clerk's task that was committing it"
+            not_applied = DeadlineExceeded(f"the transaction was not applied, because {self.reason}")
+            self._fail(self.outcome_unknown_error() if self.is_open else not_applied)
+        elif task.cancelled():
             closed = ClerkClosed("the clerk was closed with the transaction outstanding")
             self.reason = "the clerk was closed before all groups had replied"
             if self.is_open:

@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from shardkv.client import AsyncShardClerk, ClerkClosed, ShardKVError, ValueTooLarge
+from shardkv.client import AsyncShardClerk, ClerkClosed, DeadlineExceeded, OutcomeUnknown, ValueTooLarge
 from shardkv.client.runtime._restarting import MAX_RESTART_SECONDS, RESTART_SECONDS, RestartingTask
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.testing import ThrowawayCluster
@@ -310,10 +310,12 @@ def test_a_commit_whose_task_is_cancelled_reports_it_and_frees_its_keys(steps: i
         async with cancelling("_commit", steps, times=1):
             with (
                 mock.patch.object(Coordinator, "_try_fast_path", return_value=False),  # That path has no task.
-                pytest.raises(ShardKVError),
+                pytest.raises(DeadlineExceeded, match="the program has cancelled") as raised,
             ):
                 await clerk.atomic().put(keys[0], "new").put(keys[1], "new").commit()
-        assert [await clerk.get(key) for key in keys] in ([b"old", None], [b"new", b"new"])
+        assert isinstance(raised.value, OutcomeUnknown) == (steps > 0)
+        values = [await clerk.get(key) for key in keys]
+        assert values == [b"old", None] or (steps > 0 and values == [b"new", b"new"])
         await clerk.atomic().put(keys[0], "later").put(keys[1], "later").commit()
 
     scenario()
