@@ -22,6 +22,7 @@ from shardkv.client.errors import (
     with_certificate_reason,
     with_reason,
 )
+from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.router import Router
 from shardkv.shardctrler.shard_map import Gid
 from shardkv.wire.calls import Code, Dialer, Reason, Rejection
@@ -84,8 +85,7 @@ class GroupCalls:
         self._dialer = dialer
         self.now = asyncio.get_running_loop().time
         self._tasks: dict[asyncio.Task[Any], None] = {}  # An ordered set, which keeps simulations repeatable.
-        # The clean-ups that have not run to their end, each with the function that starts it.
-        self._clean_ups: dict[asyncio.Task[Any], Callable[[], Coroutine[Any, Any, Any]]] = {}
+        self._clean_ups: dict[asyncio.Future[Any], None] = {}
         self.is_closed = False
 
     def check_open(self) -> None:
@@ -99,29 +99,25 @@ class GroupCalls:
         task.add_done_callback(self._on_task_done)
         return task
 
-    def start_clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> asyncio.Task[Any]:
+    def start_clean_up(self, work: Callable[[], Coroutine[Any, Any, Any]]) -> asyncio.Future[Any]:
         """Like `spawn`, for idempotent work that frees something at the servers. `close` waits for it."""
-        task = self.spawn(work())
-        self._clean_ups[task] = work
+        task = RestartingTask(work)
+        self._clean_ups[task] = None
+        task.add_done_callback(self._clean_ups.pop)
         return task
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
-        if task.cancelled():
-            return
-        self._clean_ups.pop(task, None)
-        error = task.exception()
+        error = None if task.cancelled() else task.exception()
         if error is not None and not isinstance(error, Retriable | ShardKVError):
             raise error
 
     async def close(self) -> None:
         """Wait up to `close_seconds` for the clean-ups, and then end all tasks."""
-        # `asyncio.run` cancels all tasks before it closes the clerk, so a cancelled clean-up starts again.
-        clean_ups = [self.spawn(work()) if task.cancelled() else task for task, work in self._clean_ups.items()]
-        if clean_ups:
-            await asyncio.wait(clean_ups, timeout=self.options.close_seconds)
+        if self._clean_ups:
+            await asyncio.wait(self._clean_ups, timeout=self.options.close_seconds)
         self.is_closed = True
-        await cancel_and_wait(*self._tasks)
+        await cancel_and_wait(*self._tasks, *self._clean_ups)
 
     def retries(self, deadline: float) -> Retries:
         return Retries(deadline, self.options.backoff_seconds, self.rng)

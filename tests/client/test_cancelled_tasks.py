@@ -230,6 +230,14 @@ async def follows_changes(world: World, steps: int) -> None:
     assert mirror["m/a"] == b"1"
 
 
+async def closes_a_snapshot(world: World, steps: int) -> None:
+    snapshot = await world.clerk().snapshot()
+    async with cancelling("close_snapshot", steps):
+        await snapshot.close()
+    await asyncio.sleep(1)
+    assert not any(process.server.status().read_snapshots.open for process in world.of(1))
+
+
 async def closes(world: World, steps: int) -> None:
     clerk = world.clerk()
     lock = clerk.lock("a", ttl=600)
@@ -248,6 +256,7 @@ KINDS = [
     stands_by_for_a_job,
     starts_a_mirror,
     follows_changes,
+    closes_a_snapshot,
     closes,
 ]
 
