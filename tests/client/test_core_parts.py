@@ -187,7 +187,7 @@ def test_the_features_close_in_order_and_before_the_connections(monkeypatch):
 
     async def scenario():
         core = ExtendedCore(["c:1"], OneGroup(), Random(0))
-        names = ["_watches", "reservations", "snapshots", "_history_calls", "limits", "keep_alive"]
+        names = ["_watches", "reservations", "limits", "keep_alive", "snapshots", "_history_calls"]
         names += ["_coordinator", "dispatcher", "_router", "_dialer"]
         for name in names:
             record(name, getattr(core, name))
