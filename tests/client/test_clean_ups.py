@@ -19,6 +19,7 @@ from shardkv.wire.kv.transactions import Body, fingerprint_of_pairs
 from tests.client.both_clerks import run_with_blocking_clerk
 from tests.server.retained_changes import listed
 from tests.server.retained_transactions import begin, three_groups
+from tests.sim.faults.cancellations import cancel_clerk_tasks
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 
@@ -88,10 +89,7 @@ async def close(clerk):
 
 async def cancel_and_close(clerk):
     """The end of `asyncio.run` does that."""
-    tasks = list(clerk._core.snapshots._calls._tasks)
-    for task in tasks:
-        task.cancel()
-    await asyncio.wait(tasks)
+    await asyncio.wait(cancel_clerk_tasks())
     await clerk.close()
 
 
