@@ -21,9 +21,9 @@ from shardkv.wire.rpc._optional_members import start_call_of
 from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.util.tasks import cancel, cancel_and_wait
 from tests.client.one_group import OneGroup
+from tests.sim import lease_soak, queue_soak
 from tests.sim.faults.cancellations import cancel_as_they_start, cancel_clerk_tasks
 from tests.sim.loop import virtual_loop
-from tests.sim.workloads.locks import Holding
 from tests.sim.world import World, in_world
 
 
@@ -331,17 +331,10 @@ def test_a_commit_whose_task_is_cancelled_reports_it_and_frees_its_keys(steps: i
 
 
 @pytest.mark.costly
-@in_world(shards=2, controllers=1)
-async def test_the_lock_workload_loses_no_lock_to_cancellations(world: World) -> None:
-    await world.wait_for_levels()
-    holding = Holding(seed=0, letters=2)
-    for _ in range(2):
-        holding.start(world.clerk())
-    for _ in range(300):
-        await asyncio.sleep(world.rng.uniform(0, 0.4))
-        cancel_clerk_tasks()
-    await holding.stop()
-    assert await holding.verify(world.clerk()) > 10 and holding.lost == 0
+@pytest.mark.parametrize("soak", [lease_soak, queue_soak])
+def test_a_soak_passes_while_tasks_are_cancelled(soak) -> None:
+    counts = soak.run_seed(19)
+    assert counts["cancelled tasks"] > 0 and counts["seconds of connected holders"] > 0
 
 
 def test_a_second_close_waits_for_one_whose_caller_was_cancelled() -> None:

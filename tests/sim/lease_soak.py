@@ -1,8 +1,9 @@
 """Simulates locks and registrations under faults: `python -m tests.sim.lease_soak`.
 
 The cluster has no other load, and fewer faults of `faults/schedule.py` than in `soak.py`, so most holders stay
-connected and must keep what they hold. Some acquisitions are slow. In the end, a partition or an outage of the
-cluster outlasts all timeouts of a clerk. `workloads/locks.py` and `workloads/registrations.py` have the checks.
+connected and must keep what they hold. Some acquisitions are slow, and in some seeds the clerks' tasks are
+cancelled. In the end, a partition or an outage of the cluster outlasts all timeouts of a clerk.
+`workloads/locks.py` and `workloads/registrations.py` have the checks.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from shardkv.wire.kv.frames import HOLD
 from tests.sim import loop
 from tests.sim.checks.connected_holders import ConnectedHolders
 from tests.sim.environment.network import NetworkFaults
+from tests.sim.faults.cancellations import repeated_cancellations
 from tests.sim.faults.schedule import Faults
 from tests.sim.faults.slow_acquisitions import slow_acquisitions
 from tests.sim.processes import Settings
@@ -54,7 +56,10 @@ async def _scenario(world: World, rng: Random, seed: int) -> Counter[str]:
 
     faults = Faults(world, rng, change_rate=0.2)
     world.network.faults = NetworkFaults(loss=rng.choice([0, 0, 0.02]), long_delay=rng.choice([0, 0.1]))
-    with slow_acquisitions(world, rng, faults.counts, TTL, lambda kind, _: kind == HOLD):
+    with (
+        slow_acquisitions(world, rng, faults.counts, TTL, lambda kind, _: kind == HOLD),
+        repeated_cancellations(seed, faults.counts),
+    ):
         for _ in range(STEPS):
             await asyncio.sleep(rng.uniform(0, 5.0))
             await faults.step()

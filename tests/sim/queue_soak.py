@@ -2,8 +2,8 @@
 
 Workers are killed and paused, and stamps are written back, while the cluster has the faults of
 `faults/schedule.py`. The queue's shard is split, also between the keys of one job, and its parts move.
-Some claims are slow. Every third seed has only one producer and one worker, so the jobs must keep their order.
-`workloads/queues.py` has the checks.
+Some claims are slow, and in some seeds the clerks' tasks are cancelled. Every third seed has only one producer
+and one worker, so the jobs must keep their order. `workloads/queues.py` has the checks.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from shardkv.wire.kv.frames import TRANSACT_FULL
 from shardkv.wire.kv.transactions import unpack
 from tests.helpers.waiting import eventually
 from tests.sim import loop
+from tests.sim.faults.cancellations import repeated_cancellations
 from tests.sim.faults.schedule import ADMIN_SECONDS, Faults
 from tests.sim.faults.slow_acquisitions import slow_acquisitions
 from tests.sim.seeds import (
@@ -43,7 +44,7 @@ def is_claim(kind: int, argument: bytes) -> bool:
 
 class Scenario:
     def __init__(self, seed: int) -> None:
-        self.rng = Random(seed)
+        self.seed, self.rng = seed, Random(seed)
         drawn = settings_of(self.rng)
         # `soak.py` covers the tiny Raft limits and the short sessions, which cost much CPU.
         settings = replace(
@@ -78,7 +79,10 @@ class Scenario:
             work.start_producer()
         for _ in range(1 if work.is_ordered else self.rng.randint(2, 5)):
             work.start_worker()
-        with slow_acquisitions(world, self.rng, self.counts, TTL, is_claim):
+        with (
+            slow_acquisitions(world, self.rng, self.counts, TTL, is_claim),
+            repeated_cancellations(self.seed, self.counts),
+        ):
             await self.disturb(world.clerk(5.0))
         auditor = world.clerk()
         await work.drain(auditor, SETTLE_SECONDS)

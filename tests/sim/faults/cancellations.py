@@ -3,6 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from random import Random
+
+# Several cancellations during one renewal would cost a claim, because each restarts the renewal.
+INTERVAL_SECONDS = (0.5, 2.0)
 
 
 def cancel_clerk_tasks() -> list[asyncio.Task]:
@@ -12,6 +19,24 @@ def cancel_clerk_tasks() -> list[asyncio.Task]:
     for task in tasks:
         task.cancel()
     return tasks
+
+
+@contextmanager
+def repeated_cancellations(seed: int, counts: Counter[str]) -> Iterator[None]:
+    """In every seventh seed, cancel the clerks' tasks at random times during the block."""
+    loop, rng = asyncio.get_running_loop(), Random(seed)
+
+    def cancel_and_repeat() -> None:
+        nonlocal timer
+        counts["cancelled tasks"] += len(cancel_clerk_tasks())
+        timer = loop.call_later(rng.uniform(*INTERVAL_SECONDS), cancel_and_repeat)
+
+    timer = loop.call_soon(cancel_and_repeat) if seed % 7 == 5 else None
+    try:
+        yield
+    finally:
+        if timer is not None:
+            timer.cancel()
 
 
 def _module_of(task: asyncio.Task) -> str:

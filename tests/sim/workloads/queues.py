@@ -217,6 +217,10 @@ class Queueing:
                 return
             except ShardKVError:
                 await asyncio.sleep(0.2)  # The job is still this worker's, so it calls again.
+            except asyncio.CancelledError:
+                if asyncio.current_task().cancelling():
+                    raise
+                self.counts["interrupted endings"] += 1  # Only the clerk's task was cancelled.
 
     async def _finish(self, clerk: AsyncShardClerk, queue, holding: Holding) -> None:
         name, token = holding.job.payload, f"{holding.token}.{next(self._numbers)}"
