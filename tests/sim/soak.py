@@ -218,6 +218,16 @@ def _enlarge_tiny_chunks(migration: MigrationOptions) -> None:
             object.__setattr__(migration, name, getattr(MigrationOptions(), name))
 
 
+def _enlarge_tiny_appends(core: Options) -> None:
+    """Give the running replicas the production's size of appends.
+
+    Between distant sites, a window of four tiny appends carries about 95 entries a second, and the light load
+    writes 60. A new replica then needs minutes to catch up. Users cannot configure such appends.
+    """
+    # All replicas share this frozen object.
+    object.__setattr__(core, "max_append_bytes", Options().max_append_bytes)
+
+
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome:
     await world.start_all()
     await join_if_empty(world, 1, 2)
@@ -290,6 +300,8 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         await stalled_follower.stall_a_follower(world, rng, fault)
         faults.counts[f"stalled follower: {fault}"] += 1
     if can_replace and rng.random() < 0.6:
+        if is_distant:
+            _enlarge_tiny_appends(world.settings.core)
         faults.counts["members replaced one by one"] += await replace_everyone(world, rng)
     await world.settle(SETTLE_SECONDS)
     async with asyncio.timeout(SETTLE_SECONDS):
