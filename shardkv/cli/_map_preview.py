@@ -39,8 +39,13 @@ async def preview_change(
     def warn(text: str) -> None:
         print_line(f"shardkv: {text}", err=True)
 
+    def predict_warning(text: str) -> None:
+        warn(f"the real command would warn: {text}")  # Such a text may say that something is done.
+
     preview = Preview(session, warn)
-    await submit_change(session, request, leaving, timeout, warn, may_repeat, send=preview.plan_request)
+    await submit_change(
+        session, request, leaving, timeout, predict_warning, may_repeat, send=preview.plan_request
+    )
     with ProgressLine(output) as progress:
         may_split = request is not None and not leaving
         await preview.complete(may_split, timeout, progress.show)

@@ -51,7 +51,8 @@ async def dry_run(world, *words):
 
 
 def warnings_of(result):
-    return [line for line in result.stderr.splitlines() if line.startswith("shardkv: ")]
+    lines = result.stderr.replace("the real command would warn: ", "").splitlines()
+    return [line for line in lines if line.startswith("shardkv: ")]
 
 
 async def assert_predicted(world, *words):
@@ -266,7 +267,7 @@ async def test_a_leave_on_nodes_has_the_warnings_of_the_real_command(world):
         planned = await dry_run(world, "admin", "leave", gid)
         real = await Console(world).type("admin", "leave", gid)
     assert "retained changes" in planned.stderr and "planner stops adding groups" in planned.stderr
-    assert planned.stderr == real.stderr
+    assert planned.stderr == real.stderr.replace("shardkv: ", "shardkv: the real command would warn: ")
 
 
 @in_world(groups=(1, 2), shards=2, **small)
