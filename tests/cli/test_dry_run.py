@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from random import Random
 from unittest import mock
 
 import pytest
@@ -11,12 +12,9 @@ from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import BadQuery
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.server import ControllerServer
-from tests.cli.test_spread import join
-from tests.cluster.test_small_disks import fill as fill_shards
-from tests.cluster.test_small_disks import set_disks
 from tests.helpers.refusals import assert_refused
 from tests.server.retained_changes import passed_time, retain
-from tests.shardctrler.test_redirects import use_preflight
+from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
 from tests.sim.world import in_world
@@ -25,6 +23,17 @@ pytestmark = pytest.mark.costly
 
 PAIR_BYTES = 1000
 small = {"controllers": 1, "replicas": 1}
+
+
+def use_preflight(world):
+    server = world.of(0)[0].controller
+    server.host.use_preflight(server, SimDialer(world.network, "guard:1"), Random(0))
+
+
+async def join(world, *gids):
+    """Start the groups, and return the command line that lets them join."""
+    addresses = {gid: ",".join(await world.start_group(gid)) for gid in gids}
+    return ["admin", "join", *(word for gid in gids for word in (str(gid), addresses[gid]))]
 
 
 async def fill(world, **counts):
@@ -186,9 +195,11 @@ def test_a_refusal_is_that_of_the_real_command(command):
     @in_world(groups=(1, 2), shards=2, **small)
     async def scenario(world):
         use_preflight(world)
-        set_disks(world, 10_000_000)
-        await fill_shards(world, 200_000)
-        world.of(2)[0].disk_bytes = 400_000
+        await fill(world, A=200, a=200)
+        for gid, disk_bytes in (1, 10_000_000), (2, 400_000):
+            (replica,) = world.of(gid)
+            await replica.raft.machine.flush()
+            replica.disk_bytes = disk_bytes
         await asyncio.sleep(1)
         planned = await dry_run(world, "admin", *command.split())
         real = await Console(world).type("admin", *command.split())

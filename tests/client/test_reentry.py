@@ -45,7 +45,7 @@ class OneLock:
         self._lease = SimpleNamespace(caller=caller, is_lost=False)
         return self._lease
 
-    async def release(self, lease):
+    async def release(self, lease, error_type):
         self._lease = None
         return False
 

@@ -191,13 +191,18 @@ def test_only_the_accessors_probe_a_dialer():
 @pytest.mark.parametrize(
     "outcome", [b"reply", Unreachable("no reply", was_sent=True), asyncio.CancelledError()]
 )
-def test_without_start_call_a_task_reports_a_reply_or_a_failure_but_no_cancellation(outcome):
+def test_without_start_call_a_task_reports_its_outcome_and_a_cancellation_as_a_lost_reply(outcome):
     async def main():
         dialer, results, errors = SimpleNamespace(call=mock.AsyncMock(side_effect=[outcome])), [], []
         asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
         optional.start_call_of(dialer)(*CALL[:-1], results.append)
         await asyncio.sleep(1)
-        assert results == ([] if isinstance(outcome, asyncio.CancelledError) else [outcome]) and not errors
+        (result,) = results
+        assert not errors
+        if isinstance(outcome, asyncio.CancelledError):
+            assert isinstance(result, Unreachable) and result.was_sent
+        else:
+            assert result is outcome
 
     run(main())
 

@@ -24,7 +24,6 @@ from math import inf
 
 from shardkv.wire.calls import Code, Unreachable
 from tests.sim.loop import Host, world_time
-from tests.sim.world import World
 
 PROMPT_SECONDS = 0.2
 POLL_SECONDS = 0.05
@@ -45,7 +44,7 @@ class Call:
 class ConnectedHolders:
     """Records the calls of the holders' processes, and begins a `Tenure` for each holding."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world) -> None:
         self.world, self.counts = world, Counter[str]()
         # The calls of each process that are pending, or have failed or been slow.
         self._calls: dict[str, list[Call]] = {}
