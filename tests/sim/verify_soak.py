@@ -15,12 +15,21 @@ from random import Random
 
 from shardkv._verify.run import Plan, Verification
 from shardkv.client.errors import SessionExpired
+from shardkv.server.migration.options import MigrationOptions
 from shardkv.shardctrler.client import ControllerClient
 from tests.sim import loop
-from tests.sim.environment.network import SimDialer
+from tests.sim.environment.network import SimDialer, three_sites
 from tests.sim.faults.strikes import StrikingFaults, short_session_pages
 from tests.sim.seeds import run_command
-from tests.sim.soak import HOLD_RATE, LIMIT_SECONDS, SETTLE_SECONDS, STEPS, join_if_empty, settings_of
+from tests.sim.soak import (
+    HOLD_RATE,
+    LIMIT_SECONDS,
+    SETTLE_SECONDS,
+    STEPS,
+    has_distant_sites,
+    join_if_empty,
+    settings_of,
+)
 from tests.sim.world import World
 
 NAME = "0123abcd"
@@ -34,7 +43,11 @@ async def scenario(seed: int) -> Counter[str]:
     rng = Random(seed)
     settings = replace(settings_of(rng), preflight=True, narrow_links=seed % 5 == 4, certificates=seed % 4 == 2)
     settings.chunk_bytes = 4096  # As in most seeds of `main`: in tiny chunks, a snapshot can take minutes.
+    if has_distant_sites(seed) and settings.migration.chunk_items < 10:
+        settings.migration = MigrationOptions()  # So can a migration, if each chunk takes a long round trip.
     world = World(seed, settings)
+    if has_distant_sites(seed):
+        world.network.distance = three_sites(0.01)
     try:
         return await _scenario(world, rng, seed)
     finally:
