@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import unicodedata
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import cache
 from io import TextIOWrapper
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TextIO
 
 import click
 
@@ -86,6 +87,17 @@ def begin_output() -> None:
                 # The terminal's encoding may lack some characters.
                 stream.reconfigure(errors="backslashreplace")
     console.cache_clear()  # The cached console refers to the previous command's stdout.
+
+
+@contextmanager
+def ignoring_write_errors(stream: TextIO) -> Iterator[None]:
+    """Keep a closed pipe or a full disk from changing the exit status. Later output is discarded."""
+    try:
+        yield
+    except OSError:
+        # The output that is still buffered would fail again at exit.
+        with suppress(OSError), open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), stream.fileno())
 
 
 def escaped(text: str) -> str:

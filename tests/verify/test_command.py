@@ -8,8 +8,11 @@ import subprocess
 from contextlib import contextmanager
 
 import pytest
+from click.testing import CliRunner
 
 from bench.live import SHARDKV, LiveCluster, attempt
+from shardkv._verify.run import Verification
+from shardkv.cli.main import main
 from shardkv.client import ShardClerk
 from tests.cli.json_fields import described
 from tests.helpers.refusals import assert_refused
@@ -76,6 +79,26 @@ def test_a_closed_output_does_not_prevent_the_cleaning(live, clerk):
     with running(live, clerk) as process:
         process.stdout.close()
         assert process.wait() == 0 and clerk.count() == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "status"), [([], 0), (["-o", "json"], 0), (["-o", "json", "--prefix", "p" * 4090], 3)]
+)
+def test_the_exit_status_shows_the_verdict_although_both_outputs_are_closed(live, clerk, options, status):
+    reading, writing = os.pipe()
+    os.close(reading)
+    environment = os.environ | live.environment | {"PYTHONUNBUFFERED": ""}
+    with open(writing, "wb") as pipe:
+        command = [*SHARDKV, "verify", *options]
+        assert (
+            subprocess.run(command, env=environment, stdout=pipe, stderr=pipe, check=False).returncode == status
+        )
+
+
+def test_a_bug_of_the_command_is_no_violation(live, monkeypatch):
+    monkeypatch.setattr(Verification, "run", lambda *_: 1 / 0)
+    result = CliRunner().invoke(main, ["verify", "--yes"], env=live.environment)
+    assert result.exit_code == 3 and "no verdict: unexpected error: ZeroDivisionError" in result.output
 
 
 def test_a_second_ctrl_c_gives_up_and_clean_deletes_what_is_left(live, clerk):

@@ -11,8 +11,9 @@ import signal
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from math import inf
 from random import Random
@@ -34,7 +35,14 @@ from shardkv.cli.options import (
     find_tls,
     given_connection_options,
 )
-from shardkv.cli.output import defer_json, print_deferred_json, print_line, print_result, warn
+from shardkv.cli.output import (
+    defer_json,
+    ignoring_write_errors,
+    print_deferred_json,
+    print_line,
+    print_result,
+    warn,
+)
 from shardkv.cli.session import with_session
 from shardkv.client import AsyncShardClerk, PermissionDenied, ShardKVError
 from shardkv.client.operations import Consistency
@@ -120,30 +128,41 @@ def verify(
     with _errors_as_no_verdict():
         config = with_session(partial(_prepare, plan, is_allowed=yes or bool(prefix)))
         report = _run(plan, config, output)
-    if output == "json":
-        defer_json(report.as_json())
-    else:
-        with suppress(OSError):  # The exit status must show the verdict, even if nobody reads the output.
-            for line in report.summary():
-                print_line(line)
-    if report.may_have_left_keys:
-        warn(f"shardkv: keys of this run may be left: `{_clean_command(plan)}` deletes them")
+    _print_summary(plan, report, output)
     if report.verdict == "none":
         raise Failed(f"no verdict: {'; '.join(report.obstacles)}", UNREACHABLE, "NoVerdict")
     if report.verdict == "violated":
-        print_deferred_json()
         sys.exit(REJECTED)
+
+
+def _print_summary(plan: Plan, report: Report, output: str) -> None:
+    """The exit status must show the verdict, even if nobody reads the output."""
+    with ignoring_write_errors(sys.stdout):
+        if output == "json":
+            defer_json(report.as_json())
+            if report.verdict != "none":  # Otherwise the error is added to the document.
+                print_deferred_json()
+        else:
+            for line in report.summary():
+                print_line(line)
+    if report.may_have_left_keys:
+        with ignoring_write_errors(sys.stderr):
+            warn(f"shardkv: keys of this run may be left: `{_clean_command(plan)}` deletes them")
 
 
 @contextmanager
 def _errors_as_no_verdict() -> Iterator[None]:
-    """Other commands exit with 1 after an error such as a rejected login. Here, that would mean a violation."""
+    """Other commands exit with 1 after a rejected login or a bug. Here, that would mean a violation."""
     try:
         yield
+    except click.ClickException:
+        raise
     except Exception as error:
-        text, status = (
-            (str(error), error.status) if isinstance(error, Failed) else explain_error(error) or ("", 0)
-        )
+        explained = (str(error), error.status) if isinstance(error, Failed) else explain_error(error)
+        if explained is None:
+            traceback.print_exc()
+            explained = f"unexpected error: {error!r}. This is a bug in shardkv: please report it", REJECTED
+        text, status = explained
         if status != REJECTED:
             raise
         raise Failed(f"no verdict: {text}", UNREACHABLE, "NoVerdict") from error
@@ -183,10 +202,12 @@ async def _prepare(plan: Plan, session: Session, is_allowed: bool) -> Config:
 
 def _run(plan: Plan, config: Config, output: str) -> Report:
     def show(line: str) -> None:
-        try:
-            print_line(line, err=output == "json")
-        except OSError:  # The reader has exited, as `tee` does at Ctrl-C. The keys must still be deleted.
-            verification.stop()
+        with ignoring_write_errors(sys.stderr if output == "json" else sys.stdout):
+            try:
+                print_line(line, err=output == "json")
+            except OSError:  # The reader has exited, as `tee` does at Ctrl-C. The keys must still be deleted.
+                verification.stop()
+                raise
 
     async def run(session: Session) -> Report:
         async with _new_clerk(plan) as first, _new_clerk(plan) as second, _new_clerk(plan) as third:
