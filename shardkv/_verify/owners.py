@@ -22,7 +22,7 @@ from typing import TypeVar
 
 from shardkv._verify.judge import Call, Kind, Register, RetiredSubjects, State, Subject, Violation, Write
 from shardkv._verify.report import Report
-from shardkv.client import AsyncShardClerk, OutcomeUnknown, ShardKVError
+from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.client.internal import ClerkInternals
 from shardkv.client.operations import Consistency
 from shardkv.shardctrler.shard_map import Config, Gid, quote_key
@@ -90,6 +90,7 @@ class Owner:
         self.has_acknowledged_write = False
         self.may_have_keys = False
         self.has_read_all = False
+        self.first_error: ShardKVError | None = None
         self.last_error: ShardKVError | None = None  # It is None if the last attempt has succeeded.
         self._shared, self._kind, self._max_subjects = shared, kind, max_subjects
         self._writer = shared.rng.randrange(len(shared.clerks))
@@ -116,8 +117,9 @@ class Owner:
         if starts_at_once:
             await self._attempt(self._round)
         while not self.is_ending:
-            # A failed round is repeated without a turn, so that the end of an outage is noticed at any rate.
-            if self.last_error is None:
+            # A round that has timed out is repeated without a turn, so that the end of an outage is noticed at
+            # any rate. Rejections, as by a group with a full disk, come at once, and must keep to the rate.
+            if not isinstance(self.last_error, DeadlineExceeded | Unavailable):
                 await self._shared.pacer.wait_for_turn(self._calls or ROUND_CALLS)
             if not self.is_ending:
                 await self._attempt(self._round)
@@ -131,7 +133,7 @@ class Owner:
             await work()
             self.last_error, self._failures = None, 0
         except ShardKVError as error:
-            self.last_error = error
+            self.first_error, self.last_error = self.first_error or error, error
             await asyncio.sleep(began + delay_after(self._failures, RETRY_SECONDS) - now())
             self._failures += 1
 

@@ -88,6 +88,8 @@ class Verification:
         finally:
             await cancel_and_wait(following, *self._tasks.values())
         self.report.obstacles += [*self._explain_unwritten(), *self._explain_unfinished()]
+        if not self.report.obstacles:
+            self.report.obstacles += self._explain_failed_transfers()
         self.report.may_have_left_keys = any(owner.may_have_keys for owner in self._tasks)
         return self.report
 
@@ -233,6 +235,16 @@ class Verification:
         elif unwritten:
             place = f" in {name_shards(unwritten)}" if self.report.counts.writes else ""
             yield f"no write was acknowledged{place}{_quote_error(owners[unwritten[0]])}"
+
+    def _explain_failed_transfers(self) -> Iterator[str]:
+        """Transfers that have all failed were not checked. One that never had its turn does not count."""
+        owners = [owner for sites in self._sites.values() for site in sites for owner in site.owners]
+        transferring = [owner for owner in owners if len(owner.prefixes) == 2]
+        for group_count, place in (1, "within a group"), (2, "across groups"):
+            alike = [owner for owner in transferring if len(set(owner.groups())) == group_count]
+            errors = [owner.first_error for owner in alike if owner.first_error is not None]
+            if errors and not any(owner.has_acknowledged_write for owner in alike):
+                yield f"no transfer {place} was acknowledged ({errors[0]})"
 
     def _explain_unfinished(self) -> Iterator[str]:
         unfinished = [owner for owner in self._tasks if owner.may_have_keys]

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv._verify import report as reporting
 from shardkv._verify.sweep import delete_run, find_foreign_key
-from shardkv.client import ShardKVError
+from shardkv.client import AsyncShardClerk, Busy, ShardKVError
 from shardkv.raft.protocol.space import Space
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
@@ -162,6 +162,34 @@ async def test_a_group_that_only_serves_reads_has_an_outage_and_gives_no_verdict
     report = await (await start(world, 8.0))
     assert report.longest_outages[2] > 7 and not report.may_have_left_keys
     assert [each.partition(" (")[0] for each in report.obstacles] == ["no write was acknowledged in shard 2"]
+
+
+@pytest.mark.costly
+@in_world(replicas=1, controllers=1, shards=8)
+async def test_rejected_writes_keep_to_the_rate(world):
+    for gid in 1, 2:
+        world.set_space(world.of(gid)[0], Space.LOW)
+    await asyncio.sleep(5.0)
+    counts = (await (await start(world, 20.0, rate=20.0))).counts
+    assert 20 * 20 / 2 < counts.reads + counts.failed < 20 * 20 + 50
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("first_bytes", "place"), [(1, "within a group"), (2, "across groups")])
+def test_transfers_that_all_fail_give_no_verdict(first_bytes, place):
+    class RejectingClerk(AsyncShardClerk):
+        async def _transact(self, body, *arguments, **options):
+            if len({key[:1] for _, key, _ in body.writes}) == first_bytes:  # Those of the two shards differ.
+                raise Busy("planted")
+            return await super()._transact(body, *arguments, **options)
+
+    @small_world
+    async def scenario(world):
+        report = await (await start(world, 3.0, RejectingClerk))
+        assert report.obstacles == [f"no transfer {place} was acknowledged (planted)"]
+        assert report.counts.transfers and await stored_keys(world) == []
+
+    scenario()
 
 
 @small_world
