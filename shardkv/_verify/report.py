@@ -144,7 +144,7 @@ class Report:
             kinds = ", ".join(f"{kind} ({count:,})" for kind, count in self.violations.most_common())
             yield f"FAILED: the cluster has violated its guarantees: {kinds}"
         elif self.verdict == "none":
-            yield "NO VERDICT: every reply was right, but not everything could be checked"
+            yield "NO VERDICT: no violation was found, but not everything could be checked"
         else:
             yield "PASSED: every reply was right, and every acknowledged write was read back"
 

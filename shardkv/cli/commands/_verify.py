@@ -108,7 +108,7 @@ def verify(
     key and partial transaction.
 
     When its time ends, or at Ctrl-C or SIGTERM, it reads all its keys once more, deletes them, and gives a
-    verdict. For that, it waits up to 45 s and three timeouts for groups that are down. A second Ctrl-C ends it
+    verdict. For that, it waits up to 45 s plus three timeouts for groups that are down. A second Ctrl-C ends it
     at once. It never changes other keys, but if the cluster has any, it needs --prefix or --yes.
 
     Exit status: 0 everything was checked and is right, 1 a violation was found, 2 wrong usage, 3 no verdict.
@@ -266,4 +266,4 @@ def _clean(plan: Plan, output: str) -> None:
         raise Failed(f"{summary}, but others may be left ({error}). {advice}", UNREACHABLE)
     print_result(output, {"deleted": deleted}, summary)
     if not deleted:
-        warn(f"shardkv: run {plan.name} has no keys: check its name and --prefix")
+        warn(f"shardkv: run {plan.name} has no keys left. If you expected some, check its name and --prefix")
