@@ -12,10 +12,17 @@ The clerk knows nothing of this package, which replaces methods of the client's 
 from __future__ import annotations
 
 from collections.abc import Collection
+from inspect import iscoroutinefunction
 from typing import Any
 
-from opentelemetry.instrumentation.instrumentor import BaseInstrumentor
-from opentelemetry.trace import get_tracer
+try:
+    from opentelemetry.instrumentation.instrumentor import BaseInstrumentor
+    from opentelemetry.trace import get_tracer
+except ModuleNotFoundError as error:
+    from shardkv.wire.util.extras import install_advice
+
+    message = f"shardkv.otel needs the package {error.name}: {install_advice('otel')}"
+    raise ModuleNotFoundError(message, name=error.name) from None
 
 import shardkv
 from shardkv.otel._calls import Tracing
@@ -36,6 +43,8 @@ class ShardKVInstrumentor(BaseInstrumentor):
     - `request_hook(span, instance, args, kwargs)`: runs before a call whose span is recorded.
     - `response_hook(span, instance, result)`: runs after such a call, unless it has raised an exception.
 
+    A hook must be a plain function. An `async def` hook never runs, and a warning is logged once.
+
     There is one instrumentor in a process. While it is on, a further `instrument()` only logs a warning.
     """
 
@@ -45,6 +54,9 @@ class ShardKVInstrumentor(BaseInstrumentor):
     def _instrument(self, **options: Any) -> None:
         tracer = get_tracer(__name__, shardkv.__version__, options.get("tracer_provider"), _SCHEMA_URL)
         self._tracing = Tracing(tracer, options.get("request_hook"), options.get("response_hook"))
+        for hook in (self._tracing.request_hook, self._tracing.response_hook):
+            if iscoroutinefunction(hook):  # Any other async callable is noticed at its first call.
+                self._tracing.report_async(hook)
         self._patches = list(make_patches(self._tracing))
         for patch in self._patches:
             setattr(patch.owner, patch.name, patch.wrapper)

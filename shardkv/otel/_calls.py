@@ -2,7 +2,7 @@
 
 A span records nothing of the arguments or the result, and of an exception only the class, because messages
 contain keys. Prefixes and the names of queues and locks are keys too, so `db.namespace` and
-`db.collection.name` are absent. So is `server.address`, because one call may reach many servers.
+`db.collection.name` are absent. So is `network.peer.address`, because one call may reach many servers.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass
-from inspect import iscoroutinefunction
+from dataclasses import dataclass, field
+from functools import lru_cache
+from inspect import iscoroutine, iscoroutinefunction
 from itertools import count
 from typing import Any, Self
 
@@ -19,8 +20,10 @@ from opentelemetry import context
 from opentelemetry.context import Context
 from opentelemetry.trace import SpanKind, StatusCode, Tracer, set_span_in_context
 
-from shardkv.client import Lock, LockLost, LockTimeout, ShardKVError
+from shardkv.client import AsyncLock, Lock, LockLost, LockTimeout, Mirror, ShardKVError
 from shardkv.client.coordination.locks import Acquisition
+from shardkv.client.endpoint import ClerkBase
+from shardkv.wire.util.address import split_address
 from shardkv.wire.util.loggers import logger_of
 
 log = logger_of(__name__)
@@ -42,6 +45,35 @@ class Tracing:
     request_hook: Function | None
     response_hook: Function | None
     is_on: bool = True
+    _reported: set[str] = field(default_factory=set)  # The options whose hooks are known to be async.
+
+    def report_async(self, hook: Function | None) -> None:
+        """Log once that a hook never runs. Awaiting it would let a cancellation lose the call's result."""
+        option = "request_hook" if hook is self.request_hook else "response_hook"
+        if option not in self._reported:
+            self._reported.add(option)
+            log.warning("the tracing %s is async, so it never runs: define it with a plain `def`", option)
+
+
+def _controllers_of(instance: Any) -> tuple[str, ...]:
+    """Return the addresses that were given to the clerk to which a traced object belongs."""
+    if isinstance(instance, (Lock, AsyncLock)):
+        instance = instance._check.__self__
+    elif isinstance(instance, Mirror):
+        instance = instance._request.check_caller.__self__
+    for owner in ("_tx", "_atomic", "_snapshot", "_clerk"):  # A namespace's view wraps one of the first three.
+        if not isinstance(instance, ClerkBase):
+            instance = getattr(instance, owner, instance)
+    return getattr(instance, "_controllers", ())  # An application's test may have replaced the clerk.
+
+
+@lru_cache
+def _server_attributes(controllers: tuple[str, ...]) -> dict[str, str | int]:
+    """Name a cluster as the conventions do: one address as its host and port, and several as a sorted list."""
+    if len(controllers) == 1:
+        host, port = split_address(controllers[0])
+        return {"server.address": host, "server.port": port}
+    return {"server.address": ",".join(sorted(controllers))}
 
 
 class Attached:
@@ -79,7 +111,8 @@ class Call:
         self._parent = context.get_current()
 
     def __enter__(self) -> Self:
-        attributes = {"db.system.name": "shardkv", "db.operation.name": self._operation}
+        server = _server_attributes(_controllers_of(self._instance))
+        attributes = {"db.system.name": "shardkv", "db.operation.name": self._operation, **server}
         self._span = self._tracing.tracer.start_span(self._operation, self._parent, SpanKind.CLIENT, attributes)
         self.clerk_context = set_span_in_context(self._span, self._parent)
         try:
@@ -130,7 +163,10 @@ class Call:
         hook_context.run(_is_in_hook.set, True)
         hook_context.run(context.attach, set_span_in_context(self._span, self._parent))
         try:
-            hook_context.run(hook, self._span, self._instance, *details)
+            returned = hook_context.run(hook, self._span, self._instance, *details)
+            if iscoroutine(returned):
+                returned.close()  # Otherwise Python would warn that it was never awaited.
+                self._tracing.report_async(hook)
         except Exception:
             log.exception("a tracing hook has failed, which does not affect the call %s", self._operation)
 

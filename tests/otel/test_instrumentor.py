@@ -3,6 +3,8 @@
 import copy
 import inspect
 import pickle
+import runpy
+import sys
 from collections import Counter
 
 import pytest
@@ -102,3 +104,11 @@ def test_existing_objects_are_traced_only_while_tracing_is_on(run_scenario, trac
 
     traces.stop()
     run_scenario(scenario)
+
+
+def test_the_import_without_opentelemetry_names_the_extra(monkeypatch):
+    missing = "opentelemetry.instrumentation.instrumentor"
+    monkeypatch.setitem(sys.modules, missing, None)
+    with pytest.raises(ModuleNotFoundError, match=r"shardkv\.otel needs .* pip install .*\[otel\]") as raised:
+        runpy.run_path(shardkv.otel.__file__)
+    assert raised.value.name == missing

@@ -27,12 +27,16 @@ READS = {"get": "key", "get_entry": "key", "multi_get": ["key"], "scan": "a", "l
 class Tour:
     """Makes each call of either clerk, and checks its span."""
 
-    def __init__(self, clerk, traces):
+    def __init__(self, clerk, traces, address):
+        self.address = address
         self.clerk, self.traces, self.seen = clerk, traces, set()
         self.is_async = isinstance(clerk, AsyncShardClerk)
 
     def expect(self, *names):
-        assert self.traces.take_names() == list(names)
+        spans = self.traces.take()
+        assert [span.name for span in spans] == list(names)
+        for span in spans:
+            assert f"{span.attributes['server.address']}:{span.attributes['server.port']}" == self.address
         self.seen.update(names)
 
     async def call(self, prefix, instance, name, *arguments):
@@ -124,7 +128,7 @@ class Tour:
 def test_each_traced_method_gives_one_span(is_async, traces, shardkv_cluster, shardkv_clerk):
     async def main():
         async with shardkv_cluster.async_clerk() as async_clerk:
-            tour = Tour(async_clerk if is_async else shardkv_clerk, traces)
+            tour = Tour(async_clerk if is_async else shardkv_clerk, traces, *shardkv_cluster.controllers)
             await tour.run()
             return tour.seen
 

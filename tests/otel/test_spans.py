@@ -8,13 +8,15 @@ import sys
 import threading
 import weakref
 from contextlib import ExitStack
+from functools import partial
+from io import StringIO
 from itertools import count
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 from opentelemetry import trace
-from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider, export
 from opentelemetry.trace import INVALID_SPAN, SpanKind, StatusCode, get_current_span
 
 from shardkv import (
@@ -69,7 +71,12 @@ def test_a_call_has_one_client_span_under_the_current_one(run_scenario, traces):
             assert get_current_span() is request
         span, _ = traces.take()
         assert (span.name, span.kind, span.parent) == ("put_if_absent", SpanKind.CLIENT, request.context)
-        assert span.attributes == {"db.system.name": "shardkv", "db.operation.name": "put_if_absent"}
+        assert span.attributes == {
+            "db.system.name": "shardkv",
+            "db.operation.name": "put_if_absent",
+            "server.address": "c",
+            "server.port": 1,
+        }
 
     run_scenario(scenario)
 
@@ -518,11 +525,82 @@ def test_no_hook_runs_without_an_sdk(clerk, traces):
     assert (clerk.incr("k"), seen) == (1, [])
 
 
-def test_the_example_of_the_manual_records_the_key(clerk, traces, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/monitoring.md").read_text()
-    example = re.search(r"## Traces.*?```python\n(.*?)```", page, re.DOTALL)[1]
-    monkeypatch.setattr(trace, "get_tracer_provider", lambda: traces.provider)
+async def async_hook(*_):
+    pytest.fail("the hook has run")
+
+
+class AsyncHook:
+    async def __call__(self, *_):
+        pytest.fail("the hook has run")
+
+
+@pytest.mark.parametrize("option", ["request_hook", "response_hook"])
+@pytest.mark.parametrize(
+    "hook", [async_hook, partial(async_hook, 1), AsyncHook(), partial(AsyncHook()), lambda *_: async_hook()]
+)
+def test_an_async_hook_is_reported_once(hook, option, clerk, traces, caplog, recwarn):
+    traces.start(**{option: hook})
+    assert [clerk.incr("k"), clerk.incr("k")] == [1, 2]
+    (record,) = caplog.records
+    assert record.levelname == "WARNING"
+    assert f"{option} is async, so it never runs" in record.getMessage()
+    assert not [warning for warning in recwarn if "async_hook" in str(warning) or "AsyncHook" in str(warning)]
+    assert errors_of(traces.take()) == [None, None]
+
+
+def test_async_functions_are_reported_before_any_call(traces, caplog):
+    traces.start(request_hook=async_hook, response_hook=partial(async_hook))
+    assert [record.args for record in caplog.records] == [("request_hook",), ("response_hook",)]
+
+
+def test_a_plain_hook_may_return_a_task(traces, caplog):
+    async def scenario(group, clerk):
+        tasks = []
+
+        def start_task(*_):
+            tasks.append(asyncio.create_task(asyncio.sleep(0, "done")))
+            return tasks[-1]
+
+        traces.start(request_hook=start_task)
+        await clerk.get("k")
+        assert await asyncio.gather(*tasks) == ["done"]
+
+    run_with_async_clerk(scenario)
+    assert not caplog.records
+
+
+# ---- The cluster's name, and the manual
+
+
+@pytest.mark.parametrize(
+    ("controllers", "address", "port"),
+    [
+        (["10.0.0.1:7400"], "10.0.0.1", 7400),
+        ("kv.example.com:7500", "kv.example.com", 7500),
+        (["[2001:db8::1]:7400"], "2001:db8::1", 7400),
+        (["a:2", "b:1"], "a:2,b:1", None),
+        ("b:1, a:2", "a:2,b:1", None),
+        (["[::2]:7400", "[::1]:7400"], "[::1]:7400,[::2]:7400", None),
+    ],
+)
+def test_a_span_names_the_addresses_of_its_own_clerk(controllers, address, port, clerk, group, traces):
+    other = AsyncShardClerk(controllers, dialer=group)
+    clerk.get("k")
+    with pytest.raises(ValueError, match="limit"):
+        other.scan(limit=-1)  # This has a span, but sends nothing.
+    servers = [
+        (span.attributes["server.address"], span.attributes.get("server.port")) for span in traces.take()
+    ]
+    assert servers == [("c", 1), (address, port)]
+
+
+def test_the_example_of_the_manual_prints_its_span(clerk, traces, monkeypatch):
+    page = (Path(__file__).parents[2] / "docs/monitoring.md").read_text(encoding="utf-8")
+    example, sample = re.search(
+        r"## Traces.*?```python\n(.*?)```\s*```text\n(.*?)```", page, re.DOTALL
+    ).groups()
+    printed = StringIO()  # The exporter's default is the `sys.stdout` of the time of its import.
+    monkeypatch.setattr(export, "ConsoleSpanExporter", partial(export.ConsoleSpanExporter, out=printed))
     traces.stop()
     exec(example, {})
-    (span,) = traces.take()
-    assert (span.name, span.attributes["app.key"]) == ("get", "'greeting'")
+    assert re.fullmatch(".*".join(map(re.escape, sample.split("    …\n"))), printed.getvalue(), re.DOTALL)
