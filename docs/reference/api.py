@@ -1,4 +1,4 @@
-"""The API reference, from the signatures and docstrings of the client and the fixtures for tests."""
+"""The API reference, from the signatures and docstrings of the client, its tracing and the test fixtures."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from itertools import pairwise
 from types import ModuleType
 
 import shardkv
-from shardkv import testing
+from shardkv import otel, testing
 from shardkv.client.namespace import codecs
 from shardkv.process import local_cluster
 
@@ -44,6 +44,7 @@ INTERNAL = {
     "Watch": {"send", "throw", "asend", "athrow"},
     "Lock": {"pair"},
     "Operator": {"newest_secret"},
+    "ShardKVInstrumentor": {"instrumentation_dependencies"},
     "Tls": {"browsers", "certificate_hash", "check_signed", "client", "expires_at", "files", "server", "shown"},
 }
 # Of these classes, tests of applications need only the listed members.
@@ -234,7 +235,7 @@ def describe_class(cls: type, twin: type | None = None) -> Iterator[str]:
 def api_page() -> Iterator[str]:
     public = {name: getattr(shardkv, name) for name in shardkv.__all__}
     yield API_INTRODUCTION
-    titles = [*SECTIONS, "Errors", "Fixtures for tests"]
+    titles = [*SECTIONS, "Errors", "Tracing", "Fixtures for tests"]
     yield "Contents:\n" + ",\n".join(link(title).replace("`", "") for title in titles)
     for title, names in SECTIONS.items():
         yield f"## {title}"
@@ -253,6 +254,12 @@ def api_page() -> Iterator[str]:
     yield "## Errors"
     for error in sorted(errors, key=lambda error: (error is not shardkv.ShardKVError, error.__name__)):
         yield from describe_class(error)
+    yield "## Tracing"
+    yield (
+        "Import `ShardKVInstrumentor` from `shardkv.otel`, which needs the extra `otel`.\n"
+        "[Monitoring](monitoring.md#traces) has an example, and describes the spans."
+    )
+    yield from describe_class(otel.ShardKVInstrumentor)
     yield "## Fixtures for tests"
     yield "Import `ThrowawayCluster` and `ClusterFailed` from `shardkv.testing`."
     yield from prose(ast.get_docstring(parse(testing)[0]) or "", "python")

@@ -220,7 +220,7 @@ def test_the_api_reference_has_every_public_name() -> None:
         for name, value in vars(shardkv.testing).items()
         if isinstance(value, type) and value.__module__ == "shardkv.testing" and not name.startswith("_")
     }
-    assert sorted(described) == sorted(public | fixtures | {"Cluster", "Process"})
+    assert sorted(described) == sorted(public | fixtures | {"Cluster", "Process", "ShardKVInstrumentor"})
 
 
 @pytest.mark.processes
