@@ -282,6 +282,14 @@ async def test_a_leave_on_nodes_has_the_warnings_of_the_real_command(world):
 
 
 @in_world(groups=(1, 2), shards=2, **small)
+async def test_controllers_that_are_being_recovered_refuse_a_dry_run_too(world):
+    with mock.patch.object(world.of(0)[0].controller.machine.nodes, "is_recovering", True):
+        planned = await dry_run(world, "admin", "leave", "2")
+        real = await Console(world).type("admin", "leave", "2")
+    assert planned.exit_code == real.exit_code == 1 and planned.output == real.output
+
+
+@in_world(groups=(1, 2), shards=2, **small)
 async def test_a_loss_is_not_confirmed_by_a_dry_run(world):
     await world.crash(world.of(2)[0])
     result = await dry_run(world, "admin", "leave", "2", "--data-is-lost", "--yes", "--wait")

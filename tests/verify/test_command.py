@@ -95,6 +95,15 @@ def test_the_exit_status_shows_the_verdict_although_both_outputs_are_closed(live
         )
 
 
+def test_clean_names_a_malformed_name_and_a_run_without_keys(live):
+    def clean(name):
+        return CliRunner().invoke(main, ["verify", "--clean", name], env=live.environment)
+
+    assert_refused(clean(".*"), 2, "give the eight digits")
+    result = clean("0123abcd")
+    assert result.exit_code == 0 and "deleted 0 keys" in result.stdout and "has no keys left" in result.stderr
+
+
 def test_a_bug_of_the_command_is_no_violation(live, monkeypatch):
     monkeypatch.setattr(Verification, "run", lambda *_: 1 / 0)
     result = CliRunner().invoke(main, ["verify", "--yes"], env=live.environment)

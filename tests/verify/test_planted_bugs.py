@@ -144,6 +144,19 @@ def test_stale_reads_may_be_old_but_hide_nothing_else(name, strikes):
 
 
 @pytest.mark.costly
+def test_keys_that_cannot_be_deleted_cause_no_flood_of_final_calls():
+    clerk_class = type("BuggyClerk", (REAL,), {"delete": lose_delete})
+
+    @in_world(replicas=1, controllers=1, shards=1)
+    async def scenario(world):
+        report = await (await start(world, 0.1, clerk_class, rate=1.0))
+        assert report.verdict == "violated" and report.may_have_left_keys
+        assert report.counts.deletes < 100, "it tries once a second, for at most 75 s"
+
+    scenario()
+
+
+@pytest.mark.costly
 def test_an_atomic_read_must_not_see_a_transfer_in_progress():
     async def read_half(clerk, keys):
         return await REAL.read_atomic(clerk, keys) | {keys[1]: b"1000000"}

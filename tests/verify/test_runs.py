@@ -28,6 +28,7 @@ async def test_a_healthy_cluster_passes_at_the_given_rate_and_keeps_only_its_own
     assert report.verdict == "passed" and list(report.summary())[-1].startswith("PASSED")
     assert min(counts.puts, counts.deletes, counts.increments, counts.transfers) > 0
     assert 6 * 50 <= counts.reads + counts.writes <= 6 * 50 + 150, "the final calls add to the rate"
+    assert list(report.summary())[-3:-1] == ["group 1: no outage", "group 2: no outage"]
     assert report.longest_outages == {1: 0.0, 2: 0.0} and len(run.printed("after 5 s: ")) == 1
     assert await stored_keys(world) == [b"user/1"]
 
