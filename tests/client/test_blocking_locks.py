@@ -54,6 +54,13 @@ def test_a_lock_that_another_client_breaks_is_lost(clerk: ShardClerk) -> None:
 
 
 @pytest.mark.processes
+def test_the_loss_of_a_lock_does_not_replace_the_error_of_its_block(clerk: ShardClerk) -> None:
+    with pytest.raises(KeyError), clerk.lock("broken too"):
+        clerk.delete("broken too")
+        raise KeyError
+
+
+@pytest.mark.processes
 def test_acquire_and_release_from_different_threads(clerk: ShardClerk) -> None:
     lock = clerk.lock("explicit")
     assert lock.acquire()

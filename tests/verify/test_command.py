@@ -140,3 +140,4 @@ def test_a_limited_user_works_below_its_prefix_and_gets_no_verdict_elsewhere():
         assert elsewhere.returncode == 3 and "may not use that key" in elsewhere.stderr
         assert json.loads(elsewhere.stdout)["error"]["kind"] == "NoVerdict"
         assert attempt(live, "verify", SHARDKV_SECRET_FILE="").returncode == 3
+        assert_refused(attempt(live, "verify", "--clean", "0123abcd", **login), 3, "others may be left")
