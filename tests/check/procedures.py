@@ -1,4 +1,4 @@
-"""Reads the commands and messages that a procedure of docs/failures.md quotes within its sentences."""
+"""Reads the commands and messages that a procedure of the manual quotes within its sentences."""
 
 import re
 import shlex
@@ -7,9 +7,9 @@ from tests.check.sources import ROOT
 
 
 class Procedure:
-    def __init__(self, heading):
-        page = (ROOT / "docs/failures.md").read_text()
-        section = page.split(f"## {heading}\n")[1].split("\n#")[0]
+    def __init__(self, heading, page="docs/failures.md"):
+        text = (ROOT / page).read_text()
+        section = text.split(f"## {heading}\n")[1].split("\n#")[0]
         self._introduction, *self._steps = re.split(r"(?m)^\d+\. ", section)
 
     def symptom(self, message):

@@ -49,11 +49,12 @@ def test_the_session_on_a_local_cluster_prints_what_the_page_shows(tmp_path):
 
 @pytest.mark.processes
 def test_the_program_moves_a_shard_drains_a_group_and_joins_it_again(tmp_path):
-    (program,) = re.findall(r"(?ms)^```python\n(.*?)^```$", (ROOT / "docs/groups.md").read_text())
+    page = (ROOT / "docs/groups.md").read_text()
+    program, shown = re.findall(r"(?ms)^```(?:python|text)\n(.*?)^```$", page)
     with open_shell(tmp_path) as shell:
         shell.type("shardkv up --detach && shardkv put A first && shardkv put z last")
         output = shell.type(f"{shlex.quote(sys.executable)} -u - <<'END'\n{program}END")
-        assert matches(["configuration 3", "configuration 4", "…", "served: True", "configuration 5"], output)
+        assert matches(shown.splitlines(), output), output
         shards = json.loads(shell.type("shardkv admin query -o json"))["shards"]
         assert {shard["gid"] for shard in shards} == {1, 2}
         assert [shell.type(f"shardkv get {key}") for key in "Az"] == ["first", "last"]
