@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from inspect import iscoroutine, iscoroutinefunction
 from itertools import count
-from typing import Any, Self
+from types import MethodType
+from typing import Any, Self, cast
 
 from opentelemetry import context
 from opentelemetry.context import Context
@@ -57,10 +58,11 @@ class Tracing:
 
 def _controllers_of(instance: Any) -> tuple[str, ...]:
     """Return the addresses that were given to the clerk to which a traced object belongs."""
+    # Locks and mirrors refer to their clerk only through its bound methods.
     if isinstance(instance, (Lock, AsyncLock)):
-        instance = instance._check.__self__
+        instance = cast(MethodType, instance._check).__self__
     elif isinstance(instance, Mirror):
-        instance = instance._request.check_caller.__self__
+        instance = cast(MethodType, instance._request.check_caller).__self__
     for owner in ("_tx", "_atomic", "_snapshot", "_clerk"):  # A namespace's view wraps one of the first three.
         if not isinstance(instance, ClerkBase):
             instance = getattr(instance, owner, instance)
