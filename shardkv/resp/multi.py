@@ -150,12 +150,13 @@ class MultiQueue:
             await tx.do(put(idempotency_key, bytes([version]) + encode(replies, version), IDEMPOTENCY_TTL_MS))
             return replies
 
-        keys, reads, _ = footprint_of(works)
+        keys, reads, updated = footprint_of(works)
         return ReadModifyWrite(
             [idempotency_key, *reads],
             run,
             reads_ttls=any(reads.values()),
             overwrites=sorted(keys - reads.keys()),
+            only_reads=reads.keys() - updated,
         )
 
 

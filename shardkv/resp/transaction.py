@@ -111,7 +111,8 @@ def footprint_of(works: Sequence[TransactionalWork]) -> Footprint:  # Hot path: 
             keys.add(key)
             if kind != PUT and not is_overwritten:
                 reads[key] = reads.get(key, False) or kind == TTL
-            if key in reads and (kind not in (GET, TTL) or type(work) is ReadModifyWrite):
+            may_write = kind not in (GET, TTL) or (type(work) is ReadModifyWrite and key not in work.only_reads)
+            if key in reads and may_write:
                 updated[key] = None
     return Footprint(keys, reads, list(updated))
 

@@ -7,7 +7,7 @@ Most commands are one operation (`Step`), which needs no asyncio task. The other
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -93,6 +93,7 @@ class ReadModifyWrite:
     overwrites: Sequence[bytes] = ()  # The other keys that it may write.
     # Whether it may run in one transaction with the commands of other connections (`_key_queues.py`).
     may_share_transaction: bool = True
+    only_reads: Container[bytes] = ()  # Those of `keys` that it never writes. It joins no queue at these.
 
 
 TransactionalWork = Step | MultiKeyWork | AtomicWork | ReadModifyWrite

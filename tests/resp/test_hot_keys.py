@@ -122,6 +122,31 @@ async def test_commands_that_only_read_a_common_key_do_not_wait_for_each_other(w
     assert replies == [[b"0", 1]] * 5 and len(commits) == 5
 
 
+@pytest.mark.parametrize("name", ["COPY", "once"])
+def test_a_copy_or_a_deduplicated_transaction_does_not_wait_at_a_key_that_it_only_reads(name):
+    def request(number):
+        if name == "COPY":
+            return [["COPY", "a", f"own{number}"]]
+        return multi(["ECHO", f"once:{number}"], ["GET", "a"], ["INCR", f"own{number}"])
+
+    @in_world(**ONE_GROUP, replicas=1)
+    async def scenario(world):
+        proxy = await start_proxy(world)
+        commits = record_commits(proxy)
+        assert set(map(kind_of, await at_once(proxy, map(request, range(5))))) == {"OK"}
+        assert len(commits) == 5
+
+    scenario()
+
+
+@in_world(**ONE_GROUP, replicas=1)
+async def test_deduplicated_transactions_share_a_commit_at_a_key_that_they_write(world):
+    proxy = await start_proxy(world)
+    commits = record_commits(proxy)
+    replies = await at_once(proxy, [multi(["ECHO", f"once:{number}"], ["INCR", "a"]) for number in range(5)])
+    assert [count for _, count in replies] == [1, 2, 3, 4, 5] and len(commits) == 2
+
+
 @in_world(**ONE_GROUP)
 async def test_two_proxies_and_plain_writes_lose_no_update(world):
     proxies = [await start_proxy(world), await start_proxy(world)]

@@ -75,7 +75,11 @@ def copy(arguments: list[bytes], prefix: bytes) -> ReadModifyWrite:
         return int(await _copy(tx, source, target, replaces))
 
     return ReadModifyWrite(
-        [source] if replaces else [source, target], run, reads_ttls=True, overwrites=[target]
+        [source] if replaces else [source, target],
+        run,
+        reads_ttls=True,
+        overwrites=[target],
+        only_reads=[source],
     )
 
 
