@@ -91,6 +91,6 @@ def check_permissions(call: Call, user: User) -> None:
 
 
 def _needs_commit(call: Call) -> bool:
-    """transactions.md: a read-only user can be denied if a transaction "depends on TTLs or versions"."""
+    """caveats.md: a read-only user can be denied if a transaction "depends on TTLs or versions"."""
     spans_keys = call.is_atomic and len({operation.key for operation in call.operations}) > 1
     return spans_keys and any(operation.kind in ("ttl", "version") for operation in call.operations)

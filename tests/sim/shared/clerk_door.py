@@ -168,7 +168,7 @@ class ClerkDoor(Door):
         await asyncio.gather(*map(self.write, self.draws.operations((*WRITES, "expire", "expire"), 5)))
 
     async def pop(self) -> None:
-        """guarantees.md: "`pop` is not ordered with unfinished writes"."""
+        """caveats.md: "`pop` is not ordered with unfinished writes"."""
         read = Operation("get", self.draws.key())
         with self.calling("pop", [read, Operation("delete", read.key)]) as call:
             read.result = await self.clerk.pop(self.inner(read.key))
@@ -304,7 +304,7 @@ class ClerkDoor(Door):
             call.total = exactly(await self.clerk.count(self.inner(start), self.inner(end)))
 
     async def delete_range(self) -> None:
-        """guarantees.md: "Range deletes are not ordered with other writes"."""
+        """caveats.md: "Range deletes are not ordered with other writes"."""
         family = self.draws.family() if self.rng.random() < 0.3 else None
         start, end = (family, end_of(family)) if family else self.draws.range(6)
         deletes = each_key("delete", start, end, result=COUNTED)

@@ -213,7 +213,7 @@ class GrpcDoor(Door):
             raise WrongReply(f"a batch has miscounted its errors: {reply}")
         for call, sent, result in zip(calls, request.operations, reply.results, strict=True):
             self.end(call, self._record_batch_result(call, sent, result, write))
-        # grpc.md: "A repeated `Batch` reads again, so a read can see a later write of its own batch."
+        # caveats.md: "A read can see a later write of its own gRPC or HTTP `Batch`".
         ordered: list[Call] = []
         for call in calls:
             call.after = [each for each in ordered if each.operations[0].key == call.operations[0].key]

@@ -378,7 +378,7 @@ class RedisDoor(Door):
     async def watch(self) -> None:
         """If the EXEC commits, no watched key has a new version, and all that was read of them still holds.
 
-        redis.md: "`WATCH` does not notice if a missing key is created and deleted again, unless the same
+        caveats.md: "`WATCH` does not notice if a missing key is created and deleted again, unless the same
         connection reads or writes the key while it exists." So the version of an absent key counts as 0.
         """
         keys, began = self.draws.keys(2), self.history.now()
@@ -401,7 +401,7 @@ class RedisDoor(Door):
         *_, reply = await self.send(_transaction(commands), may_lose=True)
         if reply in (CONFLICT, None):
             self.end(call, NO_EFFECT)
-            # redis.md: "It can fail after the connection's own write to a watched key has failed."
+            # caveats.md: it "can fail after the connection's own write to a watched key has failed."
             if not has_written:
                 self._check_conflict(keys, conditions, began)
         else:
@@ -423,7 +423,7 @@ class RedisDoor(Door):
         return [read] if call.outcome is DONE else []
 
     def _check_conflict(self, keys: Sequence[bytes], conditions: Sequence[Operation], began: float) -> None:
-        """redis.md: "`EXEC` also fails if a watched key with a TTL has moved to another group"."""
+        """caveats.md: `EXEC` "fails if a watched key with a TTL has moved to another group"."""
         without_ttl = {each.key for each in conditions if each.kind == "ttl" and each.result in (None, inf)}
         writes = [call for call in self.history.calls if call.ended > began and call.outcome in (DONE, UNKNOWN)]
         written = {each.key for call in writes if call.is_write for each in call.operations}
