@@ -147,7 +147,7 @@ class RedisDoor(Door):
             await asyncio.sleep(ROUND_SECONDS)
 
     def end(self, call: Call, outcome: Outcome = DONE) -> None:
-        """redis.md: "A read-only user's write can succeed if it finds nothing to change".
+        """caveats.md: a read-only user's write "can succeed if it finds nothing to change".
 
         If it has changed something, no call explains that.
         """
@@ -214,7 +214,7 @@ class RedisDoor(Door):
             call.after = [earlier for earlier in calls[:number] if earlier.outcome is DONE]
             if isinstance(reply, str) and reply.startswith(NOT_A_COUNTER):
                 command.operations[0].result, reply = IMPOSSIBLE, None
-                # redis.md: "`INCRBYFLOAT` can reject the stored value before it is denied."
+                # caveats.md: "`INCRBYFLOAT` can reject the stored value before it is denied."
                 call.has_only_read = call.name == "INCRBYFLOAT"
             elif outcome_of(reply) is DONE:
                 command.record(reply, call)
