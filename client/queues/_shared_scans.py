@@ -18,8 +18,16 @@ from shardkv.wire.util.tasks import resolve
 # A call waits for a running scan for this share of its timeout at most. The rest is for its own requests.
 MAX_WAIT_SHARE = 0.1
 
-# A call gets its jobs, the error of the scan, or None if it must ask again.
-Share = list[ListedJob] | ShardKVError | None
+
+class _Retry:
+    """The key of a scan for only the followers of one cancelled leader.
+
+    If they followed newer calls, which may be cancelled too, they might never see a scan end.
+    """
+
+
+# A call gets its jobs, the error of the scan, or the key of another scan.
+Share = list[ListedJob] | ShardKVError | _Retry
 
 
 class SharedScans:
@@ -30,31 +38,33 @@ class SharedScans:
     def __init__(self, pick: Callable[[int, float], Awaitable[list[ListedJob]]]) -> None:
         """`pick(count, timeout)` scans for up to `count` free jobs."""
         self._pick = pick
-        # For each timeout, the followers of the next scan, with the number of jobs that each wants.
-        self._followers: dict[float, dict[asyncio.Future[Share], int]] = {}
+        # For each timeout or retry, the followers of the next scan, with the number of jobs that each wants.
+        self._followers: dict[float | _Retry, dict[asyncio.Future[Share], int]] = {}
         self._last_scan: asyncio.Future[None] | None = None  # It is done when the latest scan has ended.
 
     async def pick(self, count: int, timeout: float) -> list[ListedJob]:
         """Return up to `count` free jobs, which no other call of the same scan gets. Raises ShardKVError."""
-        while timeout in self._followers:
+        key: float | _Retry = timeout
+        while key in self._followers:
             future: asyncio.Future[Share] = asyncio.get_running_loop().create_future()
-            self._followers[timeout][future] = count
+            self._followers[key][future] = count
             share = await future
             if isinstance(share, ShardKVError):
                 raise copy(share)  # Each call gets a traceback of its own.
-            if share is not None:
+            if isinstance(share, list):
                 return share
-        return await self._lead(count, timeout)
+            key = share
+        return await self._lead(key, count, timeout)
 
-    async def _lead(self, count: int, timeout: float) -> list[ListedJob]:
-        followers = self._followers[timeout] = {}
-        failure: ShardKVError | None = None  # If the leader is cancelled, one of its followers takes over.
+    async def _lead(self, key: float | _Retry, count: int, timeout: float) -> list[ListedJob]:
+        followers = self._followers[key] = {}
+        failure: Share = _Retry()  # If the leader is cancelled, one of its followers takes over.
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         try:
             try:
                 waited = await self._let_followers_gather(MAX_WAIT_SHARE * timeout)
             finally:
-                del self._followers[timeout]  # A later call must also see the jobs that are put from now on.
+                del self._followers[key]  # A later call must also see the jobs that are put from now on.
             self._last_scan = ended
             jobs = iter(await self._pick(count + sum(_still_waiting(followers).values()), timeout - waited))
             own = list(islice(jobs, count))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
 
-from shardkv.client import Busy, ClerkClosed
+from shardkv.client import Busy, ClerkClosed, DeadlineExceeded
 from shardkv.client.queues._shared_scans import SharedScans
+from shardkv.wire.util.tasks import cancel_and_wait
 from tests.sim.environment.virtual_time import in_virtual_time
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
@@ -78,6 +80,26 @@ async def test_a_cancelled_call_does_not_fail_the_others(seconds, cancelled):
     calls.pop(cancelled).cancel()
     assert await asyncio.gather(*calls) == [["a"], ["b"]]
     assert scanner.requests[-1] == (3 if seconds and cancelled else 2, 10)
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1)
+async def test_a_call_times_out_in_an_outage_although_other_calls_keep_being_cancelled(world):
+    queue = world.clerk(timeout=10).queue("work")
+    await queue.size()
+    world.of(1)[0].host.pause()
+
+    async def poll(delay):
+        await asyncio.sleep(delay)
+        while True:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(queue.take(), 1)
+
+    pollers = [asyncio.create_task(poll(delay)) for delay in (0, 0.5)]
+    await asyncio.sleep(3.3)
+    with pytest.raises(DeadlineExceeded):
+        await asyncio.wait_for(queue.take(wait=0), 12)
+    await cancel_and_wait(*pollers)
+    world.of(1)[0].host.resume()
 
 
 @in_world(groups=(1,), controllers=1, replicas=1, shards=1)
