@@ -44,7 +44,7 @@ from rocksdict import WriteBatch
 
 from shardkv.storage.engine import Table
 from shardkv.storage.reclaim import CompactionLimit, compact, rewrite
-from shardkv.storage.small_tables import LAST_LEVEL, TableMerger
+from shardkv.storage.small_tables import LAST_LEVEL, MAX_TABLES, TableMerger
 from shardkv.storage.sst import ingest_file, read_pairs
 from shardkv.storage.tables import WITHOUT_WAL
 
@@ -52,7 +52,7 @@ TABLE_BYTES = 64 << 20  # RocksDB's own `target_file_size_base`.
 MARKER_BYTES = 8 << 20  # While a gap is opened, compactions end their tables at this size.
 NOISE_BYTES = 128 << 10  # LZ4 does not find repetitions that are this far apart.
 MAX_SMALL_TABLES = 256  # A pass of merges begins whenever this many more tables were ingested.
-# Nothing is ingested while level 0 has this many tables. Writes are throttled at 20.
+# Unless compactions are paused, nothing is ingested at this many tables in level 0. Writes are throttled at 20.
 CROWDED_TABLES = 8
 POLL_SECONDS = 0.02
 
@@ -71,6 +71,8 @@ class Ingester:
         """`submit` runs a compaction on the engine's background thread, unless the engine is closed first."""
         self._database, self._limit, self._directory, self._submit = limit.database, limit, directory, submit
         self._is_paused = is_paused
+        # This limits level 0 even during a pause, because a scan opens all of its tables at once.
+        self._max_level_0_tables = max(CROWDED_TABLES, min(MAX_TABLES, open_files // 2))
         # A range is identified by its end, because its start advances.
         self._opening: set[bytes] = set()
         self._bytes_since_gap = 0
@@ -107,8 +109,9 @@ class Ingester:
 
     def ingest(self, path: Path, table: Table, end: bytes) -> None:
         """Move the file of a table into the database. The range from its last key to `end` is empty."""
-        if end in self._opening or self._is_stall_near():
-            # Only the leader waits for its engine. Here, more tables in level 0 would stall all writes.
+        if end in self._opening or self._is_stall_near() or self._tables_in(0) >= self._max_level_0_tables:
+            # Only the leader waits for its engine. Here, more tables in level 0 would stall all writes, or use
+            # up the open files.
             path.unlink()
             self._write_pairs(table)
             return

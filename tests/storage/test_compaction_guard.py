@@ -301,6 +301,23 @@ def test_tables_that_arrive_during_the_merge_that_ends_a_pause_do_not_crowd_leve
 
 
 @pytest.mark.costly
+def test_tables_that_arrive_during_a_pause_stay_within_the_open_files(disk):
+    """A scan opens all tables of level 0 at once, whatever RocksDB's limit of open files is."""
+    open_files = 4 * CROWDED_TABLES
+    disk.engine.write([], {b"da": b"", END: b""}, SnapshotMeta(1, 1))
+    disk.engine._db.compact_range(None, None)  # The last level now spans the arriving tables.
+    disk.reopen_with(DUE_TABLES, LITTLE, options=RocksOptions(open_files=open_files))
+    keys = [START + b"%02d" % number for number in range(2 * open_files)]
+    for key in keys:
+        arriving = table_of({key: b""})
+        path = disk.directory / "arriving.sst"
+        path.write_bytes(arriving.data)
+        disk.engine._ingester.ingest(path, arriving, END)
+    assert disk.is_paused and disk.level_0 == open_files // 2
+    assert [key for key, _ in disk.engine.scan(START, END)] == keys
+
+
+@pytest.mark.costly
 def test_a_database_opens_without_waiting_for_the_merge_that_ends_a_long_pause(disk):
     disk.reopen_with(STALL_TABLES, PLENTY)
     assert (disk.level_0, disk.is_paused) == (STALL_TABLES, True)
