@@ -131,7 +131,7 @@ class Executor:
             seen,
             machine.lost_groups,
             self.options,
-            _omitted_groups(machine),
+            omitted_groups(machine),
         )
         requested = {request.report.gid for request in plan.requests}
         self._failures = {gid: reason for gid, reason in self._failures.items() if gid in requested}
@@ -155,7 +155,7 @@ class Executor:
         The controllers reject such a group, so it never learns another map, and nobody may wait for that.
         """
         machine = self._machine
-        forgotten = _omitted_groups(machine)
+        forgotten = omitted_groups(machine)
         for gid, report in polled.items():
             if gid in forgotten and report is not None:
                 report.config_num = machine.config.num
@@ -245,7 +245,7 @@ def _encode(request: MemberChange) -> bytes:
     return json.dumps(wanted | {"made_for": made_for}).encode()
 
 
-def _omitted_groups(machine: ControllerMachine) -> set[Gid]:
+def omitted_groups(machine: ControllerMachine) -> set[Gid]:
     """The departed groups whose joins `rebuild-map` has dropped. They cannot be declared lost."""
     departed = set(machine.known_groups) - machine.config.groups.keys()
     return departed - {claim.gid for claim in machine.claims()}

@@ -20,7 +20,7 @@ from shardkv.shardctrler.machine import ControllerMachine
 from shardkv.shardctrler.nodes._links import find_missing_link
 from shardkv.shardctrler.nodes.bookkeeping import recover_nodes
 from shardkv.shardctrler.nodes.corrupt_logs import corruption_of, describe_corrupt_log
-from shardkv.shardctrler.nodes.executor import Executor
+from shardkv.shardctrler.nodes.executor import Executor, omitted_groups
 from shardkv.shardctrler.nodes.lines import PlannerLine, add_lines
 from shardkv.shardctrler.nodes.monitor import Observations
 from shardkv.shardctrler.nodes.names import choose_node, stopped_with
@@ -346,7 +346,10 @@ class NodeService:
         table = self._machine.nodes
         stopping = {each.replica for node in nodes for each in table.replicas_on(node)}
         node_by_group = {each.gid: table.nodes[each.node] for each in self._running_on(nodes)}
-        gids = sorted(node_by_group)
+        # No shard waits for a group that `rebuild-map` has left out. If it has lost its majority, it would block
+        # these nodes for ever, because it cannot be declared lost.
+        beyond_repair = omitted_groups(self._machine) - reports.keys()
+        gids = sorted(node_by_group.keys() - beyond_repair)
         reasons = [_obstacle_to_stop(reports.get(gid), stopping) for gid in gids]
         if not any(reasons) and not table.settings.is_paused:
             joining = self._soon_promoted(nodes, reports)

@@ -285,6 +285,8 @@ async def test_status_does_not_advise_the_loss_of_a_group_that_the_rebuilt_map_l
     refused = await command("admin", "leave", "2", "--data-is-lost")
     assert refused.exit_code and "has left these groups out" in refused.stderr
     assert "a replica still has the data" in (await command("admin", "leave", "1", "--data-is-lost")).stderr
+    for node in world.nodes:
+        assert await world.can_stop(node.address)
 
 
 @with_nodes(slots=(2, 2, 2))
