@@ -169,6 +169,11 @@ class FullQuorumDetector:
         self._is_polling = False
         self.blocks_commits = False
 
+    def blocks_every_entry(self) -> bool:
+        """Like `blocks_commits`, but also true for a full sole voter, which no other leader can replace."""
+        is_alone = len(self._replica.members.voters) == 1
+        return self.blocks_commits or (is_alone and not self._replica.disk_space.has_room_for(0))
+
     def on_state_change(self) -> None:  # Hot path: runs several times per frame.
         if not self._is_polling and self._replica.has_low_follower:
             self._is_polling = True

@@ -10,6 +10,7 @@ import pytest
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, Unavailable
 from shardkv.raft.protocol import allowance
 from shardkv.raft.protocol.space import Space
+from shardkv.wire.util.tasks import cancel_and_wait
 from tests.helpers.cases import cases
 from tests.helpers.waiting import eventually
 from tests.sim.processes import CONTROLLER
@@ -69,6 +70,28 @@ def test_a_new_leader_serves_reads_although_a_full_follower_lacks_committed_entr
             assert await each.multi_get([b"lasting", b"missed"]) == {b"lasting": b"0", b"missed": b"1"}
         with pytest.raises((OutOfSpace, OutcomeUnknown)):
             await clerk.put(b"new", b"2")
+
+    scenario()
+
+
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_an_atomic_read_of_a_full_group_and_a_changing_key_does_not_wait_for_a_snapshot(replicas):
+    @in_world(shards=2, controllers=1, replicas=replicas)
+    async def scenario(world):
+        writer, reader = world.clerk(), world.clerk(timeout=2)
+        changing, resting = b"\x01", b"\xff"
+        await writer.put(resting, b"1")
+
+        async def change_for_ever():
+            while True:
+                await writer.incr(changing)
+
+        await fill(world, *world.of(2))
+        writers = [asyncio.create_task(change_for_ever()) for _ in range(2)]
+        assert (await reader.read_atomic([changing, resting]))[resting] == b"1"
+        with pytest.raises(OutOfSpace):
+            await reader.snapshot()
+        await cancel_and_wait(*writers)
 
     scenario()
 
