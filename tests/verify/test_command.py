@@ -104,6 +104,15 @@ def test_clean_names_a_malformed_name_and_a_run_without_keys(live):
     assert result.exit_code == 0 and "deleted 0 keys" in result.stdout and "has no keys left" in result.stderr
 
 
+def test_a_run_that_ends_early_at_a_full_output_has_no_verdict(live, clerk):
+    command = [*SHARDKV, "verify", "--seconds", "1h"]
+    environment = os.environ | live.environment
+    with open("/dev/full", "wb") as full:
+        result = subprocess.run(command, env=environment, stdout=full, stderr=subprocess.PIPE, check=False)
+    assert result.returncode == 3 and b"could not write its output" in result.stderr
+    assert clerk.count() == 0
+
+
 def test_a_bug_of_the_command_is_no_violation(live, monkeypatch):
     monkeypatch.setattr(Verification, "run", lambda *_: 1 / 0)
     result = CliRunner().invoke(main, ["verify", "--yes"], env=live.environment)

@@ -205,8 +205,11 @@ def _run(plan: Plan, config: Config, output: str) -> Report:
         with ignoring_write_errors(sys.stderr if output == "json" else sys.stdout):
             try:
                 print_line(line, err=output == "json")
-            except OSError:  # The reader has exited, as `tee` does at Ctrl-C. The keys must still be deleted.
-                verification.stop()
+            except OSError as error:
+                verification.stop()  # The keys must still be deleted.
+                # A reader that exits, as `tee` does at Ctrl-C, ends the run on purpose. A full disk does not.
+                if not isinstance(error, BrokenPipeError):
+                    verification.report.obstacles.append(f"the run could not write its output ({error})")
                 raise
 
     async def run(session: Session) -> Report:
