@@ -346,8 +346,8 @@ class NodeService:
         table = self._machine.nodes
         stopping = {each.replica for node in nodes for each in table.replicas_on(node)}
         node_by_group = {each.gid: table.nodes[each.node] for each in self._running_on(nodes)}
-        # No shard waits for a group that `rebuild-map` has left out. If it has lost its majority, it would block
-        # these nodes for ever, because it cannot be declared lost.
+        # No shard waits for a group that `rebuild-map` has left out. If it has lost its majority, it would
+        # block these nodes for ever, because it cannot be declared lost.
         beyond_repair = omitted_groups(self._machine) - reports.keys()
         gids = sorted(node_by_group.keys() - beyond_repair)
         reasons = [_obstacle_to_stop(reports.get(gid), stopping) for gid in gids]
