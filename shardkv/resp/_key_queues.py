@@ -42,7 +42,9 @@ from shardkv.resp.work import TransactionalWork
 from shardkv.wire.kv.transactions import MAX_PART_KEYS
 
 MAX_COMMANDS = 512  # Executing this many commands blocks the event loop for a few milliseconds.
-MAX_KEYS = MAX_PART_KEYS // 2  # A read and a write for each key still fit into one participant.
+MAX_KEYS = MAX_PART_KEYS // 2  # A command with more keys may need several participants, and runs alone.
+# The commits of a queue follow one another, so each must take several of the widest commands.
+MAX_SHARED_KEYS = 8 * MAX_KEYS
 MAX_WRITTEN_BYTES = 4 << 20  # A transaction that writes this much takes no further command.
 # The share of the timeout for which a queue waits for a lone command, or for a key that may be locked.
 SHORT_WAIT_SHARE = 0.125
@@ -113,7 +115,7 @@ class KeyQueue:
         for command in self.waiting:
             if not command.outcome.done():
                 keys |= command.footprint.keys
-                if len(keys) > MAX_KEYS or len(commands) == MAX_COMMANDS:
+                if len(keys) > MAX_SHARED_KEYS or len(commands) == MAX_COMMANDS:
                     break
                 commands.append(command)
         return commands

@@ -106,12 +106,24 @@ async def test_commands_take_effect_in_their_order_of_arrival(world):
 
 
 @in_world(**ONE_GROUP)
-async def test_commands_with_keys_of_their_own_share_commits_that_fit_one_participant(world):
+async def test_commands_with_keys_of_their_own_share_commits_up_to_a_limit(world):
     proxy = await start_proxy(world)
     commits = record_commits(proxy)
-    replies = await at_once(proxy, [multi(*ADD, ["GETSET", f"own{number}", 1]) for number in range(200)])
-    assert replies == [[b"%d" % (number + 1), None] for number in range(200)]
-    assert [len(body.writes) for body in commits] == [2, _key_queues.MAX_KEYS, 73]
+    requests = [multi(*ADD, *(["GETSET", f"{number}-{key}", 1] for key in "abc")) for number in range(400)]
+    replies = await at_once(proxy, requests)
+    assert replies == [[b"%d" % (number + 1), None, None, None] for number in range(400)]
+    assert [len(body.writes) for body in commits] == [4, _key_queues.MAX_SHARED_KEYS, 175]
+
+
+@in_world(**ONE_GROUP)
+async def test_a_burst_of_wide_transactions_that_renew_one_ttl_ends_in_time_over_a_distant_link(world):
+    proxy = await start_proxy(world)
+    world.network.distance = lambda source, target: 0.005
+    requests = [
+        multi(["GETEX", "a", "EX", 100], *(["SET", f"{number}-{key}", 1] for key in range(20)))
+        for number in range(500)
+    ]
+    assert await at_once(proxy, requests) == [[b"0", *["+OK"] * 20]] * 500
 
 
 @in_world(**ONE_GROUP)
