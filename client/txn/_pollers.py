@@ -20,7 +20,8 @@ from shardkv.wire.util.tasks import resolve
 class Pollers:
     """A semaphore for the transactions that poll for one key."""
 
-    def __init__(self, slots: int, is_lifo: bool) -> None:
+    def __init__(self, slots: int, is_lifo: bool, key: bytes = b"") -> None:
+        self.key = key
         self._slots = self._free_slots = slots
         self._is_lifo = is_lifo
         self._waiters = OrderedDict[asyncio.Future[bool], None]()

@@ -424,7 +424,9 @@ class Reservation:
         # keys, so it must not wait behind them.
         if self not in self._client.active and not self._is_for_commit:
             pollers = self._find_pollers(is_overdue=False)
-            self.has_waited = self.is_crowded = pollers.is_full
+            self.is_crowded = pollers.is_full
+            # Those that only read a key do not conflict. If their waits kept it hot, they would queue for ever.
+            self.has_waited = pollers.is_full and self._writes_any([pollers.key])
             try:
                 await pollers.acquire(timeout / 2, halfway)
             except TimeoutError:
@@ -455,7 +457,9 @@ class Reservation:
         for pollers in map(client.slots_by_key.get, names):
             if pollers is not None and pollers.is_in_use:  # Unused ones stay until they are garbage-collected.
                 return pollers
-        return client.slots_by_key.setdefault(names[0], Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue))
+        first_key, _, _ = names[0]
+        new_pollers = Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue, first_key)
+        return client.slots_by_key.setdefault(names[0], new_pollers)
 
     async def _acquire_slot(self) -> None:
         """Wait inside the clerk until it may have one more reservation at the servers. Raises TimeoutError.

@@ -17,6 +17,7 @@ from shardkv.client.queues.store import JobScan
 from shardkv.client.txn.api import UNLIMITED_ATTEMPTS
 from shardkv.wire.kv import reservations
 from tests.helpers.cases import cases
+from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import world_time
 from tests.sim.world import in_world
 
@@ -231,6 +232,20 @@ def test_a_crowd_with_total_deadlines_completes_half_of_the_peak_although_many_t
             assert completed["calls"] / 10 >= peak / 2
 
     scenario()
+
+
+@in_world(groups=(1,), controllers=1, replicas=1, shards=1, network_faults=NetworkFaults(delay=(0.02, 0.021)))
+async def test_readers_of_a_key_stop_queuing_once_it_no_longer_changes(world):
+    async def read(tx):
+        await tx.get("hot")
+        await tx.get("other")
+
+    async with Load(world, lambda clerk: clerk.transact(read), callers=40) as load:
+        await asyncio.sleep(1)
+        await world.clerk().put("hot", "changed")
+        await asyncio.sleep(3)
+        assert load.calls.pop(reservations.METHOD)
+        assert await load.lowest_rate(1) and not load.calls[reservations.METHOD]
 
 
 # ---- A line that is longer than the timeout
