@@ -83,6 +83,8 @@ class Dispatcher:
         self.lanes = LaneSelector(router.lookup)
         self.batchers: dict[tuple[Gid, int], Batcher] = {}  # Keyed by group and lane.
         self.active_batchers = 0
+        self._unrouted: list[Operation] = []  # The remaining operations of `route_all`. The last one is next.
+        self._is_routing = False
 
     # ---- Routing
 
@@ -122,17 +124,31 @@ class Dispatcher:
         batcher.enqueue(operation)
 
     def route_all(self, operations: list[Operation]) -> None:
-        """Route operations that have waited or failed, unless they have ended meanwhile."""
-        for operation in operations:
-            waiter = operation.waiter
-            if waiter is None:
-                continue
-            if operation.kind == ABANDON and not operation.outcome_unknown:
-                # The attempt that was in flight applied nothing.
-                self.operations.fail(operation, DeadlineExceeded("not done"))
-            elif not waiter.done() or self.operations.should_send_cancelled(operation):
-                update_lane(operation)
-                self.route(operation, self.operations.outstanding[operation])
+        """Route operations that have waited or failed, unless they have ended meanwhile.
+
+        Routing a write can end it, which releases the next write to its key. A nested call therefore leaves its
+        operations to the running one, because a long chain of such writes would overflow the stack.
+        """
+        self._unrouted += reversed(operations)
+        if self._is_routing:
+            return
+        self._is_routing = True
+        try:
+            while self._unrouted:
+                self._route_again(self._unrouted.pop())
+        finally:
+            self._is_routing = False
+
+    def _route_again(self, operation: Operation) -> None:
+        waiter = operation.waiter
+        if waiter is None:
+            return
+        if operation.kind == ABANDON and not operation.outcome_unknown:
+            # The attempt that was in flight applied nothing.
+            self.operations.fail(operation, DeadlineExceeded("not done"))
+        elif not waiter.done() or self.operations.should_send_cancelled(operation):
+            update_lane(operation)
+            self.route(operation, self.operations.outstanding[operation])
 
     def reroute(self, operations: list[Operation], delay: float) -> None:
         if delay > 0:
