@@ -36,7 +36,7 @@ from shardkv.client.runtime import forks
 from shardkv.client.transport.router import Router
 from shardkv.client.txn._pollers import Pollers
 from shardkv.client.txn.covers import pack_footprint
-from shardkv.shardctrler.shard_map import NO_GROUP, Gid
+from shardkv.shardctrler.shard_map import NO_GROUP, Gid, inside
 from shardkv.wire.calls import Code, StartCall, Unreachable
 from shardkv.wire.kv.frames import FIRST_KEY
 from shardkv.wire.kv.reservations import (
@@ -83,6 +83,15 @@ class Footprint(NamedTuple):
     def hot_keys(self) -> Iterator[bytes]:
         """The keys by which similar transactions are recognized. One that is only read is rarely hot."""
         return filter(None, chain(self.writes, [self.lost_at], *self.ranges))
+
+    @property
+    def contended_key(self) -> bytes:
+        """The hot key that its rivals most likely share: the start of a range that it writes in, or the first.
+
+        Rivals that scan one range often write other keys each time, such as the first one that is left.
+        """
+        starts = (start for start, end in self.ranges if any(inside(key, start, end) for key in self.writes))
+        return next(filter(None, chain(starts, self.hot_keys)), b"")
 
 
 def footprint_of(body: Body, lost_at: bytes = b"", is_one_read: bool = False) -> Footprint:
@@ -447,7 +456,7 @@ class Reservation:
         return min(poll_seconds, deadline - self._loop.time())
 
     def _find_pollers(self, is_overdue: bool) -> Pollers:
-        """Return the slots of the first hot key for which others poll, or else new ones for the first key.
+        """Return the slots of the first hot key for which others poll, or else new ones.
 
         Transactions share slots only if they need the same groups, so a dead group holds up no others.
         """
@@ -457,9 +466,9 @@ class Reservation:
         for pollers in map(client.slots_by_key.get, names):
             if pollers is not None and pollers.is_in_use:  # Unused ones stay until they are garbage-collected.
                 return pollers
-        first_key, _, _ = names[0]
-        new_pollers = Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue, first_key)
-        return client.slots_by_key.setdefault(names[0], new_pollers)
+        key = footprint.contended_key
+        new_pollers = Pollers(MAX_RESERVATIONS_PER_KEY, is_overdue, key)
+        return client.slots_by_key.setdefault((key, gids, is_overdue), new_pollers)
 
     async def _acquire_slot(self) -> None:
         """Wait inside the clerk until it may have one more reservation at the servers. Raises TimeoutError.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from math import inf
 
 import pytest
@@ -52,6 +53,16 @@ async def test_a_transaction_waits_behind_pollers_with_one_of_its_keys_and_the_s
     await reservation.wait(footprint_of(body), 0.1)
     assert len(contenders(queues)) == MAX_RESERVATIONS_PER_KEY + (not waits)
     assert reservation.is_crowded == reservation.has_waited == waits
+
+
+@pytest.mark.parametrize(("end", "waits"), [(b"e", True), (b"b", False)], ids=["inside", "outside"])
+@in_virtual_time
+async def test_transactions_that_write_other_keys_share_slots_if_those_lie_in_their_scanned_range(end, waits):
+    queues = Queues()
+    queues.replies[1] = [LOST]
+    first, second = (replace(body_of([key]), ranges=((b"a", end, b""),)) for key in (b"c", b"d"))
+    await occupy_slots(queues, first)
+    assert (await queues.reserve(second, timeout=0.1)).is_crowded == waits
 
 
 @in_virtual_time
