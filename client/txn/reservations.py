@@ -274,6 +274,10 @@ class Reservation:
         """Queue as a newcomer next time. A leader turns newcomers away while their clerk's turns run out."""
         self._ticket = NO_TICKET
 
+    def end_attempt(self) -> None:
+        """Call this before a commit without a turn, whose wait behind others does not make the attempt slow."""
+        self._commit_began = self._loop.time()
+
     async def _let_rivals_back_off(self) -> None:
         """Pause while the guard is closed, after an attempt that has lost despite its guard.
 

@@ -16,6 +16,7 @@ from shardkv.client import DeadlineExceeded, OutcomeUnknown
 from shardkv.client.queues.store import JobScan
 from shardkv.client.txn.api import UNLIMITED_ATTEMPTS
 from shardkv.wire.kv import reservations
+from tests.cluster.grpc_world import HERE, THERE
 from tests.helpers.cases import cases
 from tests.sim.environment.network import NetworkFaults
 from tests.sim.loop import world_time
@@ -246,6 +247,24 @@ async def test_readers_of_a_key_stop_queuing_once_it_no_longer_changes(world):
         await asyncio.sleep(3)
         assert load.calls.pop(reservations.METHOD)
         assert await load.lowest_rate(1) and not load.calls[reservations.METHOD]
+
+
+@in_world(controllers=1, replicas=1, shards=2, network_faults=NetworkFaults(delay=(0.015, 0.025)))
+async def test_a_crowd_across_groups_queues_although_its_stale_commits_outlast_a_turn(world):
+    clerk, callers, attempts = world.clerk(timeout=10), 60, Counter()
+    await clerk.get(HERE)
+
+    async def count_in_both(tx, caller):
+        attempts[caller] += 1
+        await tx.incr(HERE)
+        await tx.incr(THERE + b"%d" % caller)
+
+    async def repeat(caller):
+        for _ in range(3):
+            await clerk.transact(count_in_both, caller)
+
+    await asyncio.gather(*map(repeat, range(callers)))
+    assert attempts.total() / (3 * callers) < 4
 
 
 # ---- A line that is longer than the timeout
