@@ -422,6 +422,7 @@ async def _wait_until_loaded(feed: PairFeed, timeout: float) -> None:
     def has_progressed(before: tuple[object, ...]) -> bool:
         return progress() != before
 
+    now = asyncio.get_running_loop().time
     while True:
         # The feed's thread may change it at any time. So this is read first, and no later change is missed.
         before = progress()
@@ -430,9 +431,11 @@ async def _wait_until_loaded(feed: PairFeed, timeout: float) -> None:
             raise feed.error.with_traceback(None)
         if feed.is_loaded:
             return
-        await feed.wait(partial(has_progressed, before), inf if awaits_first_reply else timeout)
-        if not has_progressed(before):
-            raise DeadlineExceeded("the current pairs did not arrive before the timeout")
+        deadline = inf if awaits_first_reply else now() + timeout
+        while not has_progressed(before):  # The feed also wakes its waiters for other reasons.
+            if now() >= deadline:
+                raise DeadlineExceeded("the current pairs did not arrive before the timeout")
+            await feed.wait(partial(has_progressed, before), deadline - now())
 
 
 class _Values(ValuesView[Any]):

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from shardkv import ANY_VERSION, JSON, AsyncMirror, ClerkClosed, Entry, Mirror, OutcomeUnknown, Stale
+from shardkv.client.errors import DeadlineExceeded
 from shardkv.client.mirrors.feed import PairFeed
 from shardkv.client.watches.manager import WatchManager
 from shardkv.wire.kv.watches import unpack_updates
@@ -409,3 +410,33 @@ async def test_errors_end_a_wait(world: World) -> None:
         await close(mirror)
         with pytest.raises(ClerkClosed):
             await asyncio.wait_for(waiting, SOON)
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+def test_a_loading_mirror_waits_for_its_whole_timeout_although_it_is_woken_without_progress(arrives):
+    @one_replica
+    async def scenario(world):
+        clerk, may_poll, poll = world.clerk(timeout=5), asyncio.Event(), WatchManager._poll
+
+        async def gated_poll(*arguments):
+            await may_poll.wait()
+            return await poll(*arguments)
+
+        with (
+            mock.patch.object(WatchManager, "_poll", gated_poll),
+            mock.patch.object(PairFeed, "start", autospec=True, side_effect=PairFeed.start) as start,
+        ):
+            loading = asyncio.ensure_future(clerk.mirror("a/"))
+            await asyncio.sleep(1)
+            feed, *_ = start.call_args.args
+            feed._wake()
+            await asyncio.sleep(3.5)
+            assert not loading.done()
+            if arrives:
+                may_poll.set()
+                assert await loading == {}
+            else:
+                await asyncio.sleep(1)
+                assert isinstance(loading.exception(), DeadlineExceeded)
+
+    scenario()
