@@ -13,6 +13,7 @@ import pytest
 from bench.live import Appenders, LiveCluster
 from shardkv.client import ShardClerk
 from shardkv.process.local_cluster import Process
+from shardkv.raft.replica import ReplicaOptions
 from shardkv.wire.status import ReplicaStatus
 from tests.check.procedures import Procedure
 from tests.cluster.corrupted_replicas import (
@@ -57,6 +58,21 @@ def until_compacted(process: Process) -> None:
     while (Path(process.data) / "wal-0000000000000001.log").exists():
         assert time.monotonic() < deadline, "the log was not compacted"
         time.sleep(0.1)
+
+
+def shorten_logs(live: LiveCluster, clerk: ShardClerk) -> None:
+    """Write until a compaction has left every log of group 1 so short that no restart compacts it again.
+
+    Each start draws a new threshold, which is at least half of `compact_bytes`.
+    """
+    max_bytes = ReplicaOptions().compact_bytes // 2 - VALUE_BYTES
+    for _ in range(COUNT):
+        statuses = live.json("admin", "status")["groups"]["1"].values()
+        if all(ReplicaStatus.parse(status).log_bytes < max_bytes for status in statuses):
+            return
+        for _ in range(4):
+            clerk.put("padding", value_of(0))
+    pytest.fail("the logs were not compacted")
 
 
 def test_corrupt_tables_are_repaired_under_load_and_nothing_is_lost() -> None:
@@ -107,6 +123,7 @@ def test_a_copy_of_one_database_repairs_a_group_whose_databases_are_all_corrupt(
         replicas = [of_group(live, 1, index) for index in range(2)]
         for replica in replicas:
             until_compacted(replica)
+        shorten_logs(live, clerk)
         stop(live, *replicas)
         take_copy, put_back = steps("Corrupt files")
 
