@@ -42,6 +42,7 @@ NOT_RUN = [
         "tests/cli/test_own_ca.py runs it, and starts a cluster with its files.",
     ),
     ("docs/upgrading.md", "^How to upgrade", GUIDE),
+    ("docs/monitoring.md", "opentelemetry-instrument", "tests/otel/test_real_cluster.py uses that launcher."),
     ("docs/install.md", "", "It installs packages."),
     (".*", r"(?m)^make ", "The make targets install packages, and run this test suite or benchmarks."),
     ("docs/grpc.md", "grpcurl|npm |pip |protoc", "It needs tools that are not dependencies of the tests."),

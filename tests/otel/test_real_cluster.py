@@ -14,6 +14,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from shardkv import AsyncShardClerk
 from shardkv.otel._methods import Traced, rows
+from tests.check.shell_blocks import shell_blocks
 from tests.cli.wheels import build_wheel, copy_source
 from tests.client.both_clerks import done
 from tests.helpers.clerk_methods import END, KEY, KEYS, METHODS, PREFIX, START, VALUE, result_of
@@ -212,3 +213,13 @@ def test_an_application_exports_spans_under_its_requests_without_any_code(
         ("GET /visits", "get"),
     ]
     assert "secret" not in str(ours)
+
+
+def test_the_launcher_prints_a_span_with_the_command_of_the_manual(shardkv_cluster, tmp_path):
+    (block,) = (each for each in shell_blocks("docs/monitoring.md") if "opentelemetry-instrument" in each.text)
+    command = block.text.splitlines()[0]
+    program = f"import shardkv\nwith shardkv.ShardClerk({shardkv_cluster.controllers}) as clerk: clerk.get('k')"
+    (tmp_path / "app.py").write_text(program)
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    printed = subprocess.check_output(command, shell=True, cwd=tmp_path, env=environment, text=True, timeout=60)
+    assert '"db.operation.name": "get"' in printed
