@@ -17,15 +17,15 @@ from shardkv.wire.util.text import plural
 NAMED_KEYS = 3  # An error names this many keys for each cause.
 # A strict undo does not begin if any key has one of these outcomes.
 CONFLICTS = {
-    UndoOutcome.WRITTEN_LATER: "written later",
-    UndoOutcome.MADE_PERMANENT: "made permanent",
+    UndoOutcome.WRITTEN_LATER: "would be skipped as written later",
+    UndoOutcome.MADE_PERMANENT: "cannot be reverted safely after being made permanent",
 }
 
 
 def check_no_conflict(found: UndoResult[bytes], written_back: int) -> None:
     """Raise UndoConflict if any of these keys was written after the period, or has lost its TTL."""
     causes = [
-        f"{_name_keys(found, outcome)} {'was' if found.counts[outcome] == 1 else 'were'} {reason}"
+        f"{_name_keys(found, outcome)} {reason}"
         for outcome, reason in CONFLICTS.items()
         if found.counts[outcome]
     ]

@@ -323,7 +323,7 @@ async def test_the_preview_the_result_and_a_repetition_warn_of_half_a_transactio
 async def test_a_strict_undo_writes_nothing_if_a_key_on_any_page_was_written_later(world):
     clerk, period = await transfer_twice(world, 1)
     for options in ({}, {"partial": True}, {"dry_run": True}):
-        with pytest.raises(UndoConflict, match=r"1 key \('b'\) was written later, so"):
+        with pytest.raises(UndoConflict, match=r"1 key \('b'\) would be skipped as written later, so"):
             await clerk.namespace(b"").undo(**period, strict=True, on_start=pytest.fail, **options)
     assert await stored(clerk) == {"a": "50", "b": "149", "c": "101"}
     async with clerk.lock("lock"):
@@ -355,7 +355,9 @@ async def test_a_key_that_expire_has_made_permanent_is_not_deleted(world):
         await clerk.expire(key, None)
     (warning,) = (await clerk.undo("", since=since, dry_run=True)).warnings
     assert warning.startswith("2 permanent keys get their earlier TTL")
-    with pytest.raises(UndoConflict, match=r"\) were made permanent, so.*part. To go on"):
+    with pytest.raises(
+        UndoConflict, match=r"\) cannot be reverted safely after being made permanent, so.*part. To go on"
+    ):
         await clerk.undo("", since=since, strict=True)
     await asyncio.sleep(10)
     with pytest.raises(UndoConflict, match=r"2 keys .* made permanent"):
