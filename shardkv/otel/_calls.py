@@ -66,7 +66,8 @@ def _controllers_of(instance: Any) -> tuple[str, ...]:
     for owner in ("_tx", "_atomic", "_snapshot", "_clerk"):  # A namespace's view wraps one of the first three.
         if not isinstance(instance, ClerkBase):
             instance = getattr(instance, owner, instance)
-    return getattr(instance, "_controllers", ())  # An application's test may have replaced the clerk.
+    # An application's test may have replaced the clerk with a mock.
+    return instance._controllers if isinstance(instance, ClerkBase) else ()
 
 
 @lru_cache
