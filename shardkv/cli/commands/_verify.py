@@ -111,7 +111,7 @@ def verify(
     verdict. For that, it waits up to 45 s plus three timeouts for groups that are down. A second Ctrl-C ends it
     at once. It never changes other keys, but if the cluster has any, it needs --prefix or --yes.
 
-    Exit status: 0 everything was checked and is right, 1 a violation was found, 2 wrong usage, 3 no verdict.
+    Exit status: 0 every reply was checked and is right, 1 a violation was found, 2 wrong usage, 3 no verdict.
 
     \b
     Example:
