@@ -435,7 +435,7 @@ class RedisDoor(Door):
         return Operation("version", key, result=Between(0, self.history.changes[key][-1].version))
 
     async def watch_in_pipeline(self) -> None:
-        """redis.md: a failed `WATCH` "fails the commands and the `MULTI` that have arrived by then"."""
+        """redis.md: if `WATCH` fails, the proxy "rejects all commands that arrive meanwhile"."""
         key, commands = self.draws.key(), self._draw_transaction(self.draws.keys(2))
         call = self._begin_exec("WATCH in a pipeline", commands, [Operation("get", key)])
         watch_reply, *_, reply = await self.send([("WATCH", name_of(key)), *_transaction(commands)])
