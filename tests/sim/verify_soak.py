@@ -96,7 +96,8 @@ async def _scenario(world: World, rng: Random, seed: int) -> Counter[str]:
     stored = {key: value async for key, value in application.scan() if not key.endswith(b"\0large")}
     assert stored == APPLICATION
     await world.close()
-    return faults.counts + Counter(asdict(report.counts)) + Counter({"shards left out": len(report.left_out)})
+    calls = Counter(asdict(report.counts)) + Counter({"shards left out": len(report.left_out)})
+    return faults.counts + calls + world.twins.counts
 
 
 def run_seed(seed: int) -> Counter[str]:
