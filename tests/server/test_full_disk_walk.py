@@ -64,11 +64,21 @@ class Walk:
         with suppress(OutOfSpace, BatchError):  # The disk may be LOW, or become so.
             for number in range(TABLE_KEYS):
                 key, value = b"big/%02d/%d" % (number, self.batches), self.rng.randbytes(VALUE_BYTES)
-                self.clerk.put(key, value)
-                self.expected[key] = value
+                self.put(key, value)
             with self.clerk.batch() as batch:
                 for key in SMALL_KEYS:
                     batch.put(key, b"")
+
+    def put(self, key, value):
+        """The outcome is unknown if a full disk stops the replica during the call, and the retry fails."""
+        stops = self.stops()
+        try:
+            self.clerk.put(key, value)
+        except OutcomeUnknown:
+            assert self.stops() > stops
+            if self.clerk.get(key) is None:
+                return
+        self.expected[key] = value
 
     def flush(self):
         """Make the running replica write a table, as it does after a long run of deletes."""
