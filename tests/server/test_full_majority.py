@@ -96,6 +96,18 @@ def test_an_atomic_read_of_a_full_group_and_a_changing_key_does_not_wait_for_a_s
     scenario()
 
 
+@in_world(groups=(1,), controllers=1)
+async def test_a_snapshot_is_taken_while_a_full_leader_gives_way(world):
+    clerk = world.clerk()
+    await clerk.put(b"key", b"1")
+    await world.wait_for_levels()
+    leader = await world.leader(1)
+    world.set_space(leader, Space.FULL)
+    leader.raft.node.disk_space.update(Space.FULL, 0)  # The replica would notice it only at its next poll.
+    async with await clerk.snapshot() as snapshot:
+        assert await snapshot.get(b"key") == b"1"
+
+
 @pytest.mark.parametrize("change", cases(["gives way", "dies", "all restart"], fast=1))
 def test_new_clerks_get_the_map_from_a_new_leader_of_the_controllers(change):
     @in_world(groups=(1,))
