@@ -183,8 +183,9 @@ def a_later_write_does_not_wait(patch: pytest.MonkeyPatch) -> None:
 def writes_are_ordered_only_within_a_lane(patch: pytest.MonkeyPatch) -> None:
     original = Operation._may_follow
 
-    def may_follow(self: Operation, predecessor: Operation, frame: int) -> bool:
-        return bool((self.lane_bits ^ predecessor.lane_bits) & BULK_LANE) or original(self, predecessor, frame)
+    def may_follow(self: Operation, predecessor: Operation, frame: int, is_ordered: bool) -> bool:
+        is_in_other_lane = bool((self.lane_bits ^ predecessor.lane_bits) & BULK_LANE)
+        return is_in_other_lane or original(self, predecessor, frame, is_ordered)
 
     patch.setattr(Operation, "_may_follow", may_follow)
 
