@@ -5,7 +5,8 @@ A holder is *connected* while all of these facts of the simulation hold:
 1. Its process runs, and is not paused.
 2. Each of its keys is served by the same leader, in the same term and shard, as when the holding began. That
    leader's group is not FULL. It may be LOW.
-3. Each of its calls to those groups succeeds within `PROMPT_SECONDS`. Only the methods that renew count.
+3. Each of its calls to those groups succeeds within `PROMPT_SECONDS`. So does each call that names one of its
+   keys, which goes to another group if the shard has just moved. Only the methods that renew count.
 4. No transaction has locked one of its keys.
 
 No other fault excuses a loss. So lost messages, dead followers, slow disks and the controllers matter only if
@@ -37,6 +38,7 @@ CLAIM_METHODS = ("kv.write", "kv.read", "kv.reserve")  # A claim is renewed by a
 class Call:
     server: str
     method: str
+    payload: bytes
     began: float
     ended: float = inf
 
@@ -77,7 +79,7 @@ class ConnectedHolders:
         calls = self._calls.get(source)
         if calls is None or method not in CLAIM_METHODS:
             return await self._send(source, target, method, payload, timeout)
-        call = Call(target, method, world_time())
+        call = Call(target, method, payload, world_time())
         calls.append(call)
         try:
             reply = await self._send(source, target, method, payload, timeout)
@@ -141,8 +143,12 @@ class Tenure:
             return False
         gids = {gid for gid, *_ in self._servers}
         others = {address for address, process in self._world.processes.items() if process.gid not in gids}
-        calls = self._holders.bad_calls(self._host, self._began)
-        return not any(call.method in self._methods and call.server not in others for call in calls)
+        bad_calls = self._holders.bad_calls(self._host, self._began)
+        renewing = [call for call in bad_calls if call.method in self._methods]
+        return not any(call.server not in others or self._names_a_key(call) for call in renewing)
+
+    def _names_a_key(self, call: Call) -> bool:
+        return any(key in call.payload for key in self._keys)
 
     def _find_servers(self) -> set[tuple] | None:
         """The leaders and shards of the keys, or None if one of the keys cannot be written."""
