@@ -228,6 +228,29 @@ def _enlarge_tiny_appends(core: Options) -> None:
     object.__setattr__(core, "max_append_bytes", Options().max_append_bytes)
 
 
+async def _finish_queued_moves(world: World) -> None:
+    """Wait until the cluster has settled. With small chunks, `SETTLE_SECONDS` applies to each move.
+
+    The faults can queue dozens of moves, which follow one another. Each takes seconds in small chunks, which
+    users cannot configure.
+    """
+    has_small_chunks = world.settings.migration.chunk_items < MigrationOptions().chunk_items
+    while True:
+        served_before = _served_epochs(world)
+        try:
+            return await world.settle(SETTLE_SECONDS)
+        except AssertionError:
+            if not has_small_chunks or _served_epochs(world) <= served_before:
+                raise
+
+
+def _served_epochs(world: World) -> set[tuple[int, int]]:
+    """Each shard with the epochs in which the groups have last served it. A finished move adds a pair."""
+    replicas = [process for process in world.processes.values() if process.gid and process.server]
+    rows = [row for replica in replicas for row in replica.server.machine.ownership.descriptors.values()]
+    return {(row.shard, row.served_epoch) for row in rows}
+
+
 async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome:
     await world.start_all()
     await join_if_empty(world, 1, 2)
@@ -295,7 +318,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
     can_replace = work.pause_factor > 1 and not _trickles(world.settings)
     if can_replace and rng.random() < 0.7 and world.settings.replicas >= 3:
         # The key must stay in the follower's group, or its clients would leave without noticing the stall.
-        await world.settle(SETTLE_SECONDS)
+        await _finish_queued_moves(world)
         fault = rng.choice(stalled_follower.FAULTS)
         await stalled_follower.stall_a_follower(world, rng, fault)
         faults.counts[f"stalled follower: {fault}"] += 1
@@ -303,7 +326,7 @@ async def _scenario(world: World, rng: Random, seed: int, steps: int) -> Outcome
         if is_distant:
             _enlarge_tiny_appends(world.settings.core)
         faults.counts["members replaced one by one"] += await replace_everyone(world, rng)
-    await world.settle(SETTLE_SECONDS)
+    await _finish_queued_moves(world)
     async with asyncio.timeout(SETTLE_SECONDS):
         await snapshotting.stop()
         # Each workload finishes its current pause. Under a light load, those would add up to the whole timeout.
