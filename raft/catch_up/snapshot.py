@@ -149,6 +149,10 @@ class SnapshotSender:
 
     async def run(self) -> Index:
         """Send the snapshot. Returns the index that the follower has then, or 0 if the stream failed."""
+        if not self._source.meta.index:
+            # A restarted leader may have applied nothing yet. No follower accepts such a snapshot.
+            self._source.close()
+            return 0
         offset = 0
         attempts = 0
         restarts = 0

@@ -13,7 +13,9 @@ import pytest
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.catch_up.snapshot import (
     RECEIVE_TIMEOUT_SECONDS,
+    BytesSource,
     SnapshotReceiver,
+    SnapshotSender,
     SnapshotSink,
     SnapshotSource,
     StreamOptions,
@@ -32,6 +34,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.storage.engine import Engine
 from shardkv.storage.memory import MemoryEngine
 from shardkv.storage.rocks import RocksEngine
+from tests.sim import loop
 from tests.sim.checks.raft_files import check_state
 from tests.sim.environment.disk import SimDisk
 from tests.sim.raft.group import RaftWorld, in_world
@@ -76,6 +79,22 @@ async def test_no_snapshot_is_opened_for_a_follower_that_is_gone(world: RaftWorl
     await world.start([gone])
     await world.converge()
     assert len(opened) == 1
+
+
+@pytest.mark.parametrize(("index", "is_sent"), [(0, False), (1, True)])
+def test_a_state_without_any_applied_entry_is_not_sent(index: int, is_sent: bool) -> None:
+    """The follower would reject each chunk as malformed, which would delay its repair by ten seconds."""
+    chunks: list[InstallSnapshot] = []
+
+    async def send_without_replies() -> Index:
+        source = BytesSource(SnapshotMeta(index, index), b"state")
+        sender = SnapshotSender(2, source, lambda _, chunk: chunks.append(chunk), StreamOptions(), stream=1)
+        result = await sender.run()
+        assert await source.read(0, 1) == b"", "the source is still open"
+        return result
+
+    assert loop.run(send_without_replies()) == 0
+    assert bool(chunks) == is_sent
 
 
 async def sending(world: RaftWorld) -> tuple[int, int]:
