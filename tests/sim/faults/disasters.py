@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shlex
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -26,8 +27,11 @@ from tests.sim.workloads.console import NAMED, Console
 from tests.sim.world import START_MS, World
 
 REPAIR_SECONDS = 120.0
+LAST_RESORT = "admin rebuild-map --data-is-lost"
 # A cluster that was started by hand keeps these problems until it gets new replicas and better clocks.
 HARMLESS = ("has only one replica left", "has only two replicas", "the wall clock of")
+# A delayed message of a dead replica can reach its survivor. That too is reported until a new replica is added.
+LATE_MESSAGE = re.compile(r"drops messages from replica \d+: `shardkv recover` has given it up")
 
 
 class Survivor:
@@ -132,9 +136,9 @@ class Operator(Console):
         problems = [each for each in status.get("problems", [done.output]) if not _is_harmless(each)]
         self.transcript.append("\n".join(problems))
         advice = self.transcript[-1]
-        if not self._all_survivors_run():  # This last resort would give up the groups that are merely down.
-            advice = advice.replace(lost_group_advice(0, awaits_rebuild=True), "")
         commands = list(dict.fromkeys(NAMED.findall(advice)))
+        if lost_group_advice(0, awaits_rebuild=True) in advice and not self._all_survivors_run():
+            commands.remove(LAST_RESORT)  # It would give up the groups that are merely down.
         for command in commands:  # The loop also visits the commands that earlier ones advise.
             for advised in await self._follow(command):
                 if advised not in commands:
@@ -161,7 +165,7 @@ class Operator(Console):
             self.counts[f"repairs by {words[1]}"] += "nothing to rebuild" not in done.output
             return []
         if words[1] == "rebuild-map" and "--data-is-lost" in done.output and self._all_survivors_run():
-            return [*NAMED.findall(done.output), "admin rebuild-map --data-is-lost"]
+            return [*NAMED.findall(done.output), LAST_RESORT]
         return NAMED.findall(done.output)
 
     def _all_survivors_run(self) -> bool:
@@ -171,4 +175,4 @@ class Operator(Console):
 
 
 def _is_harmless(problem: str) -> bool:
-    return any(phrase in problem for phrase in HARMLESS)
+    return any(phrase in problem for phrase in HARMLESS) or bool(LATE_MESSAGE.search(problem))
