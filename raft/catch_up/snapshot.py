@@ -151,6 +151,7 @@ class SnapshotSender:
         """Send the snapshot. Returns the index that the follower has then, or 0 if the stream failed."""
         if not self._source.meta.index:
             # A restarted leader may have applied nothing yet. No follower accepts such a snapshot.
+            log.info("postponing the snapshot for replica %d, because no entry is applied yet", self._peer)
             self._source.close()
             return 0
         offset = 0

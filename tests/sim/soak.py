@@ -229,7 +229,7 @@ def _enlarge_tiny_appends(core: Options) -> None:
 
 
 async def _finish_queued_moves(world: World) -> None:
-    """Wait until the cluster has settled. With small chunks, `SETTLE_SECONDS` applies to each move.
+    """Wait until the cluster has settled. With small chunks, some move must end in every `SETTLE_SECONDS`.
 
     The faults can queue dozens of moves, which follow one another. Each takes seconds in small chunks, which
     users cannot configure.

@@ -30,8 +30,7 @@ REPAIR_SECONDS = 120.0
 LAST_RESORT = "admin rebuild-map --data-is-lost"
 # A cluster that was started by hand keeps these problems until it gets new replicas and better clocks.
 HARMLESS = ("has only one replica left", "has only two replicas", "the wall clock of")
-# A delayed message of a dead replica can reach its survivor. That too is reported until a new replica is added.
-LATE_MESSAGE = re.compile(r"drops messages from replica \d+: `shardkv recover` has given it up")
+DROPPED_MESSAGES = re.compile(r"(\S+) drops messages from replica (\d+): `shardkv recover` has given it up")
 
 
 class Survivor:
@@ -133,7 +132,7 @@ class Operator(Console):
         """Run `status`, and each repair that it leads to. Returns whether there was a problem."""
         done = await self.type("status", "-o", "json", "--timeout", "2")
         status = json.loads(done.stdout or "{}")
-        problems = [each for each in status.get("problems", [done.output]) if not _is_harmless(each)]
+        problems = [each for each in status.get("problems", [done.output]) if not self._is_harmless(each)]
         self.transcript.append("\n".join(problems))
         advice = self.transcript[-1]
         commands = list(dict.fromkeys(NAMED.findall(advice)))
@@ -173,6 +172,9 @@ class Operator(Console):
         gids = {process.gid for process in world.processes.values()} - {CONTROLLER, *self.lost}
         return all(any(each.server and each.raft.is_leader for each in world.of(gid)) for gid in gids)
 
-
-def _is_harmless(problem: str) -> bool:
-    return any(phrase in problem for phrase in HARMLESS) or bool(LATE_MESSAGE.search(problem))
+    def _is_harmless(self, problem: str) -> bool:
+        """A survivor reports a dead replica's delayed message until that replica is added again."""
+        if dropped := DROPPED_MESSAGES.search(problem):
+            members = self.world.of(self.world.processes[dropped[1]].gid)
+            return not any(each.server and each.replica == int(dropped[2]) for each in members)
+        return any(phrase in problem for phrase in HARMLESS)
