@@ -26,6 +26,7 @@ RUNS = (State.MEMBER, State.JOINING, State.UNDECIDED)
 # A report may be this old when its step is committed, because of timeouts, elections and lost messages.
 SLACK_SECONDS = 8.0
 STALE_SECONDS = 2.5  # A leader may count a follower as working for this long after it has failed.
+SHORT_PAUSE_SECONDS = 0.5  # A slow replica works between shorter pauses, although no sample may see that.
 
 
 def check(rule, condition, text):
@@ -344,7 +345,9 @@ class NodeRules:
 
     def observe(self, process):
         """Record whether a replica could follow its leader now."""
-        if process.server is None or process.host.paused or process.space is Space.FULL:
+        if process.server is None or process.host.is_paused_for(SHORT_PAUSE_SECONDS):
+            return
+        if process.space is Space.FULL:
             return
         world, node = self._world, self._world.node_of(process)
         leaders = [each.address for each in world.of(process.gid) if each.server and each.raft.is_leader]
