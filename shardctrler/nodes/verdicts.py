@@ -196,8 +196,9 @@ def _failure_of_pending(survey: Survey, group: PlacedGroup, pending: pb.Assignme
     avoid = [site, *survey.outdated_sites(group)]
     if reason == NO_SPACE and not is_late:
         avoid += survey.troubled_sites(group)  # Without a timeout to double, the attempts must not cycle.
-    if (group.gid, pending.replaces) in survey.seen.down_seconds:
-        # The broken voter's node is a poor target, unless the voter has merely lost its directory.
+    if (group.gid, pending.replaces) in survey.seen.down_seconds and not survey.is_too_old(pending, group):
+        # The broken voter's node is a poor target, unless the voter has merely lost its directory. But it is
+        # better than a node whose version cannot work.
         replaced = survey.table.replicas.get(pending.replaces)
         if replaced is not None and not survey.is_missing(replaced):
             avoid.append(survey.sites[replaced.node])

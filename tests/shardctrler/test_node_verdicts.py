@@ -285,6 +285,15 @@ def test_a_slow_repair_is_not_given_up_for_the_node_of_the_broken_voter(is_start
     assert bool(cancellation(scene)) == is_started_by_hand, "only then is node 3 above suspicion"
 
 
+def test_a_repair_on_an_outdated_node_is_given_up_for_the_node_of_the_broken_voter():
+    scene = one_group()
+    scene.add_replica(1, 4, State.JOINING, replaces=13)
+    scene.stop_replica(13, DEAD)
+    assert cancellation(scene) is None
+    scene.seen.levels[14] = LEVEL - 1
+    assert "does not know level" in cancellation(scene)
+
+
 def test_a_silent_repair_is_given_up_for_the_node_that_has_only_lost_the_directory():
     scene = one_group()
     scene.add_replica(1, 4, State.JOINING, replaces=13)
