@@ -36,6 +36,15 @@ def _free_domains(world) -> set[str]:
     return {_domain(node) for node in _usable_nodes(world) if load[node] < node.slots}
 
 
+def _domains_with_room(world) -> set[str]:
+    """The free domains, except those whose free slots only make up for their overcommitted nodes."""
+    load = Counter(world.node_of(each) for each in world.running() if each.gid != CONTROLLER)
+    room = Counter()
+    for node in _usable_nodes(world):
+        room[_domain(node)] += node.slots - load[node]
+    return {domain for domain, slots in room.items() if slots > 0}
+
+
 def _domain(node) -> str:
     return node.zone or host_of(node.address)
 
@@ -82,7 +91,7 @@ def unmet_goals(world, may_grow: bool) -> list[str]:
             unmet.append(f"group {gid} has {hosts.total()} replicas")
         elif has_three_hosts and 2 * max(hosts.values()) > hosts.total():
             unmet.append(f"a host keeps a majority of group {gid}")
-    if may_grow and len(free := _free_domains(world)) >= VOTERS:
+    if may_grow and len(free := _domains_with_room(world)) >= VOTERS:
         unmet.append(f"no group is created in the free slots of {', '.join(sorted(free))}")
     return unmet
 
