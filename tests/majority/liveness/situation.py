@@ -24,6 +24,7 @@ class Situation:
         blocked = world.network.blocked_links
         addresses = [CLIENT, OPERATOR, *(each.address for each in running)]
         broken = [pair for pair in combinations(addresses, 2) if pair in blocked or pair[::-1] in blocked]
+        broken += _undiscoverable_controllers(running, set(map(frozenset, broken)))
         self.model = Model(
             {gid: _group_of(process, running) for gid, process in self._newest.items()},
             {each.address: each.space for each in running},
@@ -79,6 +80,17 @@ class Situation:
         if descriptor is None or descriptor.state is not State.SERVING:
             return False
         return (descriptor.shard, descriptor.start, descriptor.end) == (shard.id, shard.start, shard.end)
+
+
+def _undiscoverable_controllers(running: list[Process], broken: set[frozenset[str]]) -> list[tuple[str, str]]:
+    """A replica that is cut off from all controllers that it knows cannot learn of a new one."""
+    controllers = {each.address for each in running if each.gid == CONTROLLER}
+    links = []
+    for replica in [each for each in running if each.gid != CONTROLLER]:
+        known = controllers.intersection(replica.group.controllers)
+        if known and all(frozenset((replica.address, each)) in broken for each in known):
+            links += [(replica.address, each) for each in controllers - known]
+    return links
 
 
 def _progress(process: Process) -> tuple[int, int]:
