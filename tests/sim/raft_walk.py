@@ -28,6 +28,7 @@ STEPS = 4000
 NODES = range(1, 6)
 # The range of the replicas' clock speeds. Leases must tolerate it (`--read-lease` allows 20%).
 DRIFT = (0.9, 1.1)
+PASSES_PER_HEARTBEAT = 2  # About this many calls of `_pass_time` make one tick.
 
 
 class Walk(Cores):
@@ -319,7 +320,7 @@ class Walk(Cores):
         self._loss = self._repeat = self._disorder = 0.0
         for replica in self.replicas.values():
             replica.paused = False
-        for _ in range(400):
+        for _ in range(400 + PASSES_PER_HEARTBEAT * self._longest_backoff()):
             for _ in range(200):
                 if not self.bag and not any(replica.writes for replica in self.replicas.values()):
                     break
@@ -339,6 +340,11 @@ class Walk(Cores):
                     return
             self._pass_time()
         raise AssertionError("the group does not settle")
+
+    def _longest_backoff(self) -> int:
+        """The heartbeats for which a leader still waits, after failed snapshots, before it sends another."""
+        leaders = [replica.core.role for replica in self.replicas.values() if replica.core.is_leader]
+        return max((peer.snapshot.cooldown for each in leaders for peer in each.progress.values()), default=0)
 
 
 def run_seed(seed: int) -> None:
