@@ -22,7 +22,7 @@ PROTOS := $(wildcard proto/*/*.proto)
 FIRST_SEED ?= 0
 CHAOS_SECONDS ?= 60
 
-.PHONY: up help run venv pins test test-slow test-release test-compat test-quick lint unit proto proto-check sim-soak sim-reach ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
+.PHONY: up help run venv pins test test-slow test-release test-quick lint unit proto proto-check sim-soak sim-reach ownership-search mutants celery-faults mutate tests-for chaos containers acceptance docs reference bench bench-vs-etcd bench-pairs bench-guard bench-scale bench-large bench-scale-out versions versions-lowest versions-newest prepare-versions wine clean
 
 # Containers often disable Python's bytecode cache. Every process then recompiles all of our code, which takes
 # longer than the rest of its startup.
@@ -158,13 +158,6 @@ test-slow: venv
 # tests/harness/release_tier.py lists them.
 test-release: venv
 	$(BIN)/python -m pytest -n 3 --dist worksteal --tier release
-
-## Run the last release's tests against a wheel of the working tree.
-# RELEASE=0.11 chooses another release, and TESTS some of its test files or folders. A failure must be fixed, or
-# listed with a reason in tests/compat/accepted_failures.toml.
-test-compat: venv
-	$(BIN)/python -m tests.compat.released_tests $(if $(RELEASE),--release $(RELEASE)) \
-	  $(if $(TESTS),--tests $(TESTS)) -- -n 3 --dist worksteal
 
 ## Do the same as `make unit`.
 test-quick: unit

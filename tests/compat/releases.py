@@ -33,6 +33,7 @@ COMMITS = {
     "0.14": "2b66a464",
     "0.15": "e72f703f",
     "0.16": "106e0a49",
+    "0.17": "7331058d",
 }
 PACKAGES = ("wire", "raft", "shardctrler", "client", "shardkv")
 
