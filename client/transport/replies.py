@@ -25,6 +25,7 @@ from shardkv.client.errors import (
     OutOfSpace,
     PermissionDenied,
     ShardKVError,
+    TransactionTooLarge,
     busy_error,
     error_for_status,
     with_reason,
@@ -62,9 +63,11 @@ from shardkv.wire.kv.frames import (
     busy_seconds,
 )
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
+from shardkv.wire.kv.transactions import MAX_SHARD_BYTES
 from shardkv.wire.rpc.retries import describe_redirect
 from shardkv.wire.upgrades import NO_VERSIONS_REASON, NOT_YET_REASON, with_upgrade_hint
 from shardkv.wire.util import backoff
+from shardkv.wire.util.text import format_mib
 
 # The statuses with which a server postpones an operation, and their reasons. It is retried after a backoff.
 DELAYED: dict[int, Rejection] = {
@@ -482,6 +485,11 @@ class ReplyHandler:
 
     def _error_for(self, operation: Operation, status: int, key: bytes) -> ShardKVError:
         """Build the error for a rejection. For a transaction, `key` is the key that caused it, if any."""
+        if status == Status.VALUE_TOO_LARGE and operation.kind in frames.TRANSACTIONS and not key:
+            return TransactionTooLarge(
+                f"the new values of the transaction would exceed {format_mib(MAX_SHARD_BYTES)}, including the "
+                "stored values that it appends to: write fewer keys at once"
+            )
         error = error_for_status(status, operation.kind)
         subject = f"key {quoted(key)}, in a transaction" if key else self._describe(operation)
         return type(error)(f"{subject}: {error}")

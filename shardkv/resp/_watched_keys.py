@@ -3,9 +3,11 @@
 A client computes its writes from what it reads after WATCH. So equal values at WATCH and at EXEC prove nothing:
 the client may have read a change that was then undone (the ABA problem). EXEC therefore compares versions too.
 
-Versions do not show every change. An absent key has none, a new deadline leaves the version as it is, and
-groups below feature level 6 have no versions at all. So EXEC also fails if a command of the same connection has
-found a watched key in another state.
+Versions do not show every change: an absent key has none, and a new deadline leaves the version as it is. For
+such keys, EXEC also expects that the group has recorded no touch since WATCH (`state/touches.py`).
+
+A group below `Feature.TOUCHES` records none. Its keys are *observed* instead: EXEC also fails if a command of
+the same connection has found one in another state.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from shardkv.resp.work import (
 from shardkv.wire.kv.entries import WireEntry
 from shardkv.wire.kv.frames import GET, TTL, Status
 from shardkv.wire.kv.transactions import fingerprint, fingerprint_of_entry
-from shardkv.wire.kv.versions import fingerprint_of_version
+from shardkv.wire.kv.versions import fingerprint_of_position, fingerprint_of_version
 
 
 class KeyState(NamedTuple):
@@ -45,18 +47,25 @@ class WatchedKeys:
     """The watched keys of one connection, from its first WATCH until EXEC or UNWATCH."""
 
     def __init__(self) -> None:
-        self.states: dict[bytes, KeyState] = {}
+        self.keys: set[bytes] = set()
+        self.states: dict[bytes, KeyState] = {}  # Only the observed keys have one.
         self.expected: list[tuple[bytes, bytes | None]] = []  # The commit must find these fingerprints.
         self.has_seen_change = False
 
-    def add(self, key: bytes, entry: WireEntry | None) -> None:
+    def add(self, key: bytes, entry: WireEntry | None, position: bytes | None) -> None:
+        """Watch a key. `position` is that of its group's touches, if the group has them."""
+        self.keys.add(key)
+        has_ttl = entry is not None and entry.ttl_ms is not None
+        if position is None:
+            self.states[key] = KeyState(None if entry is None else fingerprint(entry.value), has_ttl)
+        elif entry is None or has_ttl:
+            # A permanent key needs no position, because the removal of a TTL gives it a new version.
+            self.expected.append((key, fingerprint_of_position(position)))
         if entry is None:
-            self.states[key] = KeyState(None, has_ttl=False)
             self.expected.append((key, None))
             return
-        state = self.states[key] = KeyState(fingerprint(entry.value), has_ttl=entry.ttl_ms is not None)
         if entry.stamp is None:
-            self.expected.append((key, state.value_fingerprint))
+            self.expected.append((key, fingerprint(entry.value)))
         else:
             self.expected.append((key, fingerprint_of_entry(entry.value, entry.stamp)))
         if entry.version is not None:

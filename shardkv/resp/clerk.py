@@ -52,7 +52,7 @@ from shardkv.resp.work import (
     was_done,
 )
 from shardkv.wire.calls import Reason
-from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, WireEntry
+from shardkv.wire.kv.entries import FOR_BOTH, FOR_WATCH, WireEntry, split_position, unpack_entry
 from shardkv.wire.kv.frames import DELETE, GET, PUT, TTL, Status
 from shardkv.wire.kv.transactions import (
     MAX_KEYS,
@@ -62,7 +62,7 @@ from shardkv.wire.kv.transactions import (
     unpack_write_results,
     without_ttl,
 )
-from shardkv.wire.kv.versions import conditions_of
+from shardkv.wire.kv.versions import conditions_of, expected_position
 
 T = TypeVar("T")
 
@@ -241,11 +241,20 @@ class ProxyClerk(LoginClerk):
         footprint = footprint or footprint_of(works)
         reads = footprint.reads | {key: True for key, _ in expected}
         probing = self._probe_unread_groups(footprint.keys, reads)
+        untouched = Body(tuple([each for each in expected if expected_position(each[1]) is not None]))
+        # No read shows a touch. The commit does if it has the conditions, but only as a conflict.
+        must_check_touches = conditions is None
 
         async def attempt(tx: ProxyTransaction, executor: BufferedExecutor) -> list[Reply] | None:
+            nonlocal must_check_touches
             await executor.prefetch(reads)
             if expected and not tx.has_read(expected):
                 return None
+            if untouched.expected and must_check_touches:
+                status, _ = await self._internals.transact(untouched, self.time_left())
+                if status != Status.OK:
+                    return None
+            must_check_touches = True
             if conditions is not None:
                 tx.require_versions(conditions)
             replies = [await executor.do_work(work) for work in works]
@@ -325,15 +334,20 @@ class ProxyClerk(LoginClerk):
                     for ended in ends:
                         await ended.wait()
 
-    async def read_watched(self, keys: list[bytes]) -> dict[bytes, WireEntry | None]:
-        """Read values with their versions and the stamps of their deadlines, exactly as a transaction does."""
-        with ReadBudget():
-            found = await self._internals.read_entries(keys, FOR_BOTH, self.time_left())
-        # Servers up to 0.8 send a stamp only to a request for nothing else.
-        unstamped = [key for key, entry in found.items() if entry is not None and entry.stamp is None]
-        if unstamped:
-            with ReadBudget():
-                found |= await self._internals.read_entries(unstamped, FOR_TRANSACTION, self.time_left())
+    async def read_watched(self, keys: list[bytes]) -> dict[bytes, tuple[WireEntry | None, bytes | None]]:
+        """Read each key's entry with its version and stamp, and the position of its group's touches, if any."""
+        found: dict[bytes, tuple[WireEntry | None, bytes | None]] = {}
+
+        def on_result(key: bytes, status: int, reply: bytes) -> None:
+            position, entry = split_position(reply)
+            found[key] = unpack_entry(entry) if status == Status.OK else None, position
+
+        await self._read_each([(TTL, key, FOR_WATCH, READ_TRAFFIC, partial(on_result, key)) for key in keys])
+        # Servers of 0.17 do not know that request, and reply without a stamp.
+        unstamped = [key for key, (entry, _) in found.items() if entry is not None and entry.stamp is None]
+        await self._read_each(
+            [(TTL, key, FOR_BOTH, READ_TRAFFIC, partial(on_result, key)) for key in unstamped]
+        )
         return found
 
     # ---- Deletes

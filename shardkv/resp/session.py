@@ -310,12 +310,12 @@ class Session:
         if self.queue is not None:
             raise CommandError("ERR WATCH inside MULTI is not allowed")
         keys = [self.prefix + key for key in dict.fromkeys(arguments)]
-        new = [key for key in keys if key not in self.watched.states]
-        if len(new) + len(self.watched.states) > MAX_WATCHED:
+        new = [key for key in keys if key not in self.watched.keys]
+        if len(new) + len(self.watched.keys) > MAX_WATCHED:
             raise CommandError(f"ERR at most {MAX_WATCHED} keys can be watched")
         entries = await self._require_clerk().read_watched(new)
-        for key, entry in entries.items():
-            self.watched.add(key, entry)
+        for key, (entry, position) in entries.items():
+            self.watched.add(key, entry, position)
         self._watched_bytes += sum(map(len, new)) + STRING_OVERHEAD_BYTES * len(new)
         return OK
 

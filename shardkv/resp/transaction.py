@@ -7,6 +7,7 @@ keys it has, not on how many commands. A key is read only if a reply depends on 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple, assert_never
 
 from shardkv.client.errors import TransactionTooLarge, ValueTooLarge, error_for_status
@@ -44,7 +45,7 @@ from shardkv.wire.kv.frames import (
 )
 from shardkv.wire.kv.transactions import MAX_PART_KEYS, MAX_PARTS, PUT_KEEP_TTL, Body, without_ttl
 from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, unpack_with_ttl
-from shardkv.wire.kv.versions import fingerprint_of_version
+from shardkv.wire.kv.versions import expected_position, fingerprint_of_version
 
 MAX_OPERATIONS = MAX_PARTS * MAX_PART_KEYS  # The reads and writes that the servers accept in one transaction.
 
@@ -54,6 +55,9 @@ Expected = Sequence[tuple[bytes, bytes | None]]
 
 class ProxyTransaction(AsyncTransaction):
     """A transaction with the proxy's limits."""
+
+    transient_keys: Sequence[bytes] = ()
+    """The keys that it has put and then deleted. Their groups must see both, or WATCH would miss them."""
 
     def end_by(self, deadline: float) -> None:
         """Limit its reads, its commit, and the wait for the next attempt's turn."""
@@ -72,16 +76,17 @@ class ProxyTransaction(AsyncTransaction):
                 f"the transaction has {body.count} reads and writes of keys with {body.size} bytes, "
                 f"but the limits are {MAX_OPERATIONS} and {max_bytes} bytes"
             )
-        return body
+        puts = [(PUT, key, b"") for key in self.transient_keys]
+        return replace(body, writes=(*puts, *body.writes)) if puts else body
 
     def has_read(self, expected: Expected) -> bool:
-        """Whether the transaction has read these keys, and found what is expected."""
+        """Whether the transaction has read these keys, and found what is expected. This ignores touches."""
         found = set(self._buffer.read_set().expected)
         for key, _ in expected:
             entry = self._buffer.entry(key)
             if entry is not None and entry.version is not None:
                 found.add((key, fingerprint_of_version(entry.version)))
-        return found.issuperset(expected)
+        return found.issuperset(each for each in expected if expected_position(each[1]) is None)
 
     def require_versions(self, conditions: Body) -> None:
         """Let the commit validate these versions. By itself, it validates only values and deadlines."""
@@ -141,12 +146,13 @@ class BufferedWrite(NamedTuple):
     value: bytes | None  # None deletes the key.
     ttl_ms: int | None  # None leaves the deadline unchanged.
     changes_value: bool = True
+    follows_put: bool = False  # Whether this deletes a value that the transaction itself has written.
 
 
 class BufferedExecutor:
     """Executes commands in a transaction, with a write buffer. It implements `TransactionContext`."""
 
-    def __init__(self, tx: AsyncTransaction, limits: Limits) -> None:
+    def __init__(self, tx: ProxyTransaction, limits: Limits) -> None:
         self._tx, self._limits = tx, limits
         self._writes: dict[bytes, BufferedWrite] = {}
         # What the cluster has. The transaction remembers it too, but a call of it costs more than a command.
@@ -209,7 +215,13 @@ class BufferedExecutor:
         self.check_value_size(size)
         self.written_bytes += size - len((previous and previous.value) or b"")
         _check_size(self.written_bytes)
-        self._writes[key] = BufferedWrite(value, previous.ttl_ms if previous and ttl_ms is None else ttl_ms)
+        if previous is None:
+            self._writes[key] = BufferedWrite(value, ttl_ms)
+        else:
+            follows_put = value is None and (previous.value is not None or previous.follows_put)
+            self._writes[key] = BufferedWrite(
+                value, previous.ttl_ms if ttl_ms is None else ttl_ms, True, follows_put
+            )
 
     async def do(self, step: Step) -> Reply:
         kind, key, argument, _, to_reply = step
@@ -264,9 +276,12 @@ class BufferedExecutor:
 
     async def flush(self) -> None:
         """Pass the buffered writes to the transaction."""
+        self._tx.transient_keys = [key for key, write in self._writes.items() if write.follows_put]
         for key, write in self._writes.items():
             if write.value is None:
-                self._tx.delete(key)
+                # The deletion of an absent key is left out, because its group might count it as a touch.
+                if write.follows_put or self._stored_values.get(key, b"") is not None:
+                    self._tx.delete(key)
             elif write.ttl_ms is None:
                 await self._put_keeping_deadline(key, write.value)
             else:

@@ -4,6 +4,7 @@
     mbarrier<index>            a write barrier, by the index of its log entry (`barriers.py`)
     c<index>                   the retained changes of a log entry (`change_log.py`)
     d<key>                     client data (`values.py`), in key order, so that a split moves nothing
+    r, r<slot>                 the head and the pages of the ring of recent touches (`touches.py`)
     s<shard><session>          session entries, for the deduplication of retries
     t<shard><session><number>  two-phase commit participants
     j<shard><position>         the journal of a shard that is migrating out (`journal.py`)
@@ -35,6 +36,7 @@ SWEEP_DEBT = b"mowed"  # The number of session entries that this sweep owes a ch
 CHANGE_LOG = b"mchanges"  # The retention rule, and the state of the change log.
 CHANGE_LOG_TAIL = b"mchanged"  # The part of that state which changes with every row.
 BARRIER = b"mbarrier"
+TOUCHES = b"r"
 ALL_BARRIERS = (BARRIER, BARRIER + b"\xff")
 ALL_METADATA = (b"m", b"n")
 ALL_SESSIONS = (b"s", b"t")
@@ -91,6 +93,10 @@ def barrier_key(index: int) -> bytes:
 
 def barrier_index(item: bytes) -> int:
     return int.from_bytes(item.removeprefix(BARRIER), "big")
+
+
+def touch_key(slot: int) -> bytes:
+    return TOUCHES + slot.to_bytes(2, "big")
 
 
 def session_key(shard: int, session: bytes) -> bytes:

@@ -20,7 +20,12 @@ from shardkv.state.expiry import Expiry
 from shardkv.state.locks import Locks
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn.lock_table import LockTable
-from shardkv.state.txn.single_group import MAX_BATCHED_TRANSACTIONS, RANGE_COST_BYTES, SingleGroupTransactions
+from shardkv.state.txn.single_group import (
+    MAX_BATCHED_TRANSACTIONS,
+    RANGE_COST_BYTES,
+    SingleGroupTransactions,
+    renews_version,
+)
 from shardkv.state.values import ValueBatch
 from shardkv.state.write_context import (
     BAD_OPERATION,
@@ -80,6 +85,7 @@ KEY_COST_BYTES = 1 << 10  # A fixed charge to the work budget for each key of a 
 SKIPS_LOCK_CHECK = TRANSACTIONS | {ABANDON}
 
 ABANDONED = bytes([Status.ABANDONED])
+_TOUCHES_LEVEL = Feature.TOUCHES.level  # Looking up a member of an enum is slow for the hot path.
 
 
 class FrameWriter:
@@ -112,7 +118,8 @@ class FrameWriter:
         self._batch, self.max_value, self._transactions = batch, max_value, transactions
         self._expiry, self._locks = expiry, locks
         self._max_kind = MAX_KIND_BY_VERSION[version]
-        self._is_ordered = version >= frames.ORDERED_VERSION
+        # From `Feature.TOUCHES` on, a lock may postpone one EXPIRE of a key and let the next one pass.
+        self._is_ordered = version >= frames.ORDERED_VERSION or expiry.level >= _TOUCHES_LEVEL
         self._is_stopped = False
         self.postponed_keys: set[bytes] = set()  # A lock has postponed the current section's writes to these.
         # Whether a write of this frame now belongs to another shard, and will be retried there.
@@ -133,13 +140,13 @@ class FrameWriter:
         return self._transactions.version_of(key)
 
     def unlocked_range(
-        self, descriptor: ShardDescriptor, lock_table: LockTable, kind: int, key: bytes
+        self, descriptor: ShardDescriptor, lock_table: LockTable, kind: int, key: bytes, value: bytes
     ) -> ShardDescriptor | None:
         """The descriptor for a write at `key`, cut short before the first lock for a delete_range. None if
         `key` is locked.
         """
         # These change only the deadline, so a shared lock on the value does not block them.
-        if kind in DEADLINE_KINDS:
+        if kind in DEADLINE_KINDS and not renews_version(kind, value, self._expiry.level):
             is_locked = self._expiry.level >= Feature.EXACT_DEADLINES.level and lock_table.locks_deadline(key)
             return descriptor if lock_table.allows_read([key]) and not is_locked else None
         if kind != DELETE_RANGE:
@@ -296,8 +303,13 @@ class FrameWriter:
         if self._batch.get(layout.data_key(key)) is None:
             return NOT_FOUND
         if ttl_ms == NO_EXPIRY:
+            if renews_version(kind, value, self._expiry.level) and self._expiry.entries([key]) != [None]:
+                same_value = self._batch.value(key)
+                self._batch.write((key,), (same_value,))
+                self.charged_bytes += len(same_value or b"")
             self._expiry.clear(descriptor, (key,))
         else:
+            self._batch.touches.keys.append(key)
             self._expiry.set(descriptor, (key,), (ttl_ms,), self._expiry.fencing_tokens([key]))
         return OK
 

@@ -1,6 +1,7 @@
 """When EXEC commits after a WATCH, in a simulated cluster. `test_differential.py` compares that with Redis."""
 
 import asyncio
+from contextlib import nullcontext
 from itertools import cycle
 from unittest import mock
 
@@ -9,6 +10,7 @@ import pytest
 from shardkv.client.errors import BadRequest, PermissionDenied
 from shardkv.resp import connection, parser, session, transaction
 from shardkv.resp.clerk import ProxyClerk
+from shardkv.state.touches import TouchRing
 from tests.resp import watch_cases
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands
@@ -40,20 +42,25 @@ async def commits(client, other, script, queued):
 
 
 @pytest.mark.costly
-@in_world(**SMALL)
-async def test_exec_fails_after_a_change_that_the_connection_has_seen(world):
-    client, other = await two_clients(world)
-    for script, queued in zip(watch_cases.ABORTING, cycle(watch_cases.TRANSACTIONS)):
-        assert not await commits(client, other, script, queued), script
+@pytest.mark.parametrize("has_touches", [False, True])
+def test_exec_fails_after_a_change_that_the_connection_has_seen(has_touches):
+    @in_world(**SMALL)
+    async def scenario(world):
+        client, other = await two_clients(world)
+        for script, queued in zip(watch_cases.ABORTING, cycle(watch_cases.TRANSACTIONS)):
+            assert not await commits(client, other, script, queued), script
+
+    with nullcontext() if has_touches else mock.patch.object(TouchRing, "restart"):
+        scenario()
 
 
 @pytest.mark.costly
 @pytest.mark.parametrize("queued", watch_cases.TRANSACTIONS)
-def test_exec_fails_after_any_write_to_a_present_key_and_only_after_a_write(queued):
+def test_exec_fails_after_any_write_and_only_after_a_write(queued):
     @in_world(**SMALL)
     async def scenario(world):
         client, other = await two_clients(world)
-        for script in watch_cases.ABORTING_WITH_VERSIONS:
+        for script in watch_cases.ABORTING_WITH_VERSIONS + watch_cases.ABORTING_WITH_TOUCHES:
             assert not await commits(client, other, script, queued), script
         for number, script in enumerate(watch_cases.COMMITTING):
             assert await commits(client, other, script, queued.format(number)), script
@@ -76,6 +83,21 @@ async def test_the_commit_itself_validates_the_versions(world):
 
 
 @in_world(**SMALL)
+async def test_the_commit_itself_validates_the_touches(world):
+    client, other = await two_clients(world)
+    await client("WATCH", "a")
+    flush = transaction.BufferedExecutor.flush
+
+    async def touch_before_commit(executor):
+        await other("SET", "a", 1)
+        await other("DEL", "a")
+        await flush(executor)
+
+    with mock.patch.object(transaction.BufferedExecutor, "flush", touch_before_commit):
+        assert await execute(client, "GET b", "SET z 1") == ABORTED
+
+
+@in_world(**SMALL)
 async def test_versions_do_not_lower_the_limit_of_a_transaction(world):
     client, other = await two_clients(world)
     await client("MSET", "a", 1, "b", 1)
@@ -85,6 +107,11 @@ async def test_versions_do_not_lower_the_limit_of_a_transaction(world):
         await client("WATCH", "a", "b")
         await other("SET", "a", 1)
         assert await execute(client, "GET a", "SET z 2") == ABORTED
+        await client("WATCH", "c", "d")
+        assert await execute(client, "GET c", "SET z 3") == [None, "+OK"]
+        await client("WATCH", "c", "d")
+        await other.pipeline([["SET", "c", 1], ["DEL", "c"]])
+        assert await execute(client, "GET c", "SET z 4") == ABORTED
 
 
 @in_world(**SMALL)
@@ -103,10 +130,14 @@ async def test_a_watch_outlasts_a_split_a_merge_and_a_move(world):
     client, other = await two_clients(world)
     changed = client.proxy.connect()
     await client("MSET", "a", 1, "c", 1)
-    for change in (lambda: world.split(1, b"0/c"), lambda: world.merge(1), lambda: world.move(1, 2)):
+    for change, absent in (
+        (lambda: world.split(1, b"0/c"), ["b", "cc"]),
+        (lambda: world.merge(1), ["b", "cc"]),
+        (lambda: world.move(1, 2), []),
+    ):
         await changed("WATCH", "c")
         await other("SET", "c", 1)
-        await client("WATCH", "a", "b", "c")
+        await client("WATCH", "a", "c", *absent)
         await change()
         await world.settle()
         assert await execute(changed, "SET d 1") == ABORTED
@@ -115,15 +146,30 @@ async def test_a_watch_outlasts_a_split_a_merge_and_a_move(world):
 
 @pytest.mark.costly
 @in_world(**SMALL)
-async def test_what_watch_cannot_know(world):
-    """The manual states these differences from Redis."""
+async def test_watch_notices_a_key_that_has_expired_or_was_deleted_in_another_group(world):
     client, other = await two_clients(world)
-    assert await commits(client, other, "WATCH a; other SET a 1; other GET a; other DEL a", "SET c 1")
-    assert await commits(client, other, "SET a 1; WATCH a; other EXPIRE a 9; other PERSIST a", "SET c 1")
+    await client("WATCH", "a")
+    await other("SET", "a", 1, "PX", 50)
+    await asyncio.sleep(1)
+    assert await execute(client, "SET c 1") == ABORTED
+    await client("WATCH", "a")
+    for gid in (2, 1):
+        await other.pipeline([["SET", "a", 1], ["DEL", "a"]] if gid == 1 else [["PING"]])
+        await world.move(1, gid)
+        await world.settle()
+    assert await execute(client, "SET c 1") == ABORTED
+
+
+@pytest.mark.costly
+@in_world(**SMALL)
+async def test_a_move_fails_the_watch_of_a_key_that_is_absent_or_has_a_ttl(world):
+    """The manual states this difference from Redis."""
+    client, other = await two_clients(world)
     await client.pipeline([["SET", "a", 1, "EX", 1000], ["WATCH", "a"]])
+    await other("WATCH", "b")
     await world.move(1, 2)
     await world.settle()
-    assert await execute(client, "SET c 1") == ABORTED
+    assert [await execute(each, "SET c 1") for each in (client, other)] == [ABORTED, ABORTED]
 
 
 @in_world(**SMALL)

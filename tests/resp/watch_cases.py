@@ -44,7 +44,23 @@ ABORTING_WITH_VERSIONS = [
     "MSET a 5 z 5; WATCH a z; other SET z 5",
     "SET a 5; WATCH a; other EXPIRE a 100",  # This keeps the version, so EXEC must expect the deadline too.
 ]
+# Only the group's touches, and the new version at the removal of a TTL, reveal these changes.
+ABORTING_WITH_TOUCHES = [
+    *(
+        f"WATCH a; other SET a 1; other {end}"
+        for end in ("DEL a", "DEL a z", "GETDEL a", "RENAME a z", "FLUSHDB")
+    ),
+    "WATCH a; other MULTI & SET a 1 & DEL a & EXEC",
+    "WATCH a; other MULTI & SET a 1 & GET b & DEL a & SET c 1 EX 100 & EXEC",
+    "WATCH a; other MULTI & INCR a & INCR z & DEL a & EXEC",
+    "SET a 5; WATCH a; other EXPIRE a 100; other PERSIST a",
+    "SET a 5; WATCH a; other GETEX a EX 100; other GETEX a PERSIST",
+    "SET a 5; WATCH a; other MULTI & EXPIRE a 100 & PERSIST a & EXEC",
+    "SET a 5; WATCH a; other MULTI & EXPIRE a 100 & INCR z & PERSIST a & EXEC",
+]
 COMMITTING = [
+    "SET b 1; WATCH a; other DEL b; other SET b 1 EX 100; other EXPIRE b 200; other PERSIST b",
+    "SET a 5; WATCH a; other PERSIST a",
     f"WATCH a; {WITHOUT_EFFECT}",
     f"SET a text; WATCH a; {WITHOUT_EFFECT_IF_PRESENT}",
     f"SET a text EX 1000; WATCH a; {WITHOUT_EFFECT_IF_PRESENT}",

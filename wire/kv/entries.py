@@ -3,6 +3,7 @@
     request                                    reply
     a `TTL` read with FOR_READ,                one entry
     FOR_TRANSACTION or FOR_BOTH as its value
+    a `TTL` read with FOR_WATCH                POSITION_TAG | position | the reply to FOR_BOTH, even NOT_FOUND
     a range read with the flag `ENTRIES`       a page whose values are entries
 
     entry    flags u8 | TTL in ms u64 | length of the next two u8 | stamp | version u64 | value
@@ -17,6 +18,9 @@ ends with the holder's fencing token.
 The flags say whether the stamp and the key's version (`versions.py`) are present. Older clerks skip a version
 that stands alone, but would take one that follows a stamp for a part of it. So only FOR_BOTH gets the two
 together. Servers up to 0.8 take FOR_BOTH for FOR_READ, and reply without a stamp.
+
+The *position* is that of the group's touches (`shardkv/state/touches.py`). A group that has none omits it with
+its tag. Servers of 0.17 take FOR_WATCH for FOR_READ.
 """
 
 from __future__ import annotations
@@ -25,12 +29,15 @@ import struct
 from typing import NamedTuple
 
 from shardkv.wire.kv.frames import MalformedFrame
+from shardkv.wire.kv.versions import POSITION_BYTES
 
 HEADER = struct.Struct("<BQB")
 HAS_TTL, IS_LOCK, HAS_STAMP, HAS_VERSION = 1, 2, 4, 8
 FOR_READ = b"\1"  # Requests the version.
 FOR_TRANSACTION = b"\2"  # Requests the stamp.
 FOR_BOTH = b"\3"  # Requests the stamp and the version.
+FOR_WATCH = b"\4"  # Requests the stamp, the version and the position.
+POSITION_TAG = b"\x80"  # The flags of an entry never have this bit.
 TOKEN_BYTES = VERSION_BYTES = 8
 # The header of an entry that has only a version and a value.
 PLAIN_HEADER = HEADER.pack(HAS_VERSION, 0, VERSION_BYTES)
@@ -68,6 +75,14 @@ def pack_entry(entry: WireEntry) -> bytes:
         stamp_and_version += version.to_bytes(VERSION_BYTES, "big")
     header = HEADER.pack(flags, ttl_ms or 0, len(stamp_and_version))
     return b"".join((header, stamp_and_version, value))
+
+
+def split_position(reply: bytes) -> tuple[bytes | None, bytes]:
+    """Split the reply to FOR_WATCH into its position, if it has one, and its entry, if the key exists."""
+    if not reply.startswith(POSITION_TAG):
+        return None, reply
+    entry_at = len(POSITION_TAG) + POSITION_BYTES
+    return reply[len(POSITION_TAG) : entry_at], reply[entry_at:]
 
 
 def fencing_token_in(entry: WireEntry) -> int | None:

@@ -9,6 +9,9 @@ the fingerprint of an expectation.
 
 Both need a frame of `KEY_VERSIONS_VERSION`, because an older server would take that fingerprint for a value.
 `shardkv/state/values.py` describes how versions are assigned.
+
+A transaction can also expect that a key is untouched since a *position* (`shardkv/state/touches.py`). No value
+has such a fingerprint, so it simply fails at a group that has no positions.
 """
 
 from __future__ import annotations
@@ -40,6 +43,8 @@ ANY_VERSION = (1 << 64) - 1  # As an expected version, this matches every key, a
 CONDITION = struct.Struct("<QB")  # The fields are the expected version and the kind of the write.
 # The fingerprint of a version has this length, which no other fingerprint has.
 VERSION_FINGERPRINT_BYTES = ENTRY_FINGERPRINT_BYTES + 1
+POSITION_BYTES = 16
+POSITION_FINGERPRINT_BYTES = VERSION_FINGERPRINT_BYTES + 1  # This length is unique too.
 _PADDING = b"#" * (VERSION_FINGERPRINT_BYTES - 8)
 
 
@@ -75,6 +80,17 @@ def expected_version(fingerprint: bytes | None) -> int | None:
     return int.from_bytes(fingerprint[:8], "big")
 
 
+def fingerprint_of_position(position: bytes) -> bytes:
+    return position.ljust(POSITION_FINGERPRINT_BYTES, b"#")
+
+
+def expected_position(fingerprint: bytes | None) -> bytes | None:
+    """The position since which a key is expected to be untouched, or None for any other expectation."""
+    if fingerprint is None or len(fingerprint) != POSITION_FINGERPRINT_BYTES:
+        return None
+    return fingerprint[:POSITION_BYTES]
+
+
 def needs_versions(kind: int, value: bytes) -> bool:  # Hot path: runs per transaction.
     """Whether an operation has a condition on a version. False for a malformed transaction."""
     if kind not in KINDS_WITH_BODY:
@@ -99,8 +115,10 @@ def frame_version(kinds: bytes, values: Iterable[bytes]) -> int:  # Hot path: ru
 
 
 def conditions_of(body: Body) -> Body:
-    """A body with only those expectations of `body` that name versions."""
+    """A body with only those expectations of `body` that name versions or positions."""
     conditions = [
-        (key, fingerprint) for key, fingerprint in body.expected if expected_version(fingerprint) is not None
+        (key, fingerprint)
+        for key, fingerprint in body.expected
+        if expected_version(fingerprint) is not None or expected_position(fingerprint) is not None
     ]
     return Body(tuple(conditions))

@@ -19,7 +19,7 @@ from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import ShardDescriptor
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.values import value_in, values_in
-from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, pack_entry
+from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, FOR_WATCH, POSITION_TAG, pack_entry
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import (
     COMPARE,
@@ -162,17 +162,19 @@ class ReadOperations:
     ) -> Result:
         """Read a key's TTL. With an argument, read its whole entry (`wire/kv/entries.py`)."""
         machine = self._machine
-        wants_stamp = argument in (FOR_TRANSACTION, FOR_BOTH)
+        wants_stamp = argument in (FOR_TRANSACTION, FOR_BOTH, FOR_WATCH)
         if wants_stamp and machine.level < Feature.EXACT_DEADLINES.level and self._upgrade_is_imminent():
             return Status.NOT_YET, b"", 0
         stored = machine.engine.get(layout.data_key(key))
+        position = machine.touches.position if argument == FOR_WATCH else None
+        head = b"" if position is None else POSITION_TAG + position
         if stored is None:
-            return Status.NOT_FOUND, b"", 0
+            return Status.NOT_FOUND, head, 0
         if argument:
             (entry,) = wire_entries(machine, descriptor, [(key, stored)])
             stamp = machine.expiry.deadline_version(key) if wants_stamp else None
             version = None if argument == FOR_TRANSACTION else entry.version
-            return Status.OK, pack_entry(entry._replace(stamp=stamp, version=version)), 0
+            return Status.OK, head + pack_entry(entry._replace(stamp=stamp, version=version)), 0
         remaining_ms = machine.expiry.ttl_ms(key)
         packed_ttl = b"" if remaining_ms is None else pack_ttl(remaining_ms)
         return Status.OK, packed_ttl, 0

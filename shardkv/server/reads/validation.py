@@ -99,7 +99,16 @@ def validate_reads(machine: ShardMachine, request: bytes, log_after: LogAfter) -
         elif is_too_large or time.is_up():
             reads.remaining.append(at)
             continue
-        outcome = evaluate(read, state.get, state.walk, 0, False, machine.expiry.deadline_version, version_of)
+        outcome = evaluate(
+            read,
+            state.get,
+            state.walk,
+            0,
+            False,
+            machine.expiry.deadline_version,
+            version_of,
+            machine.touches.is_untouched,
+        )
         if outcome.status:  # Only `Status.OK` is 0.
             result = RETRY_RESULT if is_second_round else bytes([NOT_AS_EXPECTED]) + outcome.key
             return Status.OK, result, state.read_bytes

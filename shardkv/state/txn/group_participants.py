@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from math import inf
 
 from shardkv.raft.sessions import SessionClock, SessionEntry
 from shardkv.state import journal, layout
@@ -40,7 +41,12 @@ from shardkv.state.write_context import (
 )
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import NO_SESSION, PREPARE_FULL, SETTLE, MalformedFrame, Section
-from shardkv.wire.kv.transactions import ParticipantStatus, unpack_prepare, unpack_resolve
+from shardkv.wire.kv.transactions import (
+    MAX_PARTICIPANT_BYTES,
+    ParticipantStatus,
+    unpack_prepare,
+    unpack_resolve,
+)
 from shardkv.wire.kv.ttl import NO_EXPIRY
 
 
@@ -93,7 +99,9 @@ class GroupShardStore:
         may_be_expire = ttl_ms > 0 and not (is_rewritten and self._batch.has_versions)
         is_same = may_be_expire and self._batch.value(key) == value
         self._count_change(layout.data_key(key), value)
-        if not is_same:
+        if is_same:
+            self._batch.touches.keys.append(key)
+        else:
             self._batch.write((key,), (value,))
         if ttl_ms == KEEP_DEADLINE:
             self._expiry.revoke_holders(self._descriptor, (key,))
@@ -105,6 +113,13 @@ class GroupShardStore:
 
     def deadline_version(self, key: bytes) -> bytes | None:
         return self._expiry.deadline_version(key)
+
+    def is_untouched(self, key: bytes, position: bytes) -> bool:
+        return self._batch.touches.is_untouched(key, position)
+
+    @property
+    def max_new_bytes(self) -> float:
+        return MAX_PARTICIPANT_BYTES if self._expiry.level >= Feature.BOUNDED_TRANSACTIONS.level else inf
 
     def save(self, participant: Participant) -> None:
         item = layout.participant_key(self._descriptor.shard, participant.session, participant.number)

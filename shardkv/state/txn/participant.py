@@ -31,7 +31,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 from shardkv.raft.sessions import MAX_SEQ_WINDOW, SessionEntry
 from shardkv.shardctrler.shard_map import KeyRange, inside, overlap
 from shardkv.state.txn.lock_table import LockTable, Range, deadline_range
-from shardkv.state.txn.single_group import VersionLookup, evaluate, rewritten_keys, ttls_of
+from shardkv.state.txn.single_group import TOO_LARGE, VersionLookup, evaluate, rewritten_keys, ttls_of
 from shardkv.state.write_context import OK_PREFIX
 from shardkv.wire.kv.frames import FIRST_KEY, Status
 from shardkv.wire.kv.transactions import (
@@ -288,6 +288,13 @@ class ShardStore(Protocol):
 
     def deadline_version(self, key: bytes) -> bytes | None:
         """See `Expiry.deadline_version`."""
+
+    def is_untouched(self, key: bytes, position: bytes) -> bool:
+        """See `TouchRing.is_untouched`."""
+
+    @property
+    def max_new_bytes(self) -> float:
+        """The size of a participant's new values at which it votes no without computing the others."""
 
     def save(self, participant: Participant) -> None: ...
 
@@ -591,12 +598,19 @@ def prepare(
         ):
             return _record_status(session_entries[0], number, bytes([ParticipantStatus.NO, Status.LOCKED]))
     outcome = evaluate(
-        body, primary.get, primary.walk, primary.max_value, is_full, primary.deadline_version, version_of
+        body,
+        primary.get,
+        primary.walk,
+        primary.max_value,
+        is_full,
+        primary.deadline_version,
+        version_of,
+        primary.is_untouched,
+        primary.max_new_bytes,
     )
     if outcome.status != Status.OK:
-        return _record_status(
-            session_entries[0], number, bytes([ParticipantStatus.NO, outcome.status]) + outcome.key
-        )
+        key = body.primary_key if outcome is TOO_LARGE else outcome.key
+        return _record_status(session_entries[0], number, bytes([ParticipantStatus.NO, outcome.status]) + key)
 
     # The commit must not fail, so the new values and TTLs are computed now, and stored with the participant.
     ranges += tuple(dict.fromkeys([deadline_range(key) for key in body.deadline_keys if key not in written]))

@@ -18,17 +18,20 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from math import inf
 
 from shardkv.state import journal, layout
 from shardkv.state.expiry import Expiry
 from shardkv.state.ownership import Ownership, ShardDescriptor, State
 from shardkv.state.txn.lock_table import LockTable
 from shardkv.state.values import ValueBatch
-from shardkv.state.write_context import BAD_OPERATION, OK, OK_PREFIX
+from shardkv.state.write_context import BAD_OPERATION, FRAME_BYTES, OK, OK_PREFIX
 from shardkv.wire.kv.effects import apply_write
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.kv.frames import (
     APPEND,
+    DELETE,
     EXPIRE,
     INCR,
     TRANSACT_FULL,
@@ -40,6 +43,7 @@ from shardkv.wire.kv.transactions import (
     MAX_RANGE_BYTES,
     MAX_RANGE_PAIRS,
     MAX_RANGES_BYTES,
+    MAX_SHARD_BYTES,
     Body,
     covers_deadline,
     fingerprint,
@@ -49,9 +53,10 @@ from shardkv.wire.kv.transactions import (
     pair_count_of,
     unpack,
     unpack_puts,
+    without_ttl,
 )
-from shardkv.wire.kv.ttl import NO_EXPIRY
-from shardkv.wire.kv.versions import ANY_VERSION, expected_version
+from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl
+from shardkv.wire.kv.versions import ANY_VERSION, expected_position, expected_version
 
 Pairs = Iterable[tuple[bytes, bytes]]
 VersionLookup = Callable[[bytes], int]  # Returns the version of a key.
@@ -62,9 +67,12 @@ RANGE_COST_BYTES = 64 << 10
 MAX_BATCHED_TRANSACTIONS = 4  # Up to this many simple transactions may share one read of the engine.
 MAX_BATCHED_VALUES = 16  # One shared read fetches at most this many values, which may be large.
 
+PERMANENT = pack_ttl(NO_EXPIRY)  # The argument of an EXPIRE that removes the TTL.
+
 SCATTERED = bytes([Status.SCATTERED])
 LOCKED = bytes([Status.LOCKED])
 RESTORING = bytes([Status.RESTORING])
+_BOUNDED_LEVEL = Feature.BOUNDED_TRANSACTIONS.level  # Looking up a member of an enum is slow for the hot path.
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +88,10 @@ class Outcome:
     results: list[int] = field(default_factory=list)  # The result of each write, if the caller wants them.
 
 
+# The outcome of a transaction whose new values are too large together. Only this failure names no key.
+TOO_LARGE = Outcome(Status.VALUE_TOO_LARGE)
+
+
 def evaluate(
     body: Body,
     get: Callable[[bytes], bytes | None],
@@ -88,21 +100,26 @@ def evaluate(
     is_full: bool = False,
     deadline_version_of: Callable[[bytes], bytes | None] = lambda key: None,
     version_of: VersionLookup | None = None,
+    is_untouched: Callable[[bytes, bytes], bool] = lambda key, position: False,
+    max_new_bytes: float = inf,
 ) -> Outcome:
     """Validate a transaction's read set, and compute its writes. Changes nothing.
 
     `get` returns a key's value, and `walk` the pairs of a range in order. `is_full` means that the body has the
     full format, which allows TTLs, and that its caller wants the result of each write. For
     `deadline_version_of`, see `Expiry.deadline_version`. `version_of` is None if the group has no versions.
+    For `is_untouched`, see `TouchRing`. `max_new_bytes` limits the total size of the written keys' values.
     """
     for key, expected in body.expected:
         value = get(key)
         if (None if value is None else fingerprint(value)) == expected:
             continue
-        # The expectation may be about the key's version, or about its value together with its deadline.
+        # The expectation may be about the key's version, its touches, or its value together with its deadline.
         version = None if version_of is None else expected_version(expected)
         if version_of is not None and version is not None:
             holds = version in (ANY_VERSION, version_of(key))
+        elif (position := expected_position(expected)) is not None:
+            holds = is_untouched(key, position)
         else:
             stamp = deadline_version_of(key) if covers_deadline(expected) else None
             holds = value is not None and stamp is not None and fingerprint_of_entry(value, stamp) == expected
@@ -127,9 +144,11 @@ def evaluate(
 
     outcome = Outcome()
     changes = outcome.changes
+    new_bytes = 0
     for kind, key, argument in body.writes:
         if key in changes:  # The transaction has written it before.
             before = changes[key]
+            new_bytes -= len(before or b"")
         elif is_full or kind in READ_MODIFY_WRITE:
             before = get(key)
         else:  # A read is charged to the work budget, so a write that needs no previous value must not read.
@@ -137,7 +156,11 @@ def evaluate(
         effect = apply_write(kind, argument, before, max_value)
         if isinstance(effect, Status):
             return Outcome(effect, key)
-        changes[key], ttl_ms, result = effect
+        after, ttl_ms, result = effect
+        changes[key] = after
+        new_bytes += len(after or b"")
+        if new_bytes > max_new_bytes:
+            return TOO_LARGE
         if is_full:
             outcome.results.append(result)
             if ttl_ms is not None:
@@ -165,6 +188,14 @@ def ttls_of(body: Body, outcome: Outcome, is_full: bool) -> dict[bytes, int]:
 def rewritten_keys(body: Body) -> set[bytes]:
     """The keys with a write other than EXPIRE. They get a new version even if their value stays the same."""
     return {key for kind, key, _ in body.writes if kind != EXPIRE}
+
+
+def renews_version(kind: int, argument: bytes, level: int) -> bool:
+    """Whether a write removes a TTL, at a level at which that rewrites the value with a new version.
+
+    Otherwise nothing would tell a permanent key from one that has had a TTL meanwhile.
+    """
+    return kind == EXPIRE and argument == PERMANENT and level >= Feature.TOUCHES.level
 
 
 class SingleGroupTransactions:
@@ -243,25 +274,26 @@ class SingleGroupTransactions:
                 return LOCKED, 0
         batch = self._batch
         read += [key for kind, key, _ in body.writes if is_full or kind in READ_MODIFY_WRITE]
-        current = dict(zip(read, batch.values(read), strict=True))
-        value_bytes = sum(map(len, filter(None, current.values())))
+        current, value_bytes = self._read_values(body, list(dict.fromkeys(read)))
         self._read_bytes = len(packed) + value_bytes + RANGE_COST_BYTES * len(body.ranges)
         version_of = self.version_of if batch.has_versions else None
+        get = current.__getitem__ if value_bytes <= FRAME_BYTES else partial(self._kept_or_stored, current)
+        max_new_bytes = MAX_SHARD_BYTES if self._expiry.level >= _BOUNDED_LEVEL else inf
         outcome = evaluate(
-            body, current.__getitem__, self._walk, max_value, is_full, self._expiry.deadline_version, version_of
+            body,
+            get,
+            self._walk,
+            max_value,
+            is_full,
+            self._expiry.deadline_version,
+            version_of,
+            batch.touches.is_untouched,
+            max_new_bytes,
         )
         self._outcomes[outcome.status] += 1
         if outcome.status:
             return bytes([outcome.status]) + outcome.key, self._read_bytes
-        changes = outcome.changes
-        if is_full:  # Some writes, such as EXPIRE, leave the value unchanged.
-            # Python interns short values, so identity alone would also hide a put of an equal one.
-            rewritten = rewritten_keys(body) if batch.has_versions else ()
-            changes = {
-                key: value
-                for key, value in changes.items()
-                if value is not current[key] or (value is not None and key in rewritten)
-            }
+        changes = self._changed_values(body, outcome.changes, current) if is_full else outcome.changes
         batch.write(list(changes), list(changes.values()))
         for descriptor in shards:
             if descriptor.state is State.LENDING:
@@ -275,6 +307,62 @@ class SingleGroupTransactions:
                 self._expiry.revoke_holders(descriptor, same_ttl)
         reply = OK_PREFIX + pack_write_results(outcome.results) if is_full else OK
         return reply, self._read_bytes
+
+    def _read_values(self, body: Body, keys: list[bytes]) -> tuple[dict[bytes, bytes | None], int]:
+        """Read the values of a transaction's keys. Returns those that it keeps, and the size of all.
+
+        A tiny transaction can name hundreds of large values, so only the first `FRAME_BYTES` are kept. Beyond
+        that, a value is left out, to be read again, or is replaced by an empty one if only its presence counts.
+        """
+        kept: dict[bytes, bytes | None] = {}
+        total_bytes = 0
+        for start in range(0, len(keys), MAX_BATCHED_VALUES):
+            some_keys = keys[start : start + MAX_BATCHED_VALUES]
+            values = self._batch.values(some_keys)
+            total_bytes += sum(map(len, filter(None, values)))
+            pairs = zip(some_keys, values, strict=True)
+            if total_bytes <= FRAME_BYTES or not self._batch.has_versions:
+                kept.update(pairs)
+            else:
+                needed = self._keys_whose_values_count(body)
+                kept.update((key, value and b"") for key, value in pairs if not value or key not in needed)
+        return kept, total_bytes
+
+    def _keys_whose_values_count(self, body: Body) -> set[bytes]:
+        keys = {key for key, _ in body.expected}
+        for kind, key, argument in body.writes:
+            is_update = without_ttl(kind, argument)[0] in READ_MODIFY_WRITE
+            if is_update or renews_version(kind, argument, self._expiry.level):
+                keys.add(key)
+        return keys
+
+    def _kept_or_stored(self, kept: dict[bytes, bytes | None], key: bytes) -> bytes | None:
+        return kept[key] if key in kept else self._batch.value(key)
+
+    def _changed_values(
+        self, body: Body, final: dict[bytes, bytes | None], kept: dict[bytes, bytes | None]
+    ) -> dict[bytes, bytes | None]:
+        """Those final values of a full transaction that must be written. Records the touches of the others.
+
+        A new deadline leaves the value unchanged, and so does any write after which an absent key is absent.
+        """
+        if not self._batch.has_versions:
+            return {key: value for key, value in final.items() if value is not kept[key]}
+        given_values = {key for kind, key, _ in body.writes if kind not in (EXPIRE, DELETE)}
+        level = self._expiry.level
+        permanent = {key for kind, key, argument in body.writes if renews_version(kind, argument, level)}
+        changes: dict[bytes, bytes | None] = {}
+        for key, value in final.items():
+            if value is None:
+                # `kept` lacks only keys that exist.
+                is_written, is_touched = kept.get(key, b"") is not None, key in given_values
+            else:
+                is_written, is_touched = key in given_values or key in permanent, True
+            if is_written:
+                changes[key] = value
+            elif is_touched:
+                self._batch.touches.keys.append(key)
+        return changes
 
     def _journal_changes(self, descriptor: ShardDescriptor, changed: Iterable[bytes]) -> None:
         """Add the changed keys of a shard that is migrating out to its journal."""

@@ -1,0 +1,103 @@
+"""A ring buffer of the changes that leave no version behind: deletions of keys, and changes of their deadlines.
+
+Redis's WATCH must notice every write, and Redis calls each such write a *touch*. Most touches give their key a
+new version. But an absent key has no version, and a new deadline keeps it, so these changes can be undone
+without a trace (the ABA problem). From `Feature.TOUCHES` on, the group therefore keeps the hashes of the keys
+of its last `PAGES * PAGE_TOUCHES` such touches, in order. A client reads the ring's current *position*, and its
+transaction can then expect that a key has not been touched since.
+
+That expectation never holds wrongly. It fails needlessly if the ring has dropped the position, if two hashes
+collide, or if the ring has *restarted*. It restarts whenever keys may have changed outside this group's log: at
+the arrival of a shard, a restore or a recovery. A position names its group, so it does not survive a move.
+
+The ring is stored in a fixed set of pages that are overwritten in turn, so it leaves no tombstones. A batch of
+entries writes each page once, and the result does not depend on how the entries were batched.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from zlib import crc32
+
+from shardkv.state import layout
+from shardkv.storage.engine import WriteBatch
+
+# These two decide which expectations hold, so they are part of the format.
+PAGE_TOUCHES = 64
+PAGES = 2048
+HASH_BYTES = 4
+PAGE_BYTES = PAGE_TOUCHES * HASH_BYTES
+HEAD = struct.Struct(">QQQ")  # The fields are the gid, the number at the last restart, and the touches since.
+POSITION = struct.Struct(">QQ")  # The fields are the gid and the number of the next touch.
+
+
+class TouchRing:
+    """The recent touches of one group. It records nothing before its first `restart`."""
+
+    def __init__(self, batch: WriteBatch) -> None:
+        self._batch = batch
+        self.keys: list[bytes] = []
+        """The touched keys that are not hashed yet. Writers append to this list, which is never replaced."""
+        self._gid, self._first, self._count = HEAD.unpack(batch.get(layout.TOUCHES) or bytes(HEAD.size))
+        self._stored_count = self._count
+        # The hashes of all pages that the ring has now, from the oldest one on.
+        pages = batch.get_many([layout.touch_key(page % PAGES) for page in self._pages()])
+        self._hashes = bytearray().join([page or b"" for page in pages])
+
+    @property
+    def position(self) -> bytes | None:
+        """The position after the last touch, or None if the ring has not begun."""
+        self._hash_keys()
+        return POSITION.pack(self._gid, self._first + self._count) if self._first else None
+
+    def is_untouched(self, key: bytes, position: bytes) -> bool:
+        """Whether it is certain that the key has not been touched since the ring had this position."""
+        self._hash_keys()
+        gid, number = POSITION.unpack(position)
+        offset = (number - self._first - self._pages().start * PAGE_TOUCHES) * HASH_BYTES
+        if not self._first or gid != self._gid or not 0 <= offset <= len(self._hashes):
+            return False
+        # A match across two hashes is as rare and as harmless as a collision.
+        return self._hashes.find(array("I", [crc32(key)]).tobytes(), offset) < 0
+
+    def restart(self, gid: int, token: int) -> None:
+        """Invalidate all earlier positions. `token` is the group's bound for fencing tokens.
+
+        A recovery skips many tokens, so the new positions also exceed those of the entries that it has lost.
+        """
+        self.store()
+        self._gid, self._first = gid, max(self._first + self._count + 1, token)
+        self._count = self._stored_count = 0
+        self._hashes.clear()
+        self._store_head()
+
+    def store(self) -> None:  # Hot path: runs per batch.
+        """Add the changed pages to the batch."""
+        if self.keys:
+            self._hash_keys()
+        if self._count == self._stored_count:
+            return
+        pages = self._pages()
+        for page in range(max(pages.start, self._stored_count // PAGE_TOUCHES), pages.stop):
+            offset = (page - pages.start) * PAGE_BYTES
+            self._batch.put(layout.touch_key(page % PAGES), bytes(self._hashes[offset : offset + PAGE_BYTES]))
+        self._stored_count = self._count
+        self._store_head()
+
+    def _store_head(self) -> None:
+        self._batch.put(layout.TOUCHES, HEAD.pack(self._gid, self._first, self._count))
+
+    def _hash_keys(self) -> None:
+        """Move `keys` into the ring, and drop the pages that the new ones replace."""
+        if self._first and self.keys:
+            oldest = self._pages().start
+            self._hashes += array("I", map(crc32, self.keys))
+            self._count += len(self.keys)
+            del self._hashes[: (self._pages().start - oldest) * PAGE_BYTES]
+        self.keys.clear()
+
+    def _pages(self) -> range:
+        """The numbers of the pages in the ring, which count from its last restart. The last may be partial."""
+        end = (self._count + PAGE_TOUCHES - 1) // PAGE_TOUCHES
+        return range(max(0, end - PAGES), end)
