@@ -352,6 +352,26 @@ async def test_a_transaction_may_fill_a_shard_but_does_not_wait_for_itself(world
     assert await clerk.ttl(large[63]) < 1001
 
 
+@below(SHARD_DATA)
+@above(SHARD_DATA)
+@cluster()
+async def test_the_new_values_of_one_operation_are_limited_at_every_front_end(world):
+    await world.wait_for_levels()
+    clerk, redis = world.clerk(timeout=10), SimulatedProxy(world).connect()
+    names = [b"%d" % number for number in range(65)]
+    keys = [b"0/" + name for name in names]
+    await store(clerk, keys, bytes(MIB - 9))
+    assert await atomic_of(clerk, "expire", keys, 1000).commit()
+    for write, argument in (("append", b"1"), ("expire", None)):
+        async with refused(world, "new values of the transaction would exceed 64 MiB"):
+            await atomic_of(clerk, write, keys, argument).commit()
+    assert (await failure(txn(world, [Write(key=key, append=b"1") for key in keys], seq=1)))[1] == "too-large"
+    appends = [["APPEND", name, "1"] for name in names]
+    assert "64 MiB" in (await redis.pipeline([["MULTI"], *appends, ["EXEC"]]))[-1]
+    assert await redis.pipeline(appends) == [MIB - 8] * 65, "nothing was appended, and a pipeline has no limit"
+    assert await atomic_of(clerk, "append", keys[:64], b"2").execute() == [MIB - 7] * 64
+
+
 @below(VALUE)
 @cluster(limits=HIGHEST)
 async def test_the_largest_values_work_in_one_operation_and_half_of_them_across_groups(world):

@@ -174,7 +174,8 @@ def test_connection_commands_get_the_same_replies(proxy, real, script):
 
 @pytest.mark.processes
 def test_watches_stop_the_same_transactions(proxy, real, two_groups, redis_port):
-    scripts = [*watch_cases.ABORTING, *watch_cases.ABORTING_WITH_VERSIONS, *watch_cases.COMMITTING]
+    scripts = [*watch_cases.ABORTING, *watch_cases.ABORTING_WITH_VERSIONS]
+    scripts += [*watch_cases.ABORTING_WITH_TOUCHES, *watch_cases.COMMITTING]
     with RawClient(two_groups) as other_at_proxy, RawClient(redis_port) as other_at_redis:
         for number, (script, queued) in enumerate(zip(scripts, cycle(watch_cases.TRANSACTIONS))):
             ours = watch_cases.play(proxy, other_at_proxy, script, queued.format(number))

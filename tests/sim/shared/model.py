@@ -15,7 +15,7 @@ from enum import Enum
 from math import inf
 from typing import NamedTuple
 
-READS = ("get", "exists", "length", "version", "ttl")
+READS = ("get", "exists", "length", "version", "last change", "ttl")
 ANY_VERSION = 2**64 - 1
 COUNTERS = range(-(2**63), 2**63)
 ROUNDING_SECONDS = 0.002  # The servers count time in whole milliseconds.
@@ -92,6 +92,8 @@ def apply(operation: Operation, key: Key, during: Between, new_version: int) -> 
             return len(key.value or b""), key
         case "version":
             return version, key
+        case "last change":  # Unlike a version, it also shows the deletion of a key.
+            return key.version, key
         case "ttl":
             return _remaining_ttl(key, during) if exists else None, key
         case "put":

@@ -376,17 +376,13 @@ class RedisDoor(Door):
             self.history.counts["late repetitions"] += 1
 
     async def watch(self) -> None:
-        """If the EXEC commits, no watched key has a new version, and all that was read of them still holds.
-
-        caveats.md: "`WATCH` does not notice if a missing key is created and deleted again, unless the same
-        connection reads or writes the key while it exists." So the version of an absent key counts as 0.
-        """
+        """If the EXEC commits, no watched key was written or deleted, and all that was read of them holds."""
         keys, began = self.draws.keys(2), self.history.now()
         (reply,) = await self.send([("WATCH", *map(name_of, keys))])
         if outcome_of(reply) is not DONE:
             return
         conditions = [self._unchanged(key) for key in keys]
-        if self.rng.random() < 0.5:  # A version shows neither a deletion nor a new TTL.
+        if self.rng.random() < 0.5:  # A new TTL is no change of the key.
             conditions += await self._read([self._draw(("PTTL",), [key]) for key in keys])
         await self.think()
         conditions += await self._read_again(keys)
@@ -423,8 +419,8 @@ class RedisDoor(Door):
         return [read] if call.outcome is DONE else []
 
     def _check_conflict(self, keys: Sequence[bytes], conditions: Sequence[Operation], began: float) -> None:
-        """caveats.md: `EXEC` "fails if a watched key with a TTL has moved to another group"."""
-        without_ttl = {each.key for each in conditions if each.kind == "ttl" and each.result in (None, inf)}
+        """redis.md: only for a key "that is absent or has a TTL" can `EXEC` fail needlessly."""
+        without_ttl = {each.key for each in conditions if each.kind == "ttl" and each.result == inf}
         writes = [call for call in self.history.calls if call.ended > began and call.outcome in (DONE, UNKNOWN)]
         written = {each.key for call in writes if call.is_write for each in call.operations}
         is_quiet = all(self.history.changes[key][-1].time < began and key not in written for key in keys)
@@ -432,7 +428,7 @@ class RedisDoor(Door):
             raise WrongReply(f"{self.name}: EXEC has failed, but nobody has written {keys} since {began:.4f}")
 
     def _unchanged(self, key: bytes) -> Operation:
-        return Operation("version", key, result=Between(0, self.history.changes[key][-1].version))
+        return Operation("last change", key, result=Between(0, self.history.changes[key][-1].version))
 
     async def watch_in_pipeline(self) -> None:
         """redis.md: if `WATCH` fails, the proxy "rejects all commands that arrive meanwhile"."""
