@@ -11,7 +11,7 @@ RaftError
 └── Stopped           This replica has stopped, on request or because of a fault.
 PeerFault             A peer's message contradicts this replica's state, and was rejected.
 StorageError
-├── CorruptLog        The log is corrupt before its end. The error names the file and offset.
+├── CorruptLog        The log is corrupt or incomplete. The error names the file and offset.
 ├── CorruptEntry      An entry changed in this replica's memory before it was written.
 ├── CorruptState      A file of the state machine is corrupt, but the log is intact.
 ├── NewerFormat       A file has a format that this installation cannot read.
@@ -92,7 +92,7 @@ class StorageError(Exception):
 
 
 class CorruptLog(StorageError):
-    """The log is corrupt before its end, so the replica cannot start."""
+    """The log is corrupt, or lacks something that it once had, so the replica cannot run."""
 
     def __init__(self, file: str, offset: int, reason: str) -> None:
         self.detail = f"corrupt at byte {offset}: {reason}"
@@ -100,7 +100,8 @@ class CorruptLog(StorageError):
         super().__init__(
             f"{self.finding}. The replica may have lost votes or entries. Move its data directory away, start "
             "the replica on an empty directory with its usual command, and add it again with "
-            "`shardkv admin member replace GID N N=HOST:PORT`, where N is its number"
+            "`shardkv admin member replace GID N N=HOST:PORT`, where N is its number. If its group has no "
+            "other replica, keep the directory, and run `shardkv recover` on it instead"
         )
         self.file, self.offset, self.reason = file, offset, reason
 

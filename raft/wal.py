@@ -18,8 +18,9 @@ it, so recovery truncates it and reports that. A checksum failure anywhere else 
 The salt ensures that bytes which users store never pass for a batch. Its first half, the marker, ensures that
 they do not even look like one, or recovery might take hours to check them.
 
-Corruption of the very last batch is indistinguishable from a torn write. So the status reports each truncation,
-and `docs/guarantees.md` states what can be lost.
+The segments alone cannot show that the first or the last of them are missing, or that a bad last batch had been
+synced. So another file records the log's *extent* (`integrity/extent.py`), and a log that is shorter than that
+is corrupt too. The record lags by a second, so the status still reports each truncation.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
@@ -35,10 +36,26 @@ import google_crc32c
 
 from shardkv.raft.disk import Unreadable
 from shardkv.raft.errors import CorruptEntry, CorruptLog, WrongDirectory
-from shardkv.raft.integrity.checked_file import pack_file, unpack_file
+from shardkv.raft.integrity.extent import (
+    EXTENT_FILE,
+    Extent,
+    ExtentRecorder,
+    read_extent,
+    segment_name,
+    segment_number,
+)
 from shardkv.raft.interfaces import Directory, File
 from shardkv.raft.protocol.log import payload_bytes
-from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, SnapshotMeta, Term
+from shardkv.raft.protocol.messages import (
+    LOG_START,
+    Entry,
+    EntryKind,
+    HardState,
+    Index,
+    Position,
+    SnapshotMeta,
+    Term,
+)
 from shardkv.raft.protocol.ready import Write, merge_writes
 from shardkv.raft.protocol.waits import Wait
 from shardkv.wire.util.loggers import logger_of
@@ -58,10 +75,6 @@ BASE = struct.Struct("<BQQ")  # The fields are record kind, index and term.
 RECORD_HARD_STATE = 1
 RECORD_ENTRY = 2
 RECORD_BASE = 3
-# This file names the newest segment, so that its loss is detected (`_check_newest`).
-NEWEST_SEGMENT_FILE = "newest-segment"
-NEWEST_MAGIC = b"SKVNEWST"
-NEWEST_VERSION = 1
 # A segment also ends at this many entries. A restart reads all of the oldest one, even its compacted entries.
 MAX_SEGMENT_ENTRIES = 20_000
 
@@ -80,6 +93,10 @@ class RecoveredLog:
     @property
     def last_index(self) -> Index:
         return self.base_index + len(self.entries)
+
+    @property
+    def end(self) -> Position:
+        return Position(self.entries[-1].term if self.entries else self.base_term, self.last_index)
 
     def replay_entry(self, entry: Entry) -> None:
         """Add an entry. It replaces any entry at its index, and those after it (§5.3)."""
@@ -149,7 +166,10 @@ class Wal:
         self._segments: list[_Segment] = []  # The oldest segment is first.
         self._obsolete: list[str] = []  # These segments wait to be deleted.
         self._removing: asyncio.Task[None] | None = None  # This task runs `_remove_obsolete`.
-        self._recording_newest: asyncio.Task[None] | None = None  # This task runs `_record_newest`.
+        self.recorder = ExtentRecorder(directory, self._extent)
+        # These two are only kept for the record of the extent, which describes them.
+        self.held: Mapping[int, Position] = {}
+        self._required = LOG_START
         # Each new segment begins with a copy of these two.
         self._hard_state = recovered.hard_state
         self._base = (recovered.base_index, recovered.base_term)
@@ -176,6 +196,17 @@ class Wal:
             self._entry_count += len(entries)
             segment = self._segments[-1]
             segment.last_index = max(segment.last_index, entries[-1].index)
+        self.recorder.record_later()
+
+    def set_held(self, held: Mapping[int, Position]) -> None:
+        """Record in the background how far the members' logs reach. Raises OSError."""
+        self.held = held
+        self.recorder.record_later()
+
+    async def record_missing(self, position: Position) -> None:
+        """Record that the log has lost the entry at `position`, so that it no longer opens. Raises OSError."""
+        self._required = position
+        await self.recorder.record()
 
     async def raise_term_to(self, applied_term: Term) -> HardState:
         """Durably raise the term to at least `applied_term`, and return the hard state.
@@ -204,6 +235,7 @@ class Wal:
             await self._file.append(batch)
             self._size += len(batch)
             self._sequence += 1
+            self.recorder.record_later()
         obsolete = self._count_obsolete_segments(index)
         self._obsolete += [segment.name for segment in self._segments[:obsolete]]
         del self._segments[:obsolete]
@@ -236,7 +268,8 @@ class Wal:
             self._removing = None
 
     def close(self) -> None:
-        cancel(self._removing, self._recording_newest)
+        cancel(self._removing)
+        self.recorder.stop()
         self._close_file()
 
     def _close_file(self) -> None:
@@ -247,33 +280,39 @@ class Wal:
     async def _roll(self) -> None:
         """Begin a new segment with a copy of the hard state and the base."""
         self._close_file()
-        number = _segment_number(self._segments[-1].name) + 1 if self._segments else 1
-        name = f"wal-{number:016x}.log"
-        self._salt = self._rng.randbytes(8)
-        header = SEGMENT_HEADER.pack(
-            SEGMENT_MAGIC, FORMAT_VERSION, self._salt, _header_checksum(FORMAT_VERSION, self._salt)
-        )
-        state = _pack_hard_state(self._hard_state) + BASE.pack(RECORD_BASE, *self._base)
-        first = header + self._pack_batch(state)
+        number = segment_number(self._segments[-1].name) + 1 if self._segments else 1
+        name = segment_name(number)
+        first = self._begin_segment()
         self._file = await self._directory.create(name, first)
         self._size = len(first)
         self._entry_count = 0
         self._sequence += 1
         self._segments.append(_Segment(name, 0))
-        # A task that is still running will record this segment too.
-        if self._recording_newest is None or self._recording_newest.done():
-            if self._recording_newest is not None:
-                self._recording_newest.result()  # This raises OSError if the task failed.
-            self._recording_newest = asyncio.get_running_loop().create_task(self._record_newest())
+        self.recorder.record_soon()
 
-    async def _record_newest(self) -> None:
-        """Record the newest segment's name in the background. Until then, its loss would go undetected."""
-        recorded = ""
-        while recorded != self._segments[-1].name:  # Another segment may begin while the file is written.
-            newest = self._segments[-1].name
-            content = pack_file(NEWEST_MAGIC, NEWEST_VERSION, newest.encode())
-            await self._directory.replace(NEWEST_SEGMENT_FILE, content)
-            recorded = newest
+    def _begin_segment(self, *records: bytes) -> bytes:
+        """Draw a salt, and return a header and a first batch with the hard state, the base and `records`."""
+        self._salt = self._rng.randbytes(8)
+        header = SEGMENT_HEADER.pack(
+            SEGMENT_MAGIC, FORMAT_VERSION, self._salt, _header_checksum(FORMAT_VERSION, self._salt)
+        )
+        state = _pack_hard_state(self._hard_state) + BASE.pack(RECORD_BASE, *self._base)
+        return header + self._pack_batch(state, *records)
+
+    def _extent(self) -> Extent:
+        """Return the extent of the durable log."""
+        if not self._segments:
+            return Extent(held=self.held)
+        base_index, _ = self._base
+        oldest = self._segments[self._count_obsolete_segments(base_index)]
+        return Extent(
+            newest_segment=segment_number(self._segments[-1].name),
+            batches=self._sequence,
+            oldest_segment=segment_number(oldest.name),
+            oldest_last_index=oldest.last_index,
+            required=self._required,
+            held=self.held,
+        )
 
     def _pack_batch(self, *records: bytes) -> bytes:
         checksum = _checksum(self._salt, self._sequence, *records)
@@ -375,7 +414,7 @@ def pack_entries(entries: Sequence[Entry]) -> list[bytes]:  # Hot path: runs per
 def unpack_entries(records: bytes) -> list[Entry]:
     """Parse what `pack_entries` has returned for consecutive entries. Raises ValueError."""
     recovered = RecoveredLog()
-    _replay(records, recovered)
+    replay_batch(records, recovered)
     return recovered.entries
 
 
@@ -394,10 +433,6 @@ def _header_checksum(version: int, salt: bytes) -> int:
     return int(google_crc32c.value(SEGMENT_MAGIC + version.to_bytes(4, "little") + salt))
 
 
-def _segment_number(name: str) -> int:
-    return int(name[4:20], 16)  # The name is "wal-", 16 hexadecimal digits, and ".log".
-
-
 def _segment_names(directory: Directory) -> list[str]:
     return [name for name in directory.names() if name.startswith("wal-")]
 
@@ -408,6 +443,17 @@ async def create_log(directory: Directory, rng: Random) -> None:
         wal = Wal(directory, rng, 0, RecoveredLog())
         await wal._roll()
         wal.close()
+
+
+async def replace_log(directory: Directory, rng: Random, contents: RecoveredLog) -> None:
+    """Replace a corrupt log. After a crash, the log is either still corrupt, or has only the new contents."""
+    old = _segment_names(directory)
+    # The skipped number keeps the log corrupt until the last old segment is gone.
+    number = max([read_extent(directory).newest_segment, *map(segment_number, old)]) + 2
+    segment = Wal(directory, rng, 0, contents)._begin_segment(*pack_entries(contents.entries))
+    await directory.replace(segment_name(number), segment)
+    await directory.replace(EXTENT_FILE, Extent(newest_segment=number, batches=1).encode())
+    await directory.remove(old)
 
 
 def is_log_empty(directory: Directory) -> bool:
@@ -423,27 +469,6 @@ def is_log_empty(directory: Directory) -> bool:
     return used_bytes <= empty_bytes
 
 
-def _check_newest(directory: Directory, names: Sequence[str]) -> None:
-    """Raise CorruptLog if the newest segment is missing.
-
-    Segments are removed oldest first, each durably before the next, so a crash leaves no gap. A gap is
-    therefore corruption, because the missing segment's contents are unknown. But a missing newest segment
-    leaves no gap. So the file "newest-segment" names it, and a directory gets its first segment before it
-    becomes a replica's (`create_log`).
-    """
-    if NEWEST_SEGMENT_FILE not in directory.names():
-        return
-    try:
-        newest = unpack_file(NEWEST_MAGIC, NEWEST_VERSION, directory.read(NEWEST_SEGMENT_FILE)).decode()
-    except (ValueError, Unreadable) as error:
-        log.warning(
-            "%s is corrupt (%s): cannot check whether the newest segment is missing", NEWEST_SEGMENT_FILE, error
-        )
-        return
-    if not names or names[-1] < newest:
-        raise CorruptLog(newest, 0, "the newest segment is missing")
-
-
 async def open_wal(
     directory: Directory, rng: Random, segment_bytes: int = 64 << 20
 ) -> tuple[Wal, RecoveredLog]:
@@ -454,7 +479,7 @@ async def open_wal(
     scan = _scan(directory)
     if scan.is_torn:
         log.warning(
-            "%s: cut off %d bytes of an unfinished write (a corrupt last batch would look the same)",
+            "%s: cut off %d bytes of an unfinished write",
             scan.segments[-1].name,
             scan.recovered.torn_bytes,
         )
@@ -468,7 +493,8 @@ async def open_wal(
         await directory.rewrite_tail(scan.segments[-1].name, scan.last_offset, scan.last_batch)
     wal = Wal(directory, rng, segment_bytes, scan.recovered)
     wal._segments = scan.segments
-    wal._sequence = 0 if scan.sequence is None else scan.sequence + 1
+    wal._sequence = scan.next_sequence
+    wal.held = scan.extent.held
     return wal, scan.recovered
 
 
@@ -477,10 +503,17 @@ def read_log(directory: Directory) -> RecoveredLog:
     return _scan(directory).recovered
 
 
+def intact_batches(directory: Directory) -> Iterator[tuple[int, bytes]]:
+    """Yield the sequence number and the records of every valid batch. Raises CorruptLog for a bad sector."""
+    for name in _segment_names(directory):
+        yield from _SegmentReader(name, _read(directory, name), is_last=False).search_batches()
+
+
 @dataclass(slots=True)
 class _Scan:
     """The result of reading all segments."""
 
+    extent: Extent
     recovered: RecoveredLog = field(default_factory=RecoveredLog)
     segments: list[_Segment] = field(default_factory=list)
     # These are the last valid batch's sequence number, its offset in the last segment, and its bytes.
@@ -489,22 +522,49 @@ class _Scan:
     last_batch: bytes = b""
     is_torn: bool = False  # An unfinished write follows that batch.
 
+    @property
+    def next_sequence(self) -> int:
+        return 0 if self.sequence is None else self.sequence + 1
+
 
 def _scan(directory: Directory) -> _Scan:
     """Read all segments in order, and replay their batches. Raises CorruptLog and WrongDirectory."""
-    scan = _Scan()
+    scan = _Scan(read_extent(directory))  # This comes first, because a running replica may extend the log.
     names = _segment_names(directory)
-    _check_newest(directory, names)
     for name in names:
         if scan.segments:
+            # Segments are removed oldest first, each durably before the next, so a crash leaves no gap.
             previous = scan.segments[-1].name
-            if _segment_number(name) != _segment_number(previous) + 1:
+            if segment_number(name) != segment_number(previous) + 1:
                 raise CorruptLog(name, 0, f"the segment between {previous} and this one is missing")
         reader = _SegmentReader(name, _read(directory, name), is_last=name == names[-1])
         _scan_segment(reader, scan)
     if scan.recovered.gap:
         raise CorruptLog(names[-1], 0, f"entries before {scan.recovered.base_index + 1} are missing")
+    _check_extent(scan, names)
     return scan
+
+
+def _check_extent(scan: _Scan, names: Sequence[str]) -> None:
+    """Raise CorruptLog if the log lacks something that it is known to have had."""
+    extent, recovered = scan.extent, scan.recovered
+    newest = segment_name(extent.newest_segment)
+    if extent.newest_segment and newest > max(names, default=""):
+        raise CorruptLog(newest, 0, "the newest segment is missing")
+    oldest = segment_name(extent.oldest_segment)
+    if extent.oldest_segment and oldest not in names and recovered.base_index <= extent.oldest_last_index:
+        raise CorruptLog(oldest, 0, "the oldest segment is missing")
+    if scan.next_sequence < extent.batches:
+        end = scan.last_offset + len(scan.last_batch)
+        raise CorruptLog(names[-1], end, f"batch {scan.next_sequence} was synced, but is corrupt or missing")
+    if recovered.end < extent.required:
+        raise older_copy_error(extent.required)
+
+
+def older_copy_error(missing: Position) -> CorruptLog:
+    """Return the error for a log that ends before an entry which its replica has acknowledged."""
+    reason = f"the log lacks the acknowledged entry {missing.log_index}, so it is probably an older copy"
+    return CorruptLog("wal-*.log", 0, reason)
 
 
 def _scan_segment(reader: _SegmentReader, scan: _Scan) -> None:
@@ -516,7 +576,7 @@ def _scan_segment(reader: _SegmentReader, scan: _Scan) -> None:
             raise CorruptLog(reader.name, offset, f"batch {sequence} follows batch {scan.sequence}")
         scan.sequence = sequence
         try:
-            highest_index = _replay(records, scan.recovered)
+            highest_index = replay_batch(records, scan.recovered)
         except (ValueError, struct.error) as error:
             raise CorruptLog(reader.name, offset, str(error)) from None
         segment.last_index = max(segment.last_index, highest_index)
@@ -575,6 +635,22 @@ class _SegmentReader:
             raise CorruptLog(self.name, SEGMENT_HEADER.size, "the first batch does not match its checksum")
         return found
 
+    def search_batches(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the sequence number and the records of each valid batch, and skip all other bytes."""
+        if len(self.data) < SEGMENT_HEADER.size:
+            return
+        _, _, self._salt, _ = SEGMENT_HEADER.unpack_from(self.data)
+        if not any(self._salt):
+            return  # The header was zeroed, and every run of zeros would match the marker.
+        offset = SEGMENT_HEADER.size
+        while (offset := self.data.find(marker_of(self._salt), offset)) >= 0:
+            batch = self._batch_at(offset)
+            if batch is None:
+                offset += 1
+            else:
+                yield batch
+                offset += BATCH_HEADER.size + len(batch[1])
+
     def _read_header(self) -> None:
         """Check the segment's header, and take the salt from it."""
         if len(self.data) < SEGMENT_HEADER.size:
@@ -619,7 +695,7 @@ class _SegmentReader:
         self.torn_at = offset
 
 
-def _replay(records: bytes, into: RecoveredLog) -> Index:
+def replay_batch(records: bytes, into: RecoveredLog) -> Index:
     """Apply one batch's records. Returns its highest entry index, 0 if it has none."""
     offset = 0
     highest = 0

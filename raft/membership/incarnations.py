@@ -31,7 +31,7 @@ An incarnation of 0 disables these checks, as in tests of the core.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from shardkv.raft.errors import PeerFault, RaftError, WrongMembers
@@ -323,10 +323,15 @@ def _format_members(membership: Membership) -> str:
 # lead.
 
 
-def step(
-    core: Raft, disks: IncarnationTracker, envelope: Envelope
-) -> Envelope | None:  # Hot path: runs per message.
+def step(  # Hot path: runs per message.
+    core: Raft,
+    disks: IncarnationTracker,
+    envelope: Envelope,
+    is_for_core: Callable[[Envelope], bool] = lambda envelope: True,
+) -> Envelope | None:
     """Pass a message to the core, unless it is from or for the wrong disk. Raises PeerFault or WrongMembers.
+
+    `is_for_core` is a further filter, which sees only the messages between the right disks.
 
     Returns the notification for an abandoned sender, if any. Its content is irrelevant: the reserved
     incarnation to which it is addressed carries the information.
@@ -335,7 +340,8 @@ def step(
         trusted_term = disks.min_trusted_term(envelope)
         if trusted_term > core.term:
             core.become_follower(trusted_term)  # The core then rejects that leader with this term.
-    if disks.admits(envelope, core.membership, core.term, core.commit_index, core.memberships.index):
+    is_admitted = disks.admits(envelope, core.membership, core.term, core.commit_index, core.memberships.index)
+    if is_admitted and is_for_core(envelope):
         core.step(envelope)
     if disks.conflicting_incarnation(core.membership):
         core.step_down()

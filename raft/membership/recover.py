@@ -17,11 +17,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from random import Random
 
+from shardkv.raft.errors import CorruptLog
+from shardkv.raft.integrity.salvage import salvage_log
 from shardkv.raft.interfaces import Directory
 from shardkv.raft.protocol.membership import Membership, MembershipHistory
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta
 from shardkv.raft.replica import align_log_with_state
-from shardkv.raft.wal import open_wal
+from shardkv.raft.wal import RecoveredLog, open_wal, replace_log
 
 # Recovery skips this many terms, which is more elections than a replica can have missed.
 SKIPPED_TERMS = 1 << 20
@@ -41,6 +43,8 @@ async def force_single_voter(
 ) -> tuple[Index, Membership]:
     """Append a membership to the log of a stopped replica that makes it the only voter.
 
+    A corrupt log is first cut to what can be salvaged (`integrity/salvage.py`).
+
     - `incarnation` is that of its disk.
     - If `address` is empty, the replica keeps the address that the group had for it.
     - `applied` is the last entry that its state machine has applied, and `known` the membership stored there.
@@ -51,33 +55,45 @@ async def force_single_voter(
     Returns the index of the new entry, and the previous membership. Raises StorageError, or ValueError if no
     address is known.
     """
-    wal, recovered = await open_wal(directory, rng)
-    try:
-        if align_log_with_state(recovered, applied):
-            await wal.set_base(applied.index, applied.term)
-        entries = recovered.entries
-        before = MembershipHistory(applied.index, known, entries).current
-        address = address or before.addresses.get(id, "")
-        if not address:
+
+    def continuation(log: RecoveredLog) -> tuple[list[Entry], Membership]:
+        """Return the entries to append to `log`, and the membership before them."""
+        before = MembershipHistory(applied.index, known, log.entries).current
+        own_address = address or before.addresses.get(id, "")
+        if not own_address:
             raise ValueError("the log does not have this replica's address")
         # The lost replicas may have had leaders that this one never saw. Skip their terms, because an entry's
         # index and term must identify the log that it belongs to (`shardkv/backup/history/archive.py`).
-        last_term = entries[-1].term if entries else applied.term
-        term = max(recovered.hard_state.term, last_term, applied.term) + SKIPPED_TERMS
+        term = max(log.hard_state.term, log.end.term, applied.term) + SKIPPED_TERMS
         abandoned = {node: before.incarnations.get(node, 0) for node in before.members() if node != id}
-        tail = [entry for entry in entries if entry.index > applied.index]
+        tail = [entry for entry in log.entries if entry.index > applied.index]
         single_voter = replace(
-            Membership.of({id: address}),
+            Membership.of({id: own_address}),
             incarnations={id: incarnation},
             abandoned={**before.abandoned, **abandoned},
             is_recovering=is_recovering,
             unproven=before.unproven.union(unproven(tail)),
         )
-        entry = Entry(recovered.last_index + 1, term, EntryKind.MEMBERSHIP, single_voter.encode())
-        new = [entry]
-        if extra_command := command(entries):
-            new.append(Entry(entry.index + 1, term, EntryKind.COMMAND, extra_command))
-        await wal.append(HardState(term, id), new)
-        return entry.index, before
+        new = [Entry(log.last_index + 1, term, EntryKind.MEMBERSHIP, single_voter.encode())]
+        if extra_command := command(log.entries):
+            new.append(Entry(log.last_index + 2, term, EntryKind.COMMAND, extra_command))
+        return new, before
+
+    try:
+        wal, recovered = await open_wal(directory, rng)
+    except CorruptLog:
+        # The new membership is part of the same write, so that no ordinary member starts on the salvaged log.
+        salvaged = salvage_log(directory, applied).log
+        new, before = continuation(salvaged)
+        salvaged.hard_state = HardState(new[0].term, id)
+        salvaged.entries += new
+        await replace_log(directory, rng, salvaged)
+        return new[0].index, before
+    try:
+        if align_log_with_state(recovered, applied):
+            await wal.set_base(applied.index, applied.term)
+        new, before = continuation(recovered)
+        await wal.append(HardState(new[0].term, id), new)
+        return new[0].index, before
     finally:
         wal.close()

@@ -28,6 +28,7 @@ from shardkv.raft.protocol.messages import (
     AppendReply,
     EntryKind,
     Envelope,
+    HeldEntry,
     InstallSnapshot,
     InstallSnapshotReply,
     NodeId,
@@ -86,6 +87,8 @@ def find_defect(envelope: Envelope) -> str | None:
             numbers = (message.seq,)
         case ReadIndexReply():
             numbers = (message.seq, message.index)
+        case HeldEntry():
+            numbers = (message.term, message.index)
         case RequestVoteReply() | TimeoutNow():
             pass
         case _ as never:

@@ -21,7 +21,7 @@ from random import Random
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.ownership import as_owner_of
-from shardkv.admin.stored_members import UnlockedDirectory, read_membership
+from shardkv.admin.stored_members import StoredLog, UnlockedDirectory, read_stored_log
 from shardkv.process.child import STOP_SECONDS
 from shardkv.process.directory.identity import Identity, read_identity
 from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
@@ -44,6 +44,7 @@ from shardkv.shardctrler.nodes.state import name_of
 from shardkv.state.machine import ShardMachine, recovery_command
 from shardkv.wire.rpc.resolver import is_missing_name
 from shardkv.wire.util.address import split_address
+from shardkv.wire.util.text import plural
 
 # The timeout of the connection attempt that tests whether another member is running.
 CONNECT_SECONDS = 1.0
@@ -64,8 +65,10 @@ class _Survivor:
 async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> str:
     """Make the replica in each directory the only voter of its group. Returns instructions for the operator.
 
-    `address` is the replica's own; it may be empty if the log records it. `force` skips the check that the
-    other members are stopped. Raises Failed, StorageError, OSError.
+    `address` is the replica's own; it may be empty if the log records it. `force` skips the checks that the
+    other members are stopped, and that a corrupt log loses no intact entries.
+
+    Raises Failed, StorageError, OSError.
     """
     distinct = {path.resolve(): path for path in paths}
     # All calls lock in the same order, so they cannot deadlock.
@@ -75,19 +78,22 @@ async def recover_replicas(paths: Sequence[Path], address: str, force: bool) -> 
     objection_to = (lambda _: "") if force else cache(_why_it_may_run)
     with ExitStack() as locks:
         directories = {each.data: _lock_stopped(each, locks) for each in survivors if not each.has_running_node}
+        logs: dict[Path, StoredLog] = {}
         for survivor in survivors:
             directory = directories.get(survivor.data) or UnlockedDirectory(survivor.data)
-            _check(survivor, directory, address, objection_to)
+            logs[survivor.data] = _check(survivor, directory, address, objection_to, force)
         running = [each for each in survivors if each.has_running_node]
         directories |= await _pause(running, locks)
         for survivor in running:  # They may have changed until they stopped, and now allow a full check.
-            _check(survivor, directories[survivor.data], address, objection_to)
+            logs[survivor.data] = _check(survivor, directories[survivor.data], address, objection_to, force)
         lines = []
         for survivor in survivors:
             with as_owner_of(survivor.data):
                 directory = directories[survivor.data]
                 index, before = await _make_only_voter(directory, survivor.identity, address)
-                await record_recovery(directory, read_membership(directory, survivor.identity))
+                await record_recovery(directory, read_stored_log(directory, survivor.identity).membership)
+            if corruption := logs[survivor.data].corruption:
+                lines.append(f"{survivor.data}: kept the intact part of a corrupt log: {corruption}")
             lines.append(_describe(survivor, index, before))
     if any(each.identity.gid == CONTROLLER_GROUP for each in survivors):
         lines.append(RECOVERY_WARNING)
@@ -131,9 +137,9 @@ def _check_distinct_groups(survivors: Sequence[_Survivor]) -> None:
 
 
 def _check(
-    survivor: _Survivor, directory: RealDirectory, address: str, objection_to: Callable[[str], str]
-) -> None:
-    """Raise Failed unless the replica may be recovered. It may be running."""
+    survivor: _Survivor, directory: RealDirectory, address: str, objection_to: Callable[[str], str], force: bool
+) -> StoredLog:
+    """Return the replica's log, or raise Failed if it may not be recovered. It may be running."""
     data, own_id = survivor.data, survivor.identity.replica
     if (data / ABANDONED).exists() and not (data / REINSTATED).exists():
         raise Failed(
@@ -141,7 +147,14 @@ def _check(
             "Recover a replica of the recovered cluster instead. If none is left, create the file "
             f"{data / REINSTATED}, and repeat the command"
         )
-    membership = _read_intact_membership(survivor, directory)
+    log = _read_log(survivor, directory)
+    if log.dropped_entries and not force:
+        entries = plural(log.dropped_entries, "entry", "entries")
+        raise Failed(
+            f"{data}: {log.corruption}. A recovery would lose the last {entries} of the log, including intact "
+            "ones. Choose another replica, or restore a backup. Otherwise copy the directory, and add --force"
+        )
+    membership = log.membership
     # A member that runs may have newer writes, and a group whose majority is running needs no recovery.
     for node in membership.members():
         other = membership.addresses.get(node, "")
@@ -149,9 +162,10 @@ def _check(
             raise Failed(f"{data}: replica {node} {objection}")
     if not address and not membership.addresses.get(own_id):
         raise Failed(f"{data}: the log does not have this replica's address: give --address")
+    return log
 
 
-def _read_intact_membership(survivor: _Survivor, directory: RealDirectory) -> Membership:
+def _read_log(survivor: _Survivor, directory: RealDirectory) -> StoredLog:
     data = survivor.data
     try:
         with as_owner_of(data):
@@ -159,7 +173,7 @@ def _read_intact_membership(survivor: _Survivor, directory: RealDirectory) -> Me
                 raise Failed(
                     f"{data}: the state of this replica is corrupt: choose a replica without corruption"
                 )
-            return read_membership(directory, survivor.identity)
+            return read_stored_log(directory, survivor.identity)
     except (StorageError, OSError) as error:
         may_be_running = isinstance(directory, UnlockedDirectory)
         advice = ". If its replica was writing meanwhile, repeat the command" if may_be_running else ""

@@ -1,15 +1,17 @@
-"""Reads a group's membership from a replica's directory, even while that replica is running."""
+"""Reads a group's membership, and the condition of the log, from a replica's directory, even while it runs."""
 
 from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from shardkv.process.directory.identity import Identity
 from shardkv.process.options import CONTROLLER_GROUP
 from shardkv.process.serving.wiring import ROCKS, store_of
 from shardkv.raft.disk import RealDirectory
-from shardkv.raft.errors import StorageError
+from shardkv.raft.errors import CorruptLog, StorageError
+from shardkv.raft.integrity.salvage import salvage_log
 from shardkv.raft.protocol.membership import Membership, MembershipHistory
 from shardkv.raft.protocol.messages import SnapshotMeta
 from shardkv.raft.replica import align_log_with_state
@@ -29,28 +31,47 @@ class UnlockedDirectory(RealDirectory):
         self.path = path
 
 
-def read_membership(directory: RealDirectory, identity: Identity) -> Membership:
-    """The newest membership in the log, or else in the state. Raises StorageError, OSError.
+class StoredLog(NamedTuple):
+    """What `recover` must know about a replica's log."""
+
+    membership: Membership  # The newest membership in the log, or else in the state.
+    corruption: str = ""  # If the log is corrupt, this says where. The membership is then the salvaged log's.
+    dropped_entries: int = 0  # See `Salvage`.
+
+
+def read_stored_log(directory: RealDirectory, identity: Identity) -> StoredLog:
+    """Read a replica's log and state. Raises StorageError, OSError.
 
     The state in a locked directory gets all checks of a start. An `UnlockedDirectory` is only read.
     """
     if isinstance(directory, UnlockedDirectory):
         for _ in range(READ_ATTEMPTS - 1):
             with suppress(StorageError, OSError):
-                return _read_membership_once(directory, identity)
-    return _read_membership_once(directory, identity)
+                return _read_intact_log(directory, identity)
+    try:
+        return _read_intact_log(directory, identity)
+    except CorruptLog as error:
+        applied, known = _read_state(directory, identity)
+        log, dropped_entries = salvage_log(directory, applied)
+        membership = MembershipHistory(applied.index, known, log.entries).current
+        return StoredLog(membership, error.finding, dropped_entries)
 
 
-def _read_membership_once(directory: RealDirectory, identity: Identity) -> Membership:
+def _read_intact_log(directory: RealDirectory, identity: Identity) -> StoredLog:
     # The log comes first. If the state did, the replica could compact the entries that follow it meanwhile.
     log = read_log(directory)
-    applied, encoded = _read_state(directory, identity)
+    applied, known = _read_state(directory, identity)
     align_log_with_state(log, applied)
-    known = Membership.decode(encoded) if encoded else Membership.of(identity.first)
-    return MembershipHistory(applied.index, known, log.entries).current
+    return StoredLog(MembershipHistory(applied.index, known, log.entries).current)
 
 
-def _read_state(directory: RealDirectory, identity: Identity) -> tuple[SnapshotMeta, bytes]:
+def _read_state(directory: RealDirectory, identity: Identity) -> tuple[SnapshotMeta, Membership]:
+    """The last entry that the stored state has applied, and the membership at that entry."""
+    applied, encoded = _read_encoded_state(directory, identity)
+    return applied, Membership.decode(encoded) if encoded else Membership.of(identity.first)
+
+
+def _read_encoded_state(directory: RealDirectory, identity: Identity) -> tuple[SnapshotMeta, bytes]:
     """The last entry that the stored state has applied, and its encoded membership, which may be empty."""
     is_in_memory = identity.engine == "memory"
     has_rocksdb = identity.gid != CONTROLLER_GROUP and not is_in_memory

@@ -4,7 +4,7 @@ A replica's directory has these files. `docs/formats.md` lists the versions of t
 
     identity.json               cluster, group, replica, engine, incarnation, first members and level
     .lock                       the running process's lock
-    wal-*.log, newest-segment   the Raft log, and its newest segment's name
+    wal-*.log, newest-segment   the Raft log, and the record of its extent and of the other members' logs
     backlog-*                   log entries for lagging followers and archivers, which a restart deletes
     state, backed-up.json       a controller's map, users and quotas, the last backup and archive times, and
                                 the archiver's periods and unfinished groups

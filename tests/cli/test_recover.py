@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from shardkv.admin import ownership, recovery
 from shardkv.admin.ownership import as_owner_of
-from shardkv.admin.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_membership
+from shardkv.admin.stored_members import READ_ATTEMPTS, UnlockedDirectory, read_stored_log
 from shardkv.cli.main import main
 from shardkv.process.directory.identity import Identity, claim_directory, read_identity
 from shardkv.process.directory.pauses import DirectoryLock, has_pausing_node, is_pause_requested
@@ -67,7 +67,7 @@ def recover(*arguments):
 
 def is_recovered(data):
     directory = UnlockedDirectory(data)
-    return len(read_membership(directory, read_identity(directory, "")).members()) == 1
+    return len(read_stored_log(directory, read_identity(directory, "")).membership.members()) == 1
 
 
 def run_node(stack, directory):
@@ -199,6 +199,47 @@ def test_a_replica_may_replace_its_files_while_they_are_checked(
     done = recover(data)
     assert is_recovered(data) == (restarts < READ_ATTEMPTS), done.output
     assert ("repeat the command" in done.stderr) == (restarts == READ_ATTEMPTS)
+
+
+def write_segments(data, *segments):
+    """Give the log a further segment for each of these lists of entries, and return the segments' paths."""
+
+    async def write(indexes):
+        with closing(RealDirectory(data)) as directory:
+            wal, _ = await open_wal(directory, Random())
+            for index in indexes:
+                await wal.append(HardState(1), [Entry(index, 1, EntryKind.NOOP, b"")])
+            await wal.recorder.record()
+            wal.close()
+
+    for indexes in segments:
+        asyncio.run(write(indexes))
+    return sorted(data.glob("wal-*"))[-len(segments) :]
+
+
+@pytest.mark.parametrize("has_node", [False, True])
+@pytest.mark.parametrize("gid", [0, 1])
+def test_a_log_that_has_lost_its_end_is_cut_after_the_confirmation(replica, tmp_path, stack, gid, has_node):
+    data = replica(gid)
+    (segment,) = write_segments(data, [1, 2, 3])
+    segment.write_bytes(segment.read_bytes().rstrip(b"\0")[:-1])
+    if has_node:
+        run_node(stack, tmp_path)
+    assert CliRunner().invoke(main, ["recover", str(data)]).exit_code == 2
+    done = recover(data)
+    assert done.exit_code == 0 and "corrupt log" in done.stdout and "from entry 3 on" in done.stdout
+    assert read_log(UnlockedDirectory(data)).entries[2].kind is EntryKind.MEMBERSHIP
+
+
+def test_intact_entries_after_a_hole_are_dropped_only_by_force(replica):
+    data = replica(1)
+    _, middle, _ = write_segments(data, [1], [2], [3, 4])
+    middle.unlink()
+    segments = sorted(data.glob("wal-*"))
+    done = recover(data)
+    assert done.exit_code == 1 and "the last 3 entries" in done.stderr and "--force" in done.stderr
+    assert sorted(data.glob("wal-*")) == segments
+    assert "from entry 2 on" in recover(data, "--force").stdout
 
 
 def last_entry(data):

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
-from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, EntryKind
+from shardkv.raft.protocol.messages import HeldEntry, AppendEntries, AppendReply, Entry, EntryKind
 from shardkv.raft.replica import Replica
 from tests.raft.bare import Core
 from tests.sim.environment.network import NetworkFaults
@@ -115,7 +115,8 @@ async def test_long_conflicts_are_skipped_term_by_term(world: RaftWorld) -> None
 async def test_replication_needs_few_messages(world: RaftWorld) -> None:
     leader = await world.leader()
     assert world.network.sent["messages"] <= 30, "the first election needs few messages"
-    await asyncio.sleep(0.02)
+    # The leader's next report of the members' positions comes only a second later.
+    await world.until(lambda: any(isinstance(sent.message, HeldEntry) for sent in world.sent_messages))
     before = world.network.sent["messages"]
     for n in range(10):
         await world.replicas[leader].propose(b"%d" % n)

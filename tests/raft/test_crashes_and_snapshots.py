@@ -9,9 +9,9 @@ from itertools import permutations
 import pytest
 
 from shardkv.raft.errors import RaftError
+from shardkv.raft.integrity.extent import EXTENT_FILE
 from shardkv.raft.protocol.messages import InstallSnapshot
 from shardkv.raft.protocol.state import Leader
-from shardkv.raft.wal import NEWEST_SEGMENT_FILE
 from tests.helpers.cases import cases
 from tests.sim import loop
 from tests.sim.environment.network import NetworkFaults
@@ -248,9 +248,7 @@ async def test_a_crash_during_a_snapshot_install_leaves_the_old_or_the_new_state
         )
         await world.converge()
     names = {name for disk in world.disks.values() for name in disk.files}
-    left = [
-        name for name in names if name not in ("state", NEWEST_SEGMENT_FILE) and not name.startswith("wal-")
-    ]
+    left = [name for name in names if name not in ("state", EXTENT_FILE) and not name.startswith("wal-")]
     assert not left, "no temporary file is left"
 
 

@@ -34,8 +34,7 @@ def start(path: Path, appends: int = 0) -> HardState:
             wal, recovered = await open_wal(directory, Random(1), 300)
             for n in range(recovered.last_index + 1, recovered.last_index + 1 + appends):
                 await wal.append(HardState(n, 1), [Entry(n, n, EntryKind.COMMAND, b"x" * 40)])
-            while wal._recording_newest is not None and not wal._recording_newest.done():
-                await asyncio.sleep(0.001)
+            await wal.recorder.record()
             wal.close()
             return recovered.hard_state
         finally:

@@ -17,10 +17,11 @@ import pytest
 from shardkv.raft import disk
 from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptEntry, CorruptLog
+from shardkv.raft.integrity.extent import EXTENT_FILE
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, EntryKind, Envelope, HardState
 from shardkv.raft.transport import MalformedBatch, decode_batch, encode_batch
-from shardkv.raft.wal import NEWEST_SEGMENT_FILE, RecoveredLog, open_wal
+from shardkv.raft.wal import RecoveredLog, open_wal
 from tests.helpers.power import Killed, Power, eio, kill
 from tests.sim.checks.raft_files import segment_names
 
@@ -83,14 +84,13 @@ def test_each_change_makes_its_syncs_and_no_more(power: Power) -> None:
         wal, _ = await open_wal(directory, Random(1), 500)
         assert power.taken() == [], "an empty log needs no sync"
         await wal.append(HardState(1, 1), [entry(1)])
-        assert wal._recording_newest is not None
-        await wal._recording_newest  # A background task records the newest segment.
+        await wal.recorder._task  # A background task records the newest segment.
         append = [f"pwrite d/{FIRST}", f"fdatasync d/{FIRST}"]
         calls = power.taken()
         assert [call for call in calls if FIRST in call] == [*put(FIRST)[:3], *append], (
             "a new segment is created, and then appended to"
         )
-        assert [call for call in calls if NEWEST_SEGMENT_FILE in call] == put(NEWEST_SEGMENT_FILE)[:3]
+        assert [call for call in calls if EXTENT_FILE in call] == put(EXTENT_FILE)[:3]
         assert calls.count("fsync d") == 2 and len(calls) == 10
         await wal.append(None, [entry(2)])
         assert power.taken() == append

@@ -299,6 +299,7 @@ def test_replaced_entries_do_not_reappear_if_a_segment_ends_with_the_base(
     assert len(segments(tmp_path)) > 1
     if removed_by == "0.2.0":
         segments(tmp_path)[0].unlink()
+        (tmp_path / "newest-segment").unlink(missing_ok=True)  # That release recorded no extent.
     recovered = on_disk(tmp_path, just_read)
     assert (recovered.base_index, recovered.base_term, recovered.entries) == (3, 2, [])
 

@@ -15,6 +15,7 @@ import pytest
 from shardkv.raft import wal
 from shardkv.raft.errors import CorruptLog, WrongDirectory
 from shardkv.raft.integrity.checked_file import pack_file
+from shardkv.raft.integrity.extent import EXTENT_FILE
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import BATCH_HEADER, SEGMENT_HEADER, RecoveredLog, open_wal, read_log
 from tests.sim.environment.disk import SimDisk
@@ -62,8 +63,8 @@ def disk_with(*segments, newest=0):
         if data is not None:
             disk.put(name(number), data)
     if newest:
-        record = pack_file(wal.NEWEST_MAGIC, wal.NEWEST_VERSION, name(newest).encode())
-        disk.put(wal.NEWEST_SEGMENT_FILE, record)
+        record = pack_file(b"SKVNEWST", 1, name(newest).encode())
+        disk.put(EXTENT_FILE, record)
     return disk
 
 
@@ -139,11 +140,11 @@ def test_the_record_of_the_newest_segment_may_be_absent_or_lag(newest, caplog):
 def test_a_corrupt_record_of_the_newest_segment_only_causes_a_warning(fault, caplog):
     disk = disk_with(FIRST, newest=1)
     if fault == "flipped bit":
-        disk.flip(wal.NEWEST_SEGMENT_FILE, 30)
+        disk.flip(EXTENT_FILE, 30)
     else:
-        disk.add_bad_sector(wal.NEWEST_SEGMENT_FILE)
+        disk.add_bad_sector(EXTENT_FILE)
     assert read_log(disk.open()) == FIRST_LOG
-    assert "cannot check whether the newest segment is missing" in caplog.text
+    assert "cannot check whether the log is complete" in caplog.text
 
 
 @pytest.mark.parametrize("number", [1, 2])

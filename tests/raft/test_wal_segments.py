@@ -9,13 +9,13 @@ from random import Random
 import pytest
 
 from shardkv.raft.errors import CorruptEntry, CorruptLog
+from shardkv.raft.integrity.extent import EXTENT_FILE
 from shardkv.raft.protocol.messages import Entry, EntryKind, HardState
 from shardkv.raft.wal import (
     BASE,
     BATCH_HEADER,
     ENTRY,
     HARD_STATE,
-    NEWEST_SEGMENT_FILE,
     SEGMENT_HEADER,
     RecoveredLog,
     create_log,
@@ -235,12 +235,13 @@ async def test_a_closed_log_changes_no_more_files(disk):
 # ---- Recording the newest segment
 
 
-@pytest.mark.parametrize(("interval_seconds", "writes"), [(0, 2), (2 * SLOW_SECONDS, 4)])
+@pytest.mark.parametrize(("interval_seconds", "writes"), [(0, 2), (3 * SLOW_SECONDS, 8)])
 @in_virtual_time
 async def test_the_newest_segment_is_recorded_by_one_write_at_a_time(
     disk, monkeypatch, interval_seconds, writes
 ):
-    calls = slow_down(monkeypatch, "replace", NEWEST_SEGMENT_FILE)
+    """A new segment is recorded at once, and the batch that follows it a second later."""
+    calls = slow_down(monkeypatch, "replace", EXTENT_FILE)
     wal = await wal_with(disk)
     for index in (1, 2, 3, 4):
         await wal.append(None, [entry(index)])
@@ -254,7 +255,7 @@ async def test_the_newest_segment_is_recorded_by_one_write_at_a_time(
 
 @in_virtual_time
 async def test_a_failure_to_record_a_segment_is_raised_when_the_next_one_begins(disk, monkeypatch):
-    slow_down(monkeypatch, "replace", NEWEST_SEGMENT_FILE, OSError("cannot record"))
+    slow_down(monkeypatch, "replace", EXTENT_FILE, OSError("cannot record"))
     wal = await wal_with(disk, [1])
     await asyncio.sleep(2 * SLOW_SECONDS)
     with pytest.raises(OSError, match="cannot record"):

@@ -192,10 +192,7 @@ class World(Inspection):
             self._die(process, host, "disk fault at the start")
             return
         except CorruptLog as error:  # A restart would not help.
-            self.note(f"{process.address} refuses to start: {error.file}")
-            process.exit_reason = ExitReason(f"shardkv: {error}", as_corruption(error))
-            self.kill(process, power=False)
-            self.on_refused(process)
+            self._refuse(process, error)
             return
         process.server = server
         node = server.replica.node
@@ -209,6 +206,12 @@ class World(Inspection):
             transport.arriving,
         )
         self.note(f"{process.address} starts")
+
+    def _refuse(self, process: Process, error: CorruptLog) -> None:
+        self.note(f"{process.address} refuses to start: {error.file}")
+        process.exit_reason = ExitReason(f"shardkv: {error}", as_corruption(error))
+        self.kill(process, power=False)
+        self.on_refused(process)
 
     async def _open(self, process: Process, host: Host) -> ControllerServer | GroupServer:
         recover_image(process.disk)
@@ -301,6 +304,8 @@ class World(Inspection):
         """A replica stopped by itself, either because its disk failed, as it must, or because of a bug."""
         if isinstance(error, OSError):
             self._die(process, host, f"disk fault: {error}")
+        elif isinstance(error, CorruptLog):
+            self._refuse(process, error)
         elif isinstance(error, CorruptState):
 
             async def note() -> None:  # A real process also records this before it restarts.

@@ -29,12 +29,13 @@ from shardkv.wire.util.address import single_address
     "--writes-may-be-lost",
     is_flag=True,
     required=True,
-    help="Confirm that you lose the writes that only the lost replicas had.",
+    help="Confirm that you lose the writes that only the lost replicas had, or that a corrupt log has lost.",
 )
 @click.option(
     "--force",
     is_flag=True,
-    help="Continue even if another replica of the group accepts connections, or its name's lookup fails.",
+    help="Continue even if another replica of the group accepts connections, or its name's lookup fails, or if "
+    "a corrupt log loses intact entries.",
 )
 @output_option_with("done, ok")
 @handle_errors
@@ -53,6 +54,8 @@ def recover(data: tuple[Path, ...], address: str, writes_may_be_lost: bool, forc
 
     A recovered group serves nothing until the controllers have a complete map, which needs `admin rebuild-map`
     if they were recovered too. It holds back a shard that may have moved away until the target group replies.
+
+    Recover a replica with a corrupt log only if its group has no intact one. It keeps the log's intact part.
 
     The files keep the owner of DATA, even if you are root.
 

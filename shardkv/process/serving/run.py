@@ -14,6 +14,7 @@ import random
 import signal
 import sys
 import time
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -139,6 +140,8 @@ async def serve(options: ProcessOptions) -> None:
         if certificates is not None:
             tasks.append(asyncio.create_task(certificates.watch()))
         await process.serve()
+        with suppress(OSError):  # The earlier record remains true.
+            await replica.node.writer.wal.recorder.record()
     except CorruptState as corruption:  # The running replica has found corruption.
         error = with_relative_path(directory.path, corruption)
         raise StateCorrupted(error, await try_record_corruption(directory, error)) from None
@@ -286,7 +289,10 @@ def run(options: ProcessOptions) -> None:
     except CorruptLog as error:
         report_to_node(error)
         # The error's own advice is for a replica that was started by hand.
-        under_node = f"{error.finding}. The planner replaces this replica if its group has a majority"
+        under_node = (
+            f"{error.finding}. The planner replaces this replica if its group has a majority. If the group has "
+            "no other replica, run `shardkv recover` on this one"
+        )
         raise CannotServe(type(error).__name__, under_node if options.founding else str(error)) from None
     except (CannotStart, TooFewDescriptors, StorageError, BadCertificate, BadSecretFile) as error:
         raise CannotServe(type(error).__name__, str(error)) from None

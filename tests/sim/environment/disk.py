@@ -121,6 +121,7 @@ class SimDisk:
     # This hook checks, before files are removed, that nothing depends on them.
     on_remove: Callable[[Sequence[str]], None] = lambda names: None
     log_is_corrupt: bool = False  # The log was permanently corrupted at rest.
+    is_older_copy: bool = False  # Only such a disk's replica may stop because its peers know better.
     _names: dict[str, Content] = field(default_factory=dict)
     _durable_names: dict[str, Content] = field(default_factory=dict)
 
@@ -140,7 +141,7 @@ class SimDisk:
 
     def copy(self) -> SimDisk:
         """A disk with what would certainly survive a power failure now."""
-        disk = SimDisk(self.rng)
+        disk = SimDisk(self.rng, is_older_copy=True)
         for name, data in self.kept.items():
             disk.put(name, data)
         return disk
@@ -186,7 +187,7 @@ class SimDisk:
 
     def wipe(self) -> None:
         self._names, self._durable_names = {}, {}
-        self.log_is_corrupt = False
+        self.log_is_corrupt = self.is_older_copy = False
         self.version += 1
 
     def add_bad_sector(self, name: str) -> None:
@@ -200,6 +201,15 @@ class SimDisk:
         content.synced()
         self._names[name] = self._durable_names[name] = content
         self.version += 1
+
+    def damage(self, name: str, data: bytes | None) -> None:
+        """Change the content of a file at rest, or with None, lose the file."""
+        if data is None:
+            del self._names[name]
+            self._durable_names.pop(name, None)
+        else:
+            self.put(name, data)
+        self._record_corruption(name)
 
     def flip(self, name: str, position: int, mask: int = 1) -> None:
         """Flip a bit of a file at rest."""

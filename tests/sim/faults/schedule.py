@@ -16,16 +16,18 @@ from random import Random
 from typing import Any
 
 from shardkv.client import AsyncShardClerk, ShardKVError
+from shardkv.process.file_names import IDENTITY
 from shardkv.raft.errors import RaftError, StorageError
 from shardkv.raft.machine import STATE_FILE
 from shardkv.raft.monitoring.status import pace_status
 from shardkv.raft.protocol.space import Space
 from shardkv.raft.protocol.state import Leader
 from shardkv.shardctrler.client import AdminRefused, BadQuery, ControllerUnavailable
-from tests.sim.checks.durability import read_state
+from shardkv.wire.util.tasks import cancel
+from tests.sim.checks.durability import DurabilityChecker, read_state
 from tests.sim.environment.disk import last_batch
 from tests.sim.environment.network import NetworkFaults
-from tests.sim.faults import slow_parts
+from tests.sim.faults import log_damage, slow_parts
 from tests.sim.processes import Process
 from tests.sim.world import World
 
@@ -49,6 +51,7 @@ class Faults:
         self.on_logs_lost: Callable[[], None] = lambda: None
         self.counts: Counter[str] = Counter()
         self._undo: dict[asyncio.TimerHandle, Callable[[], object]] = {}
+        self._copies: list[asyncio.TimerHandle] = []  # Each of these puts back an older copy of a disk.
         self._admins: dict[asyncio.Task[None], None] = {}
         self._replacing: set[int] = set()  # These groups are having a replica replaced.
         self._corrupted: dict[int, Process] = {}  # At most one replica of each group has a corrupt state.
@@ -78,6 +81,8 @@ class Faults:
         if world.settings.corruption:
             kinds[self._damage_state] = 2.0
             kinds[self._damage_log] = 1.5
+            kinds[self._lose_end_of_log] = 1.5
+            kinds[self._put_back_older_copy] = 1.5
         world.on_refused = self._on_start_failure
         drawn = {kind: weight * rng.choice([0, 0, 1, 1, 3]) for kind, weight in kinds.items()}
         self._kinds = {
@@ -112,6 +117,7 @@ class Faults:
 
     async def stop(self) -> None:
         """Repair everything. If something is still broken afterwards, that is a bug."""
+        cancel(*self._copies)
         for timer, undo in list(self._undo.items()):
             timer.cancel()
             undo()
@@ -366,9 +372,14 @@ class Faults:
         if process is not None and process.server is not None and not process.raft.core.state_lost:
             with suppress(StorageError):
                 read_state(process.disk.files)
-                if not process.disk.has_bad_sector(STATE_FILE) and not process.disk.log_is_corrupt:
+                is_sound = not process.disk.has_bad_sector(STATE_FILE) and not process.disk.log_is_corrupt
+                if is_sound and (not process.disk.is_older_copy or self._has_caught_up(process)):
                     del self._corrupted[gid]
         return len(self.world.of(gid)) >= 3 and gid not in self._replacing and gid not in self._corrupted
+
+    def _has_caught_up(self, process: Process) -> bool:
+        last_index = max(each.raft.core.log.last_index for each in self.world.of(process.gid) if each.server)
+        return process.raft.core.has_leader_contact and process.raft.core.log.durable_index >= last_index
 
     def _damage_state(self) -> None:
         """Flip a bit of a state file at rest, or make one of its sectors unreadable.
@@ -385,7 +396,7 @@ class Faults:
         """Corrupt a log segment in the same way. The next start fails, unless the segment has been deleted by
         then.
 
-        The last batch is spared, because corruption there looks like a torn write (`raft/wal.py`).
+        The last batch is spared, because the log's recorded extent may not cover it yet.
         """
         process = self._leader_or_any()
         segments = {name: data for name, data in process.disk.files.items() if name.startswith("wal-")}
@@ -393,6 +404,57 @@ class Faults:
             self._corrupted[process.gid] = process
             name = self.rng.choice(sorted(segments))
             self._damage(process, name, last_batch(segments[name]))
+
+    def _lose_end_of_log(self) -> None:
+        """Crash a replica, and let its log lose its first or last batches."""
+        process = self._leader_or_any()
+        if not self._can_lose_a_state(process.gid):
+            return
+        self._down(process)
+        if log_damage.has_recorded_end(process.disk):
+            self._corrupted[process.gid] = process
+            loss = self.rng.choice(log_damage.LOSSES)
+            self.world.note(f"{process.address}: {loss.__name__}")
+            self.counts[loss.__name__] += 1
+            loss(process.disk, self.rng)
+
+    def _put_back_older_copy(self) -> None:
+        """Copy a replica's disk, and later start the replica on that copy, often without a leader."""
+        process = self._leader_or_any()
+        disk, copy = process.disk, process.disk.copy()
+        identity = copy.files.get(IDENTITY)
+        is_intact = self._can_lose_a_state(process.gid)
+
+        def put_back() -> None:
+            is_same_disk = process.disk is disk and identity and disk.files.get(IDENTITY) == identity
+            if not (is_intact and is_same_disk and self._is_redundant(process)):
+                return
+            self.world.note(f"{process.address} goes back to an older copy of its disk")
+            self.counts["older copy put back"] += 1
+            self.world.kill(process)
+            self._corrupted[process.gid] = process
+            process.disk, process.promises = copy, DurabilityChecker(copy)
+            if self.rng.random() < 0.7:
+                self.crash_group(process.gid)
+            else:
+                self._down(process)
+
+        # This is no repair, so `stop` must not run it.
+        self._copies.append(asyncio.get_running_loop().call_later(self.rng.uniform(0.5, 5.0), put_back))
+
+    def _is_redundant(self, process: Process) -> bool:
+        """Whether all other replicas have stored all that this one has, so that no detection is needed."""
+        group = self.world.of(process.gid)
+        if process not in group or not self._can_lose_a_state(process.gid):
+            return False
+        if any(each.server is None or each.raft.state_lost for each in group):
+            return False
+        own = process.raft.core
+        return all(
+            (each.raft.term, each.raft.core.log.last_term) == (own.term, own.term)
+            and each.raft.core.log.durable_index >= own.log.last_index
+            for each in group
+        )
 
     def _damage(self, process: Process, name: str, end: int) -> None:
         if self.rng.random() < 0.3:
@@ -407,6 +469,8 @@ class Faults:
 
     def _on_start_failure(self, process: Process) -> None:
         """Replace the disk of a replica that cannot start because its log is corrupt, as an admin would."""
+        disk = process.disk
+        assert disk.log_is_corrupt or disk.is_older_copy, f"an intact log has stopped: {process.exit_reason}"
         if process.gid not in self._replacing:
             self.counts["refused for its log"] += 1
             self._begin_replacing(process)

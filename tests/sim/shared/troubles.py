@@ -52,7 +52,7 @@ class Troubles(StrikingFaults):
         if settings.replicas > 1:
             kinds.append(self._lagging_follower)
         if settings.corruption:
-            kinds += self._damage_state, self._damage_log
+            kinds += self._damage_state, self._damage_log, self._lose_end_of_log
         kind = self.rng.choice(kinds)
         self.counts[kind.__name__.strip("_")] += 1
         kind()

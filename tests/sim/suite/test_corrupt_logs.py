@@ -14,6 +14,7 @@ from shardkv.shardctrler.nodes.client import node_history
 from shardkv.shardctrler.nodes.corrupt_logs import find_corrupt_logs
 from shardkv.shardctrler.nodes.options import REPLACE_AFTER_SECONDS
 from tests.helpers.cases import cases
+from tests.sim.faults.log_damage import LOSSES
 from tests.sim.nodes import node_world
 from tests.sim.nodes.node_world import OPTIONS, with_nodes
 from tests.sim.processes import CONTROLLER
@@ -55,6 +56,44 @@ def test_a_replica_with_a_corrupt_log_is_soon_replaced_and_nothing_is_lost(gid, 
         assert (listed["address"], listed["repaired"], listed["state_lost"]) == (victim.address, 1, False)
 
     scenario()
+
+
+@pytest.mark.parametrize("gid", [1, CONTROLLER])
+@pytest.mark.parametrize("loss", cases(LOSSES, fast=1))
+def test_a_replica_that_has_lost_an_end_of_its_log_is_replaced(gid, loss):
+    @with_default_wait
+    @with_nodes()
+    async def scenario(world):
+        await world.clerk().put("k", "v")
+        await asyncio.sleep(5)
+        victim = await world.leader(gid)
+        world.kill(victim)
+        loss(victim.disk, world.rng)
+        await world.until(lambda: victim.replica not in world.table.replicas)
+        await world.rest()
+        assert await world.clerk().get("k") == b"v"
+
+    scenario()
+
+
+@with_default_wait
+@with_nodes()
+async def test_a_replica_on_an_older_copy_is_replaced(world):
+    leader = await world.leader(1)
+    victim, _ = (each for each in world.of(1) if each is not leader)
+    copy = victim.disk.copy()
+    await world.clerk().put("k", "v")
+    await asyncio.sleep(5)
+    for process in world.of(1):
+        world.kill(process)
+    victim.disk.wipe()
+    for name, data in copy.files.items():
+        victim.disk.put(name, data)
+    await world.until(lambda: victim.replica not in world.table.replicas)
+    await world.rest()
+    assert await world.clerk().get("k") == b"v"
+    (found,) = await findings(world)
+    assert found.is_replaced and "older copy" in found.reason
 
 
 @with_default_wait
