@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from shardkv.raft.errors import OutcomeUnknown, RaftError
-from shardkv.raft.protocol.messages import HeldEntry, AppendEntries, AppendReply, Entry, EntryKind
+from shardkv.raft.protocol.messages import AppendEntries, AppendReply, Entry, EntryKind, HeldEntry
 from shardkv.raft.replica import Replica
 from tests.raft.bare import Core
 from tests.sim.environment.network import NetworkFaults
