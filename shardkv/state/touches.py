@@ -42,8 +42,8 @@ class TouchRing:
         self._gid, self._first, self._count = HEAD.unpack(batch.get(layout.TOUCHES) or bytes(HEAD.size))
         self._stored_count = self._count
         # The hashes of all pages that the ring has now, from the oldest one on.
-        pages = batch.get_many([layout.touch_key(page % PAGES) for page in self._pages()])
-        self._hashes = bytearray().join([page or b"" for page in pages])
+        slots = [layout.touch_key(page % PAGES) for page in self._pages()]
+        self._hashes = bytearray().join(filter(None, batch.get_many(slots) if slots else ()))
 
     @property
     def position(self) -> bytes | None:
