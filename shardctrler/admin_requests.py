@@ -6,6 +6,7 @@ The state machine cannot make these checks, because they ask other processes, or
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
 from shardkv.raft.protocol.membership import majority
@@ -13,6 +14,7 @@ from shardkv.raft.replica import Replica
 from shardkv.shardctrler import planner
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler._draft import Draft
+from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.balance.state import BalancerState
 from shardkv.shardctrler.client import ACCOUNT_OPERATIONS
 from shardkv.shardctrler.codec import encode_change
@@ -24,7 +26,13 @@ from shardkv.shardctrler.locating.split_merge_gate import (
     SplitMergeGate,
 )
 from shardkv.shardctrler.long_polls import MAX_WAIT_MS
-from shardkv.shardctrler.machine import MOVE_RATE_LEVEL, POLICY_LEVEL, RELOCATION_LEVEL, ControllerMachine
+from shardkv.shardctrler.machine import (
+    DISABLED_USERS_LEVEL,
+    MOVE_RATE_LEVEL,
+    POLICY_LEVEL,
+    RELOCATION_LEVEL,
+    ControllerMachine,
+)
 from shardkv.shardctrler.nodes.planner import RECOVERING
 from shardkv.shardctrler.nodes.service import NodeService
 from shardkv.shardctrler.rejections import AdminRejection, RejectionCode
@@ -118,7 +126,16 @@ class AdminRequests:
             if request.HasField("revoke") and self._machine.plan_revocation(request) is self._machine.accounts:
                 return self._unchanged_reply()  # All of these certificates are revoked already.
             if request.HasField("set_user"):
-                self._check_accounts_size(request.set_user)
+                self._check_accounts_size(lambda accounts: accounts.with_user(request.set_user))
+            if request.HasField("restore_accounts"):
+                restored = self._machine.accounts.with_restored(request.restore_accounts)
+                if restored is self._machine.accounts:
+                    return self._unchanged_reply()
+                self._check_accounts_size(lambda accounts: restored)
+            if request.HasField("enable_users"):
+                accounts = self._machine.accounts
+                if accounts.with_enabled_users(request.enable_users.names).users == accounts.users:
+                    return self._unchanged_reply()
             if request.HasField("relocate") and not await self._allow_relocation(request):
                 return self._unchanged_reply()
             await self._redistributor.add_placement(request)
@@ -131,6 +148,8 @@ class AdminRequests:
                 await self.require_level(POLICY_LEVEL, "retention rules")
             if request.HasField("revoke"):
                 warning = await self.allow_revocations(pb.Revoke.FromString(request.revoke).force)
+            if request.WhichOneof("op") in ("restore_accounts", "enable_users"):
+                warning = await self.require_level(DISABLED_USERS_LEVEL, "restored users")
             if request.HasField("set_move_rate") and self._machine.level < MOVE_RATE_LEVEL:
                 if not request.set_move_rate.bytes_per_second:  # There is no limit yet, so the level can stay.
                     return self._unchanged_reply()
@@ -150,14 +169,14 @@ class AdminRequests:
                 warning = f"{failure}; then run `shardkv admin access renew-secret`"
         return await self._propose(request, warning)
 
-    def _check_accounts_size(self, request: pb.SetUser) -> None:
-        """Raise AdminRejection if this user would make the accounts too large for the replicas to fetch.
+    def _check_accounts_size(self, change: Callable[[Accounts], Accounts]) -> None:
+        """Raise AdminRejection if this change would make the accounts too large for the replicas to fetch.
 
         They would keep their last copy, and so ignore all later changes, such as a user's removal.
         """
         accounts = self._machine.accounts
         try:
-            size = len(accounts.with_user(request).encode())
+            size = len(change(accounts).encode())
         except AdminRejection:
             return  # The state machine rejects the request, and records that for its retries.
         # Accounts that are too large already may still shrink.

@@ -51,7 +51,6 @@ from shardkv.wire.util.backoff import next_delay, with_jitter
 from shardkv.wire.util.bounded_json import parse_json
 from shardkv.wire.util.steps import run_in_steps
 from shardkv.wire.util.tasks import cancel
-from shardkv.wire.util.text import plural
 
 if TYPE_CHECKING:
     from shardkv.shardctrler.access.accounts import Accounts
@@ -71,7 +70,17 @@ DISCOVERY_INTERVAL_SECONDS = 5.0
 NO_CHANGES = (1 << 63) - 1  # A configuration number after which there are no changes.
 # These admin operations change the accounts. Their replies wait until the cluster enforces the change.
 ACCOUNT_OPERATIONS = frozenset(
-    ["set_user", "remove_user", "access_control", "set_quota", "remove_quota", "import_state", "revoke"]
+    [
+        "set_user",
+        "remove_user",
+        "access_control",
+        "set_quota",
+        "remove_quota",
+        "import_state",
+        "revoke",
+        "restore_accounts",
+        "enable_users",
+    ]
 )
 # The failures of a single controller for which callers have a remedy of their own.
 REPORTED_REASONS = (Reason.NEW_LEADER, Reason.CERTIFICATE_REJECTED)
@@ -667,32 +676,6 @@ class ControllerClient:
         sealed = sealed_verifier(key, who) if who is not None else b""
         body = await self.call("ctl.export", pb.ExportRequest(key=sealed), timeout)
         return unseal_strictly([key.hex()], STATE_PURPOSE, body) if sealed else body
-
-    async def import_state(self, data: bytes, who: Login | Operator | None, timeout: float) -> tuple[str, str]:
-        """Import the users and quotas of an exported state into a cluster without users.
-
-        Returns two lines for the operator: what was done, and what is left to do. Raises AdminRefused,
-        AccessDenied, ControllerUnavailable, and ValueError if the data has a newer format.
-        """
-        state = pb.ExportedState.FromString(data)
-        if state.format != 1:
-            raise ValueError(
-                f"the controllers' state has format {state.format}, this version reads 1: use a newer one"
-            )
-        exported = pb.Accounts.FromString(state.accounts)
-        if not exported.users and not exported.quotas:
-            return "", ""
-        await self.admin(pb.AdminRequest(import_state=sealed_verifier(data, who)), timeout)
-        left = (
-            "access control was on, and is OFF here: run `shardkv admin access enable`"
-            if exported.enabled
-            else ""
-        )
-        tokens = sum(bool(user.verifier) for user in exported.users)
-        users = f"{plural(tokens, 'user')} with tokens"
-        if others := len(exported.users) - tokens:
-            users += f", {plural(others, 'certificate-only user')}"
-        return f"restored {users}, and {plural(len(exported.quotas), 'quota')}", left
 
     async def renew_secret(self, timeout: float) -> None:
         """Renew the cluster secret in all processes. Raises BadQuery, AccessDenied, ControllerUnavailable."""

@@ -85,7 +85,7 @@ class Claim(_message.Message):
     def __init__(self, gid: _Optional[int] = ..., incarnation: _Optional[int] = ..., joined: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., lost: bool = ...) -> None: ...
 
 class AdminRequest(_message.Message):
-    __slots__ = ("session", "seq", "acked_below", "issued_ms", "join", "leave", "move", "split", "merge", "rebalance", "initialize", "set_user", "remove_user", "access_control", "set_quota", "remove_quota", "readdress", "relocate", "set_auto", "pin", "set_move_rate", "retain", "act", "claim", "level", "rebuild", "loss", "recovered", "import_state", "nodes", "revoke", "wait_ms", "user", "placement", "dated_by_wall_clock")
+    __slots__ = ("session", "seq", "acked_below", "issued_ms", "join", "leave", "move", "split", "merge", "rebalance", "initialize", "set_user", "remove_user", "access_control", "set_quota", "remove_quota", "readdress", "relocate", "set_auto", "pin", "set_move_rate", "retain", "act", "claim", "level", "rebuild", "loss", "recovered", "import_state", "nodes", "revoke", "restore_accounts", "enable_users", "wait_ms", "user", "placement", "dated_by_wall_clock")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEQ_FIELD_NUMBER: _ClassVar[int]
     ACKED_BELOW_FIELD_NUMBER: _ClassVar[int]
@@ -117,6 +117,8 @@ class AdminRequest(_message.Message):
     IMPORT_STATE_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_ACCOUNTS_FIELD_NUMBER: _ClassVar[int]
+    ENABLE_USERS_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     PLACEMENT_FIELD_NUMBER: _ClassVar[int]
@@ -152,11 +154,13 @@ class AdminRequest(_message.Message):
     import_state: bytes
     nodes: bytes
     revoke: bytes
+    restore_accounts: bytes
+    enable_users: EnableUsers
     wait_ms: int
     user: str
     placement: Placement
     dated_by_wall_clock: bool
-    def __init__(self, session: _Optional[bytes] = ..., seq: _Optional[int] = ..., acked_below: _Optional[int] = ..., issued_ms: _Optional[int] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., move: _Optional[_Union[MoveShard, _Mapping]] = ..., split: _Optional[_Union[SplitShard, _Mapping]] = ..., merge: _Optional[_Union[MergeShard, _Mapping]] = ..., rebalance: _Optional[_Union[Rebalance, _Mapping]] = ..., initialize: _Optional[_Union[Initialize, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., remove_user: _Optional[_Union[RemoveUser, _Mapping]] = ..., access_control: _Optional[_Union[SetAccessControl, _Mapping]] = ..., set_quota: _Optional[_Union[Quota, _Mapping]] = ..., remove_quota: _Optional[_Union[Quota, _Mapping]] = ..., readdress: _Optional[_Union[Group, _Mapping]] = ..., relocate: _Optional[_Union[Group, _Mapping]] = ..., set_auto: _Optional[_Union[SetAuto, _Mapping]] = ..., pin: _Optional[_Union[Pin, _Mapping]] = ..., set_move_rate: _Optional[_Union[SetMoveRate, _Mapping]] = ..., retain: _Optional[_Union[Retention, _Mapping]] = ..., act: _Optional[_Union[Act, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., level: _Optional[int] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ..., loss: _Optional[_Union[Loss, _Mapping]] = ..., recovered: bool = ..., import_state: _Optional[bytes] = ..., nodes: _Optional[bytes] = ..., revoke: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., user: _Optional[str] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., dated_by_wall_clock: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[bytes] = ..., seq: _Optional[int] = ..., acked_below: _Optional[int] = ..., issued_ms: _Optional[int] = ..., join: _Optional[_Union[Join, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., move: _Optional[_Union[MoveShard, _Mapping]] = ..., split: _Optional[_Union[SplitShard, _Mapping]] = ..., merge: _Optional[_Union[MergeShard, _Mapping]] = ..., rebalance: _Optional[_Union[Rebalance, _Mapping]] = ..., initialize: _Optional[_Union[Initialize, _Mapping]] = ..., set_user: _Optional[_Union[SetUser, _Mapping]] = ..., remove_user: _Optional[_Union[RemoveUser, _Mapping]] = ..., access_control: _Optional[_Union[SetAccessControl, _Mapping]] = ..., set_quota: _Optional[_Union[Quota, _Mapping]] = ..., remove_quota: _Optional[_Union[Quota, _Mapping]] = ..., readdress: _Optional[_Union[Group, _Mapping]] = ..., relocate: _Optional[_Union[Group, _Mapping]] = ..., set_auto: _Optional[_Union[SetAuto, _Mapping]] = ..., pin: _Optional[_Union[Pin, _Mapping]] = ..., set_move_rate: _Optional[_Union[SetMoveRate, _Mapping]] = ..., retain: _Optional[_Union[Retention, _Mapping]] = ..., act: _Optional[_Union[Act, _Mapping]] = ..., claim: _Optional[_Union[Claim, _Mapping]] = ..., level: _Optional[int] = ..., rebuild: _Optional[_Union[Rebuild, _Mapping]] = ..., loss: _Optional[_Union[Loss, _Mapping]] = ..., recovered: bool = ..., import_state: _Optional[bytes] = ..., nodes: _Optional[bytes] = ..., revoke: _Optional[bytes] = ..., restore_accounts: _Optional[bytes] = ..., enable_users: _Optional[_Union[EnableUsers, _Mapping]] = ..., wait_ms: _Optional[int] = ..., user: _Optional[str] = ..., placement: _Optional[_Union[Placement, _Mapping]] = ..., dated_by_wall_clock: bool = ...) -> None: ...
 
 class Placement(_message.Message):
     __slots__ = ("shards", "gids")
@@ -423,6 +427,12 @@ class RemoveUser(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     name: str
     def __init__(self, name: _Optional[str] = ...) -> None: ...
+
+class EnableUsers(_message.Message):
+    __slots__ = ("names",)
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SetAccessControl(_message.Message):
     __slots__ = ("enabled", "force")

@@ -70,10 +70,11 @@ PLACEMENT_LEVEL = 8  # The leader can choose which shards move, and moves past a
 WALL_DATES_LEVEL = 8  # Changes can be dated by the leader's wall clock (`dates.py`).
 REASSIGNMENT_LEVEL = 9  # Keys on which the groups disagree can get a new owner without a migration.
 RELOCATION_LEVEL = 10  # The addresses of a group can change after it has left.
+DISABLED_USERS_LEVEL = 11  # A restore can add disabled users, and enable access control in the same step.
 # An existing cluster rises no higher by itself, but only with the first use of a feature. A new one rises to
 # LEVEL right after its first entry.
 AUTOMATIC_LEVEL = LOSS_LEVEL
-LEVEL = RELOCATION_LEVEL  # The highest level that this release supports.
+LEVEL = DISABLED_USERS_LEVEL  # The highest level that this release supports.
 
 
 class ControllerMachine(InMemoryMachine):
@@ -494,6 +495,12 @@ class ControllerMachine(InMemoryMachine):
             case "import_state":
                 self._check_level()
                 return self.accounts.imported(request.import_state)
+            case "restore_accounts":
+                self._check_level(DISABLED_USERS_LEVEL)
+                return self.accounts.with_restored(request.restore_accounts)
+            case "enable_users":
+                self._check_level(DISABLED_USERS_LEVEL)
+                return self.accounts.with_enabled_users(request.enable_users.names)
             case "remove_user":
                 return self.accounts.without_user(request.remove_user.name)
             case "access_control":

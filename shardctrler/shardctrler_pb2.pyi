@@ -34,6 +34,7 @@ from shardkv.shardctrler.controller_pb2 import Rebuild as Rebuild
 from shardkv.shardctrler.controller_pb2 import Quota as Quota
 from shardkv.shardctrler.controller_pb2 import SetUser as SetUser
 from shardkv.shardctrler.controller_pb2 import RemoveUser as RemoveUser
+from shardkv.shardctrler.controller_pb2 import EnableUsers as EnableUsers
 from shardkv.shardctrler.controller_pb2 import SetAccessControl as SetAccessControl
 
 DESCRIPTOR: _descriptor.FileDescriptor
@@ -318,18 +319,20 @@ class User(_message.Message):
     def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., prefixes: _Optional[_Iterable[bytes]] = ..., verifier: _Optional[bytes] = ...) -> None: ...
 
 class Accounts(_message.Message):
-    __slots__ = ("version", "enabled", "users", "quotas", "revoked")
+    __slots__ = ("version", "enabled", "users", "quotas", "revoked", "disabled_users")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ENABLED_FIELD_NUMBER: _ClassVar[int]
     USERS_FIELD_NUMBER: _ClassVar[int]
     QUOTAS_FIELD_NUMBER: _ClassVar[int]
     REVOKED_FIELD_NUMBER: _ClassVar[int]
+    DISABLED_USERS_FIELD_NUMBER: _ClassVar[int]
     version: int
     enabled: bool
     users: _containers.RepeatedCompositeFieldContainer[User]
     quotas: _containers.RepeatedCompositeFieldContainer[_controller_pb2.Quota]
     revoked: _containers.RepeatedCompositeFieldContainer[Revocation]
-    def __init__(self, version: _Optional[int] = ..., enabled: bool = ..., users: _Optional[_Iterable[_Union[User, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_controller_pb2.Quota, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ...) -> None: ...
+    disabled_users: _containers.RepeatedCompositeFieldContainer[User]
+    def __init__(self, version: _Optional[int] = ..., enabled: bool = ..., users: _Optional[_Iterable[_Union[User, _Mapping]]] = ..., quotas: _Optional[_Iterable[_Union[_controller_pb2.Quota, _Mapping]]] = ..., revoked: _Optional[_Iterable[_Union[Revocation, _Mapping]]] = ..., disabled_users: _Optional[_Iterable[_Union[User, _Mapping]]] = ...) -> None: ...
 
 class Revocation(_message.Message):
     __slots__ = ("id", "serial", "issuer", "user", "host")

@@ -8,6 +8,9 @@ A user without prefixes may use every key. Users authenticate with a token, of w
 (`wire/security/secrets.py`), or with the common name in their certificate. No login is required until access
 control is enabled, and enabling it requires an admin who can log in afterwards.
 
+A restore adds its users as *disabled* ones, because any of them may have been removed after the last record of
+the accounts. They are kept apart from `users`, so a login is checked as if they did not exist.
+
 The accounts also list the revoked certificates. That list only grows, so its copies are united.
 """
 
@@ -88,6 +91,11 @@ class Accounts:
     users: dict[str, User] = field(default_factory=dict)
     quotas: Quotas = field(default_factory=Quotas)
     revoked: dict[bytes, pb.Revocation] = field(default_factory=dict)  # By the certificate's id.
+    disabled_users: dict[str, User] = field(default_factory=dict)  # None of these names is in `users`.
+
+    @property
+    def all_users(self) -> dict[str, User]:
+        return self.users | self.disabled_users
 
     def next_version(self) -> Accounts:
         """The same accounts with a higher version, so that servers that have this version fetch them again."""
@@ -103,8 +111,8 @@ class Accounts:
                 RejectionCode.BAD_USER,
                 f"use 1 to {MAX_USER_NAME_LENGTH} printable characters without a colon for a user name",
             )
-        existing = self.users.get(name)
-        if existing is None and len(self.users) >= MAX_USERS:
+        existing = self.users.get(name) or self.disabled_users.get(name)
+        if existing is None and len(self.users) + len(self.disabled_users) >= MAX_USERS:
             raise AdminRejection(
                 RejectionCode.TOO_MANY_USERS, f"there are already {MAX_USERS} users, which is the limit"
             )
@@ -135,20 +143,57 @@ class Accounts:
                 verifier = Verifier.decode(request.verifier)
             except ValueError as error:
                 raise AdminRejection(RejectionCode.BAD_USER, str(error)) from None
-        return self._with_users({**self.users, name: User(name, role, prefixes, verifier)})
+        user = User(name, role, prefixes, verifier)
+        if name in self.disabled_users:
+            return replace(self.next_version(), disabled_users=self.disabled_users | {name: user})
+        return self._with_users(self.users | {name: user})
 
     def without_user(self, name: str) -> Accounts:
-        if name not in self.users:
-            raise AdminRejection(RejectionCode.UNKNOWN_USER, f"there is no user {name!r}")
-        changed = self._with_users({key: user for key, user in self.users.items() if key != name})
-        return replace(changed, quotas=self.quotas.without_user(name))
+        self._require_users([name])
+        return replace(
+            self._with_users(_without(self.users, {name})),
+            disabled_users=_without(self.disabled_users, {name}),
+            quotas=self.quotas.without_user(name),
+        )
+
+    def with_enabled_users(self, names: Collection[str]) -> Accounts:
+        """Let these users log in. Those that are enabled already stay as they are."""
+        self._require_users(names)
+        enabled = {name: self.disabled_users[name] for name in names if name in self.disabled_users}
+        changed = self._with_users(self.users | enabled)
+        return replace(changed, disabled_users=_without(self.disabled_users, enabled))
+
+    def with_restored(self, data: bytes) -> Accounts:
+        """Add the users and quotas of encoded accounts, and enable access control if those have it enabled.
+
+        The new users are disabled. Existing users and quotas stay, so a repetition returns `self`. Access
+        control may be enabled without an admin, because whoever restores is an admin or has the cluster secret.
+        """
+        try:
+            saved = Accounts.decode(data)
+        except (DecodeError, ValueError):
+            raise AdminRejection(RejectionCode.BAD_REQUEST, "the restored accounts are malformed") from None
+        disabled_users = _without(saved.all_users, self.users) | self.disabled_users
+        count = len(self.users) + len(disabled_users)
+        if count > MAX_USERS:
+            raise AdminRejection(
+                RejectionCode.TOO_MANY_USERS, f"there would be {count} users, but the limit is {MAX_USERS}"
+            )
+        changed = replace(self, enabled=self.enabled or saved.enabled, disabled_users=disabled_users)
+        admins, quotas = self._admins(), self.quotas
+        for quota in saved.quotas.encode():
+            is_limited = quota.user in quotas.users or quota.prefix in quotas.prefixes
+            if not is_limited and quota.user not in admins:
+                quotas = quotas.with_quota(quota)
+        changed = replace(changed, quotas=quotas)
+        return self if changed == self else changed.next_version()
 
     def imported(self, data: bytes) -> Accounts:
         """The next version, with the users and quotas from the exported state of another cluster.
 
-        Access control stays off until an admin enables it.
+        The `restore` of releases up to 0.17 requests this. Access control stays off until an admin enables it.
         """
-        if self.users:
+        if self.all_users:
             raise AdminRejection(
                 RejectionCode.USER_EXISTS, "the cluster already has users, so it takes none from a backup"
             )
@@ -162,7 +207,7 @@ class Accounts:
         return replace(self, version=self.version + 1, users=exported.users, quotas=exported.quotas)
 
     def with_quota(self, request: pb.Quota) -> Accounts:
-        user = self.users.get(request.user)
+        user = self.users.get(request.user) or self.disabled_users.get(request.user)
         if request.user and user is None:
             raise AdminRejection(RejectionCode.UNKNOWN_USER, f"there is no user {request.user!r}")
         if user is not None and user.role is Role.ADMIN:
@@ -195,10 +240,11 @@ class Accounts:
         # A token is no way in, because every connection needs a certificate.
         affected = {each.user for each in revoked.values()}
         affected = affected | {caller} if request.caller in revoked else affected - {caller}
-        if self.enabled and not request.force and self._admins() <= affected - set(request.certified):
+        admins = self._admins()
+        if self.enabled and not request.force and admins and admins <= affected - set(request.certified):
             raise AdminRejection(
                 RejectionCode.NO_ADMIN,
-                f"no admin would have a certificate left ({', '.join(sorted(self._admins()))}): create a new "
+                f"no admin would have a certificate left ({', '.join(sorted(admins))}): create a new "
                 f"one with `shardkv certs`, and use it to revoke the old ones{FORCE_ADVICE}",
             )
         return replace(self, version=self.version + 1, revoked=revoked)
@@ -235,8 +281,15 @@ class Accounts:
     def _with_users(self, users: dict[str, User]) -> Accounts:
         return self._require_admin(replace(self, version=self.version + 1, users=users))
 
+    def _require_users(self, names: Iterable[str]) -> None:
+        for name in names:
+            if name not in self.users and name not in self.disabled_users:
+                raise AdminRejection(RejectionCode.UNKNOWN_USER, f"there is no user {name!r}")
+
     def _require_admin(self, changed: Accounts) -> Accounts:
-        if changed.enabled and not any(user.role is Role.ADMIN for user in changed.users.values()):
+        # After a restore, the holder of the cluster secret may be the only one who can administer the cluster.
+        lacked_admin = self.enabled and not self._admins()
+        if changed.enabled and not changed._admins() and not lacked_admin:
             raise AdminRejection(
                 RejectionCode.NO_ADMIN,
                 "no user would be an admin: create one first (`shardkv admin user add NAME --role admin`)",
@@ -247,14 +300,8 @@ class Accounts:
 
     def encode(self) -> bytes:
         message = pb.Accounts(version=self.version, enabled=self.enabled, quotas=self.quotas.encode())
-        for name in sorted(self.users):
-            user = self.users[name]
-            message.users.add(
-                name=name,
-                role=user.role.value,
-                prefixes=user.prefixes,
-                verifier=user.verifier.encode() if user.verifier else b"",
-            )
+        message.users.extend(_encode_users(self.users))
+        message.disabled_users.extend(_encode_users(self.disabled_users))
         message.revoked.extend(self.revoked[id] for id in sorted(self.revoked))
         return message.SerializeToString(deterministic=True)
 
@@ -262,21 +309,50 @@ class Accounts:
     def decode(cls, data: bytes) -> Accounts:
         """Raises DecodeError, ValueError."""
         message = pb.Accounts.FromString(data)
-        users = {
-            user.name: User(
-                user.name,
-                Role(user.role),
-                tuple(user.prefixes),
-                Verifier.decode(user.verifier) if user.verifier else None,
-            )
-            for user in message.users
-        }
-        revoked = {each.id: each for each in message.revoked}
-        return cls(message.version, message.enabled, users, Quotas.decode(message.quotas), revoked)
+        return cls(
+            version=message.version,
+            enabled=message.enabled,
+            users=_decode_users(message.users),
+            quotas=Quotas.decode(message.quotas),
+            revoked={each.id: each for each in message.revoked},
+            disabled_users=_decode_users(message.disabled_users),
+        )
 
     def list_users(self) -> Sequence[dict[str, object]]:
         """The users without their verifiers, for `admin user list`."""
-        return [_list_entry(user) for _, user in sorted(self.users.items())]
+        return [
+            _list_entry(user) | ({"disabled": True} if name in self.disabled_users else {})
+            for name, user in sorted(self.all_users.items())
+        ]
+
+
+def _without(users: dict[str, User], names: Collection[str]) -> dict[str, User]:
+    return {name: user for name, user in users.items() if name not in names}
+
+
+def _encode_users(users: dict[str, User]) -> list[pb.User]:
+    return [
+        pb.User(
+            name=name,
+            role=user.role.value,
+            prefixes=user.prefixes,
+            verifier=user.verifier.encode() if user.verifier else b"",
+        )
+        for name, user in sorted(users.items())
+    ]
+
+
+def _decode_users(messages: Iterable[pb.User]) -> dict[str, User]:
+    """Raises ValueError."""
+    return {
+        user.name: User(
+            user.name,
+            Role(user.role),
+            tuple(user.prefixes),
+            Verifier.decode(user.verifier) if user.verifier else None,
+        )
+        for user in messages
+    }
 
 
 def describe_revocation(revocation: pb.Revocation) -> dict[str, str]:

@@ -376,6 +376,7 @@ COMMAND_NAMES = {
     "set_quota": "quota set",
     "remove_quota": "quota remove",
     "set_move_rate": "move-rate",
+    "enable_users": "user enable",
 }
 # The calls that change the cluster, and so are always audited.
 ADMIN_CALLS = frozenset(
@@ -445,7 +446,7 @@ def describe_admin(request: ctl.AdminRequest) -> str:
     message = getattr(request, name)
     if name == "access_control":
         return f"access {'enable' if message.enabled else 'disable'}"
-    if name == "import_state":
+    if name in ("import_state", "restore_accounts"):
         return "users and quotas from a backup"  # The message contains the verifiers of all tokens.
     if name == "revoke":
         revoke = parse(ctl.Revoke, message) or ctl.Revoke()

@@ -281,7 +281,8 @@ class AccessControl:
         """Why the caller's role lacks a permission, or an empty string if it has it."""
         user = user_of(accounts, caller)
         if user is None:
-            return login_advice(caller, permission, listener)
+            is_disabled = caller.user in accounts.disabled_users
+            return login_advice(caller, permission, listener, is_disabled)
         if user.role is Role.ADMIN or permission is Permission.USER:
             return ""
         if permission is Permission.ADMIN or permission is Permission.OPERATOR:

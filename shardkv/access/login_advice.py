@@ -13,12 +13,14 @@ LOGIN_HINTS = {  # How to log in, by the name of the listener as in the audit lo
 LOGIN_NOT_UNDERSTOOD = f"this cluster needs a login: {LOGIN_HINTS['grpc']}, once and in exactly this form"
 
 
-def login_advice(caller: Caller, permission: Permission, listener: str) -> str:
+def login_advice(caller: Caller, permission: Permission, listener: str, is_disabled: bool = False) -> str:
     """Explain to an unknown caller what its login lacks, and how to log in at the listener that it used."""
     if caller.unreadable_login:
         return LOGIN_NOT_UNDERSTOOD
     if caller.wrong_login or caller.verifier is not None:
         return WRONG_LOGIN
+    if is_disabled:
+        return f"user {caller.user!r} is disabled since a restore: ask an admin for `shardkv admin user enable`"
     if caller.user:
         return (
             f"this cluster has no user {caller.user!r}, which is the name in the certificate: log in with a "

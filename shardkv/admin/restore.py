@@ -5,9 +5,10 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, FindLogin, describe_newer_archive
-from shardkv.admin.restore_settings import restore_retention, restore_users, warn_of_skipped_users
+from shardkv.admin.restore_settings import NO_ACCOUNTS, accounts_to_restore, restore_retention, restore_users
 from shardkv.admin.session import Session
 from shardkv.backup.complete_map import query_complete_map
 from shardkv.backup.history.last_holders import HeldRange
@@ -18,7 +19,7 @@ from shardkv.backup.restoring.incident_advice import (
 )
 from shardkv.backup.restoring.incident_times import Timeline
 from shardkv.backup.restoring.restore import Restore
-from shardkv.backup.restoring.restore_point import RestorePoint, TargetTime, choose_restore_point
+from shardkv.backup.restoring.restore_point import LATEST, RestorePoint, TargetTime, choose_restore_point
 from shardkv.backup.restoring.restored_accounts import read_accounts
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.store import Store
@@ -31,9 +32,9 @@ class RestoreRequest:
     """What the operator has asked for."""
 
     backup_id: str
-    at: TargetTime
+    at: TargetTime  # None means the time of the backup with `backup_id`, or else the latest time.
     cluster: str
-    is_merging: bool  # Whether the backup's users are added to those that the cluster has.
+    is_merging: bool  # Whether the backup's users and quotas are added to those of the cluster.
     command: str  # Warnings advise this command, and add a time to it.
 
 
@@ -44,7 +45,7 @@ class RestoreReport:
     keys: int = 0
     size: int = 0  # The bytes of the restored keys and values.
     users: str = ""  # This says which users, quotas and revocations were restored.
-    left_out: str = ""  # This says which of them were not.
+    left_out: str = ""  # This says which of them were not, and how to enable the users.
     applied_changes: list[str] = field(default_factory=list)  # Access withdrawn after the restored time.
     skipped_grants: list[str] = field(default_factory=list)  # Access granted after the restored time.
     later_writes: str = ""  # This says how to restore the archive's later writes, if there are any.
@@ -52,7 +53,7 @@ class RestoreReport:
 
 
 class RestoreRun:
-    """One run. It calls `warn` and `on_skipped_users` at once, while the operator can still interrupt."""
+    """One run. It calls `warn` at once, while the operator can still interrupt."""
 
     def __init__(
         self,
@@ -63,7 +64,6 @@ class RestoreRun:
         find_tls: Callable[[], Tls | None],
         encryption_login: FindLogin,
         warn: Callable[[str], None],
-        on_skipped_users: Callable[[str], None],
     ) -> None:
         self._session = session
         self._store = store
@@ -71,13 +71,18 @@ class RestoreRun:
         self._find_tls = find_tls
         self._encryption_login = encryption_login
         self._warn = warn
-        self._on_skipped_users = on_skipped_users
         self._report = RestoreReport()
 
     async def choose_point(self) -> RestorePoint:
         request = self._request
+        at = LATEST if request.at is None and not request.backup_id else request.at
         return await choose_restore_point(
-            self._store, request.backup_id, request.at, request.cluster, warn=self._warn
+            self._store,
+            request.backup_id,
+            at,
+            request.cluster,
+            warn=self._warn,
+            skips_corruption=request.at is not None,
         )
 
     async def restore(self, point: RestorePoint, work: Restore) -> RestoreReport:
@@ -86,26 +91,30 @@ class RestoreRun:
         await query_complete_map(session.controller, session.dialer, CONTROLLER_TIMEOUT_SECONDS)
         manifest = point.manifest
         accounts = await read_accounts(store, point, self._warn)
-        if accounts is not None:
+        saved = accounts_to_restore(manifest, accounts, request.is_merging)
+        if accounts is not None and request.is_merging:
             report.applied_changes.extend(accounts.applied_changes())
             report.skipped_grants.extend(accounts.skipped_grants())
         timeline = Timeline(store, point.cluster)
-        if request.at is None:
+        if request.at is None and request.backup_id:
             await self._warn_of_later_writes(timeline, point)
-        if not request.is_merging:
-            await warn_of_skipped_users(session, store, manifest, accounts, self._on_skipped_users)
         ranges = await self._rebuild(work, timeline, point)
 
-        async def finish() -> None:
-            """This runs after the keys are written, and before the cluster admits clients."""
-            await restore_retention(session, store, manifest, self._warn)
+        async def restore_accounts() -> None:
+            """This precedes the keys, so the cluster never has one of them without its access control."""
+            if accounts is None and not manifest.controllers:
+                report.left_out = NO_ACCOUNTS
+                return
+            is_archived = accounts is not None and accounts.is_archived
             report.users, report.left_out = await restore_users(
-                session, store, manifest, request.is_merging, accounts, self._find_tls(), self._encryption_login
+                session, saved, is_archived, self._find_tls(), self._encryption_login
             )
 
-        name = manifest.id if request.at is None else f"{manifest.id} at {format_time(point.time_ms)}"
+        is_archived_time = point.time_ms != manifest.time_ms
+        name = f"{manifest.id} at {format_time(point.time_ms)}" if is_archived_time else manifest.id
+        finish = partial(restore_retention, session, store, manifest, self._warn)
         report.keys, report.size = await work.write(
-            session.controller, session.dialer, ranges, name, finish, self._warn
+            session.controller, session.dialer, ranges, name, finish, self._warn, prepare=restore_accounts
         )
         return report
 

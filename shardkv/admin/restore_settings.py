@@ -1,4 +1,4 @@
-"""Restores what a backup has besides keys: the retention rule, revocations, users and quotas.
+"""Restores what a backup has besides keys: the retention rule, the accounts and access control.
 
 The cluster rejects clients until a restore is complete, and only until then can the restore be repeated. So a
 failure that must keep the cluster closed raises an error, and any other becomes a warning.
@@ -6,9 +6,9 @@ failure that must keep the cluster closed raises an error, and any other becomes
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
+from dataclasses import replace
 
 from shardkv.admin.backups import CONTROLLER_TIMEOUT_SECONDS, FindLogin
 from shardkv.admin.errors import Failed
@@ -17,31 +17,32 @@ from shardkv.admin.session import Session
 from shardkv.admin.tokens import new_token, verifier_of
 from shardkv.admin.unconfirmed import unconfirmed_warning
 from shardkv.backup.manifest import BackupError, Damaged, Manifest
-from shardkv.backup.restoring.merge_users import merge_users
 from shardkv.backup.restoring.restored_accounts import RestoredAccounts
 from shardkv.backup.stores.store import Store
 from shardkv.shardctrler import shardctrler_pb2 as ctl
-from shardkv.shardctrler.access._lost_changes import WHAT_TO_REPEAT
-from shardkv.shardctrler.client import AccessDenied, AdminRefused, BadQuery, ControllerUnavailable
+from shardkv.shardctrler.access.accounts import Accounts
+from shardkv.shardctrler.client import AccessDenied, AdminRefused, ControllerUnavailable
 from shardkv.shardctrler.rejections import RejectionCode
+from shardkv.wire.rpc.status import fetch_status
+from shardkv.wire.security.sealing import sealed_verifier
 from shardkv.wire.security.tls import Tls
+from shardkv.wire.util.text import plural
 
 LATER_REVOCATIONS = (
     "revocations made after the backup were not restored, unless a later backup has them: check `shardkv admin "
     "revoke --list`, and repeat those that are missing"
 )
-LATER_USERS = (
-    "users and tokens that were removed after the newest backup have returned, and later users and revocations "
-    f"are missing: check `shardkv admin user list` and `shardkv admin revoke --list`, and {WHAT_TO_REPEAT}"
+DISABLED_USERS = (
+    "the restored users are DISABLED, because users, tokens and certificates that were withdrawn after "
+    "{record} are not known. Check `shardkv admin user list` and `shardkv admin revoke --list`, and repeat "
+    "those changes. Then run `shardkv admin user enable --all`, or give it names"
 )
-UNARCHIVED_CHANGES = (
-    "any users, tokens and certificates that were withdrawn after the archiver's last round have returned: "
-    f"check `shardkv admin user list` and `shardkv admin revoke --list`, and {WHAT_TO_REPEAT}"
+NO_ACCOUNTS = (
+    "this backup has no users, quotas and access control: `shardkv admin user add` and `shardkv admin quota "
+    "set` create them, and `shardkv admin access enable` turns access control on"
 )
-BY_HAND = (
-    "`shardkv admin user add` and `shardkv admin quota set` create them, and `shardkv admin access enable` "
-    "turns access control on"
-)
+CONFIRMATION_SECONDS = 60.0  # All processes must enforce access control within this time.
+CONFIRMATION_BACKOFF_SECONDS = 1.0
 
 
 async def restore_retention(
@@ -60,80 +61,94 @@ async def restore_retention(
         warn(f"check the retention rule with `shardkv admin retain`, because it may be missing: {error}")
 
 
-async def warn_of_skipped_users(
-    session: Session,
-    store: Store,
-    manifest: Manifest,
-    accounts: RestoredAccounts | None,
-    warn: Callable[[str], None],
-) -> None:
-    """Warn, while the restore can still be repeated, if the cluster will reject the backup's users."""
-    if accounts is None and not manifest.controllers:
-        return
-    # The later steps of the restore report these errors.
-    with suppress(AccessDenied, BadQuery, ControllerUnavailable, BackupError):
-        saved = _accounts_in(await _state_to_restore(store, manifest, accounts))
-        if not saved.users and not saved.quotas:
-            return
-        existing = await session.controller.users(CONTROLLER_TIMEOUT_SECONDS)
-        if existing["users"]:
-            warn(
-                "! the cluster has users, so the backup's users and quotas will be skipped. To add them, press "
-                "Ctrl-C and repeat the command with --merge-users. A completed restore cannot be repeated"
-            )
+def accounts_to_restore(manifest: Manifest, restored: RestoredAccounts | None, is_merging: bool) -> Accounts:
+    """What to add to the cluster's accounts. `restored` is from `read_accounts`. Raises BackupError."""
+    if restored is not None:
+        saved = restored.accounts()
+        return saved if is_merging else Accounts(enabled=saved.enabled, revoked=saved.revoked)
+    if not manifest.controllers:
+        return Accounts()
+    if is_merging:
+        raise Damaged(
+            f"the users and revocations of backup {manifest.id} are corrupt or missing. Choose another backup, "
+            "or give --no-merge-users to restore only the keys, with access control on"
+        )
+    return Accounts(enabled=True)  # Access control may have been on.
 
 
 async def restore_users(
     session: Session,
-    store: Store,
-    manifest: Manifest,
-    is_merging: bool,
-    accounts: RestoredAccounts | None = None,
+    saved: Accounts,
+    is_archived: bool = False,
     tls: Tls | None = None,
     encryption_login: FindLogin = lambda: None,
 ) -> tuple[str, str]:
-    """Restore revocations, users and quotas: those in `accounts`, or else the backup's own.
+    """Add revocations, disabled users and quotas to the cluster's own, and enable access control if it was on.
 
-    Returns a message about what was restored, and one about what was not. Raises Failed or BackupError if the
-    cluster must stay closed.
+    `is_archived` says whether the archiver has recorded the accounts. Returns a message about what was
+    restored, and one about what is left to do. Raises Failed or BackupError if the cluster must stay closed.
     """
-    if accounts is None and not manifest.controllers:
-        return "", f"this backup has no users, quotas and access control: {BY_HAND}"
-    try:
-        state = await _state_to_restore(store, manifest, accounts)
-    except BackupError as error:
-        if isinstance(error, Damaged) and not is_merging:  # No repetition can help, and the keys are intact.
-            return "", (
-                f"users, quotas, revocations and access control were not restored: {error}. By hand, {BY_HAND}"
-            )
-        raise BackupError(f"the users and revocations were not read: {error}. Repeat the restore") from None
+    revocations_done = revocations_warning = users_done = users_warning = ""
+    if saved.revoked:
+        # The import is late, because it needs the package cryptography.
+        from shardkv.admin.revocations import restore_revocations
 
-    revocations_done = revocations_warning = ""
-    try:
-        if _accounts_in(state).revoked:
-            # The import is late, because it needs the package cryptography.
-            from shardkv.admin.revocations import restore_revocations
-
-            # Revocations come first, and their failure ends the restore before it opens the cluster. So no
-            # revoked certificate ever reads the data.
-            revocations_done, revocations_warning = await restore_revocations(
-                session.controller, state, tls, CONTROLLER_TIMEOUT_SECONDS
-            )
-        add_users = partial(merge_users, session.controller) if is_merging else session.controller.import_state
-        users_done, users_warning = await add_users(state, encryption_login(), CONTROLLER_TIMEOUT_SECONDS)
-    except (AdminRefused, AccessDenied, ControllerUnavailable, BackupError, ValueError) as error:
-        if is_merging:  # The cluster is still closed, so the restore can be repeated.
-            raise BackupError(f"the users were not merged: {error}. Repeat the restore") from None
-        users_done = ""
-        users_warning = f"users, quotas and access control were not restored: {error}. By hand, {BY_HAND}"
-        if isinstance(error, AdminRefused) and error.kind == RejectionCode.USER_EXISTS:
-            users_warning += ". Or restore into an empty cluster again, with --merge-users"
-
-    is_archived = accounts is not None and accounts.is_archived
-    has_users = is_merging or bool(users_done)
-    unknown_changes = _describe_unknown_changes(has_users, is_archived, has_tls=tls is not None)
-    warnings = users_warning, revocations_warning, unconfirmed_warning(session.controller), unknown_changes
+        # Revocations come first, and their failure ends the restore before it opens the cluster. So no revoked
+        # certificate ever reads the data.
+        revocations_done, revocations_warning = await restore_revocations(
+            session.controller, list(saved.revoked.values()), tls, CONTROLLER_TIMEOUT_SECONDS
+        )
+    later_changes = LATER_REVOCATIONS if tls is not None else ""
+    if saved.users or saved.quotas.encode() or saved.enabled:
+        try:
+            before = await session.controller.users(CONTROLLER_TIMEOUT_SECONDS)
+            users_warning = await _add_accounts(session, saved, before["enabled"], encryption_login)
+            after = await session.controller.users(CONTROLLER_TIMEOUT_SECONDS)
+        except (AdminRefused, AccessDenied, ControllerUnavailable) as error:
+            # Controllers of 0.17 do not know the request, and reject it as one without an operation.
+            is_unknown = isinstance(error, AdminRefused) and error.kind == RejectionCode.BAD_REQUEST
+            condition = "all controllers run 0.18 or later" if is_unknown else "that is solved"
+            raise BackupError(
+                "the cluster stays closed, because users, quotas and access control were not restored: "
+                f"{error}. Once {condition}, repeat the restore"
+            ) from None
+        disabled = sum("disabled" in user for user in after["users"])
+        users_done = f"restored {plural(disabled, 'user')} and {plural(len(saved.quotas.encode()), 'quota')}"
+        if before["users"]:
+            users_done += "; existing users and quotas are unchanged"
+        users_done += f"; access control is {'on' if after['enabled'] else 'off'}"
+        if disabled:
+            record = "the archiver's last round" if is_archived else "the newest backup"
+            later_changes = DISABLED_USERS.format(record=record)
+    warnings = users_warning, revocations_warning, unconfirmed_warning(session.controller), later_changes
     return _join(users_done, revocations_done), _join(*warnings)
+
+
+async def _add_accounts(session: Session, saved: Accounts, was_enabled: bool, login: FindLogin) -> str:
+    """Send the accounts until no process could admit a stranger. Returns the controllers' warning, if any.
+
+    A repetition changes nothing, but makes the controllers wait for the processes again.
+    """
+    controller, now = session.controller, asyncio.get_running_loop().time
+    encoded = replace(saved, revoked={}).encode()
+    deadline = now() + CONFIRMATION_SECONDS
+    while True:
+        request = ctl.AdminRequest(restore_accounts=sealed_verifier(encoded, login()))
+        _, warning = await controller.change(request, CONTROLLER_TIMEOUT_SECONDS)
+        lagging = list(controller.unconfirmed) if saved.enabled else []
+        if was_enabled:
+            # A dead machine must not prevent a restore. But an interrupted restore may have enabled access
+            # control, so a process that runs and lags behind may still have it off.
+            statuses = await asyncio.gather(*(fetch_status(session.dialer, at, "kv.status") for at in lagging))
+            lagging = [address for address, status in zip(lagging, statuses, strict=True) if status]
+        if not lagging:
+            return warning
+        if now() > deadline:
+            raise BackupError(
+                f"the cluster stays closed, because {', '.join(lagging)} may not enforce access control yet: "
+                "`shardkv status` shows why. Then repeat the restore"
+            )
+        await asyncio.sleep(CONFIRMATION_BACKOFF_SECONDS)
 
 
 async def import_user(session: Session, user: ctl.User, encryption_login: FindLogin) -> str:
@@ -153,24 +168,6 @@ async def import_user(session: Session, user: ctl.User, encryption_login: FindLo
         change.create = False
         await session.controller.change(ctl.AdminRequest(set_user=change), CONTROLLER_TIMEOUT_SECONDS)
     return token
-
-
-async def _state_to_restore(store: Store, manifest: Manifest, accounts: RestoredAccounts | None) -> bytes:
-    """The `ExportedState` with the given accounts, or else with the backup's own. Raises BackupError."""
-    return accounts.exported_state() if accounts is not None else await store.get_chunk(manifest.controllers)
-
-
-def _accounts_in(state: bytes) -> ctl.Accounts:
-    return ctl.Accounts.FromString(ctl.ExportedState.FromString(state).accounts)
-
-
-def _describe_unknown_changes(has_users: bool, is_archived: bool, has_tls: bool) -> str:
-    """Warn of access that may have been withdrawn after the newest record of the accounts."""
-    if not has_users and not has_tls:
-        return ""  # No user has returned, and the cluster has no certificates to revoke.
-    if is_archived:
-        return UNARCHIVED_CHANGES
-    return LATER_USERS if has_users else LATER_REVOCATIONS
 
 
 def _join(*messages: str) -> str:

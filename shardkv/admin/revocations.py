@@ -15,7 +15,7 @@ of each named holder, as after a renewal. `certified` in a request lists the use
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -284,12 +284,11 @@ class Revoker:
 
 
 async def restore_revocations(
-    controller: ControllerClient, state: bytes, tls: Tls | None, timeout: float
+    controller: ControllerClient, revoked: Sequence[pb.Revocation], tls: Tls | None, timeout: float
 ) -> tuple[str, str]:
-    """Add the revocations of an `ExportedState` to the cluster's own. Returns two lines for the operator: what
-    was done, and a warning, which may be empty. Raises Failed.
+    """Add the revocations of a backup to the cluster's own. Returns two lines for the operator: what was done,
+    and a warning, which may be empty. Raises Failed.
     """
-    revoked = pb.Accounts.FromString(pb.ExportedState.FromString(state).accounts).revoked
     count = plural(len(revoked), "revocation")
     # This is not forced, because the new cluster may itself use one of the certificates.
     request = pb.Revoke(certificates=revoked, allows_silent=True)

@@ -133,7 +133,7 @@ def prepare_admin(request: pb.AdminRequest, encrypted: bool, time_remaining: flo
     """Check a request and complete it. Returns the timeout for forwarding it. Raises CallFailed."""
     if any(field.field_number == TOKEN_HASH_FIELD for field in UnknownFieldSet(request.set_user)):
         raise CallFailed(ErrorCode.INVALID, NO_HASHES)
-    if (request.set_user.verifier or request.import_state) and not encrypted:
+    if (request.set_user.verifier or request.import_state or request.restore_accounts) and not encrypted:
         # Encrypting the verifiers would not help, because the admin's own token is in the call's metadata.
         raise CallFailed(ErrorCode.INVALID, IN_CLEAR)
     if not request.wait_ms:

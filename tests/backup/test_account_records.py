@@ -130,11 +130,10 @@ def test_a_restore_with_the_secret_revokes_an_old_certificate_of_the_only_admin(
     controllers.add_admin("root")
     controllers.accounts = controllers.accounts.with_access_control(True)
     saved = Accounts().with_revocations(request(1, user="root"), "")
-    state = pb.ExportedState(accounts=saved.encode()).SerializeToString()
 
     def restore_with_certificate(number):
         monkeypatch.setattr(revocations, "certificate_id", lambda shown: number.to_bytes(16))
-        asyncio.run(revocations.restore_revocations(controllers, state, None, 10))
+        asyncio.run(revocations.restore_revocations(controllers, list(saved.revoked.values()), None, 10))
 
     with pytest.raises(Failed, match="no admin would have a certificate left"):
         restore_with_certificate(1)

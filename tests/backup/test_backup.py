@@ -20,7 +20,7 @@ import pytest
 from click.testing import CliRunner
 
 from bench.live import SHARDKV, Appenders, LiveCluster, attempt, free_port_base
-from shardkv.admin.restore_settings import LATER_USERS
+from shardkv.admin.restore_settings import DISABLED_USERS
 from shardkv.backup import source as source_module
 from shardkv.backup.creation import create, log_tail
 from shardkv.backup.manifest import BackupError, Manifest
@@ -146,21 +146,22 @@ def test_users_quotas_and_tokens_are_restored(tmp_path: Path) -> None:
         ]
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as new:
         restored = run_json(new, "restore", url)
-        assert restored["users"] == "restored 2 users with tokens, and 1 quota"
-        assert restored["warnings"] == [
-            f"access control was on, and is OFF here: run `shardkv admin access enable`; {LATER_USERS}"
-        ]
+        assert restored["users"] == "restored 2 users and 1 quota; access control is on"
+        assert restored["warnings"] == [DISABLED_USERS.format(record="the newest backup")]
         assert run_json(new, "admin", "quota", "list")["quotas"] == quotas
-        run_json(new, "admin", "access", "enable")
+        assert "needs a login" in attempt(new, "get", "app/1", SHARDKV_SECRET_FILE="").stderr
         login = {"SHARDKV_USER": "app", "SHARDKV_TOKEN": token, "SHARDKV_SECRET_FILE": ""}
+        assert "PermissionDenied" in attempt(new, "put", "app/1", "x", **login).stderr
+        assert run_json(new, "admin", "user", "enable", "--all")["users"] == ["app", "root"]
         assert attempt(new, "put", "app/1", "x", **login).returncode == 0
         refused = attempt(new, "put", "other", "x", **login)
         assert refused.returncode == 1 and "PermissionDenied" in refused.stderr
     with LiveCluster(groups=1, replicas=1, controllers=1, shards=1) as other:
         run_json(other, "admin", "user", "add", "someone", "--role", "admin")
-        (left_out,) = run_json(other, "restore", url)["warnings"]
-        assert left_out.startswith("users, quotas and access control were not restored: ")
-        assert "`shardkv admin user add`" in left_out
+        for option, names in (("--no-merge-users", ["someone"]), ("--merge-users", ["app", "root", "someone"])):
+            run_json(other, "restore", url, option)
+            listed = run_json(other, "admin", "user", "list")
+            assert listed["enabled"] and [user["name"] for user in listed["users"]] == names
 
 
 def test_a_backup_is_a_consistent_snapshot_under_concurrent_writes(source: LiveCluster, tmp_path: Path) -> None:
@@ -314,14 +315,18 @@ def test_a_corrupt_backup_is_rejected_with_the_object_name_and_changes_nothing(
         assert refused.returncode == 1 and f"backups/{made['id']}.json is corrupt" in refused.stderr
         manifest.write_bytes(whole)
 
-        # The keys are worth having without the users, so `restore` only warns about their chunk.
+        # The keys are worth having without the users, but nobody knows whether they need access control.
         for _ in corruptions(tmp_path / chunk_name(saved.controllers)):
             refused = shardkv(other, "backup", "verify", url)
             assert refused.returncode == 1 and chunk_name(saved.controllers) in refused.stderr
         (tmp_path / chunk_name(saved.controllers)).write_bytes(b"corrupt")
-        about_rule, warning = run_json(other, "restore", url)["warnings"]
+        refused = shardkv(other, "restore", url)
+        assert refused.returncode == 1 and "--no-merge-users" in refused.stderr and everything(other) == {}
+        warning, about_rule = run_json(other, "restore", url, "--no-merge-users")["warnings"]
         assert "retention rule" in about_rule and chunk_name(saved.controllers) in about_rule
-        assert "access control were not restored" in warning and chunk_name(saved.controllers) in warning
+        assert "are skipped" in warning and chunk_name(saved.controllers) in warning
+        assert run_json(other, "admin", "user", "list")["enabled"]
+        run_json(other, "admin", "access", "disable")
         assert everything(other) == everything(source)
 
 
@@ -339,10 +344,10 @@ def test_an_interrupted_restore_can_be_repeated(
         assert everything(other) == {}
         kill_restore(other, url)
         with monkeypatch.context() as patch:
-            patch.setattr("shardkv.admin.restore.restore_users", Mock(side_effect=BackupError("cut off")))
+            patch.setattr("shardkv.admin.restore.restore_retention", Mock(side_effect=BackupError("cut off")))
             cut = CliRunner().invoke(main, ["restore", url], env=other.environment)
         assert cut.exit_code == 1 and "cut off" in cut.stderr, cut.output
-        run_json(other, "restore", url)  # Otherwise the users could not be restored.
+        run_json(other, "restore", url)  # Otherwise the retention rule could not be restored.
         assert everything(other) == expected
 
 

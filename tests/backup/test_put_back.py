@@ -42,7 +42,7 @@ def test_locks_stay_released_and_a_newer_archive_is_mentioned(tmp_path: Path) ->
         warnings = attempt(live, "backup", "put-back", url, "--prefix", "absent/").stderr
         assert f"ends at {until}" in warnings and "nothing to put back" in warnings
         clerk.delete_range("", "")
-        restored = attempt(live, "restore", url, "-o", "json")
+        restored = attempt(live, "restore", url, listed["id"], "-o", "json")
         assert (
             f"`--at {until}`" in restored.stderr
             and f"`--at {until}`" in json.loads(restored.stdout)["warnings"][0]
@@ -58,12 +58,15 @@ def test_locks_stay_released_and_a_newer_archive_is_mentioned(tmp_path: Path) ->
         with clerk.lock("nightly") as second:
             assert second.fence > token
 
-        # The last line of a restore without --at names the command that leaves nothing out.
+        # The last line of a restore by the id names the command that leaves nothing out.
         clerk.delete_range("", "")
-        last_line = attempt(live, "restore", url, "--merge-users").stdout.splitlines()[-1]
+        last_line = attempt(live, "restore", url, listed["id"]).stdout.splitlines()[-1]
         assert "NOT restored" in last_line and clerk.get("report") is None
         command = shlex.split(re.search(r"`shardkv (.*)`$", last_line)[1])
-        assert command == ["restore", url, "--merge-users", "--at", "latest"]
+        assert command == ["restore", url, "--cluster", listed["cluster_label"], "--at", "latest"]
         clerk.delete_range("", "")
         assert "NOT restored" not in live.run(*command)
+        assert clerk.get("report") == b"by the holder"
+        clerk.delete_range("", "")
+        assert "NOT restored" not in live.run("restore", url)
         assert clerk.get("report") == b"by the holder"

@@ -179,7 +179,8 @@ def test_records_are_pruned_once_every_backup_supersedes_them():
 def test_accounts_in_a_newer_format_are_not_interpreted():
     store = InMemory()
     add_backup(store, 10, {1: 7}, state=pb.ExportedState(format=2, accounts=version(1, "a").encode()))
-    assert read(store) is None
+    warnings = []
+    assert read(store, warn=warnings.append) is None and "use a newer version" in warnings[0]
 
 
 def test_a_backup_without_users_names_no_chunk_to_read():

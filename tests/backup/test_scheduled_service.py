@@ -66,8 +66,8 @@ def test_an_installed_schedule_prunes_in_s3_and_restores_with_users(tmp_path, mo
                 errors = service.communicate()[1]
         assert service.returncode == 130, errors
         assert not attempt(old, "backup", "archive", url, "--once", "--key-file", key, **s3).returncode
-        restored = attempt(new, "restore", url, "--at", moment, "--merge-users", "--key-file", key, **s3)
-        assert "added 1 user" in restored.stdout and "have returned" in restored.stdout, restored.stderr
+        restored = attempt(new, "restore", url, "--at", moment, "--key-file", key, **s3)
+        assert "restored 1 user" in restored.stdout and "are DISABLED" in restored.stdout, restored.stderr
         assert "app" in (users := new.run("admin", "user", "list")) and "root" in users
         with new.clerk() as clerk:
             assert clerk.get("greeting") == b"hello"

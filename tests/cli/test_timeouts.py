@@ -48,6 +48,7 @@ ARGUMENTS = {
     "admin unpin": "1",
     "admin user add": "ada --role read-only",
     "admin user remove": "ada",
+    "admin user enable": "ada",
     "admin user set": "ada --role read-only",
     "admin user token": "ada",
     "append": "k v",

@@ -82,6 +82,7 @@ BY_HAND = [
     Row("admin user token app"),
     Row("admin quota set --for-user app --operations 500"),
     Row("admin quota remove --for-user app", "UnknownQuota", ("--if-exists",)),
+    Row("admin user enable app"),
     Row("admin user remove app", "UnknownUser", ("--if-exists",)),
     Row("admin pin {shard}", before=find_last_shard),
     Row("admin unpin {shard}"),

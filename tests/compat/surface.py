@@ -59,7 +59,8 @@ count|delete a|delete-range b c
 status|admin status|admin query|admin history|admin auto|admin heat
 admin split 1 m|admin merge 1|admin rebalance|admin move 1 1|admin member list 1|\
 admin check|admin damage|admin tx list
-admin user add u --role read-only|admin user list|admin user token u|admin user remove u|admin quota list
+admin user add u --role read-only|admin user list|admin user token u|admin user enable u
+admin user remove u|admin quota list
 backup create URL|backup list URL|backup verify URL|bench --ops 50 --keys 10|nonsense
 put w 1 --ttl 999|expire w 999|ttl w|ttl none|watch w --limit 2|dump all.jsonl|load all.jsonl|tx script
 lock l -- true|delete --prefix w|backup archive URL --once|backup put-back URL --dry-run|backup key backup.key

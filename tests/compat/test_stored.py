@@ -84,7 +84,8 @@ def test_a_backup_of_an_earlier_version_is_restored(commit: str, tmp_path: Path)
     for moment, there in moments.items():
         with up(tmp_path / f"new{moment}", "--port", "0", *ONE_OF_EACH) as new:
             run(new, "backup", "verify", url)
-            run(new, "restore", url, *(["--at", moment] if moment else []))
+            newest_id = run_json(new, "backup", "list", url)[-1]["id"]
+            run(new, "restore", url, *(["--at", moment] if moment else [newest_id]))
             assert pairs(new) == there
 
 

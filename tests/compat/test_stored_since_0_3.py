@@ -121,15 +121,16 @@ def test_the_backup_is_restored_and_put_back(commit: str, tmp_path: Path) -> Non
     plain = str(unpack(commit, "backup", tmp_path) / "plain")
     with up(tmp_path / "new", "--port", "0", *ONE_OF_EACH) as new, operator_of(new) as clerk:
         run(new, "backup", "verify", plain)
-        run(new, "restore", plain)
+        backup = run_json(new, "backup", "list", plain)[-1]
+        run(new, "restore", plain, backup["id"])
         check_data(stored, clerk, stored["other_in_the_backup"])
         clerk.delete_prefix("user/0")
-        run(new, "backup", "put-back", plain, "--prefix", "user/0")
+        run(new, "backup", "put-back", plain, "--prefix", "user/0", "--at", backup["moment"])
         # Its TTL is shorter by the age of the backup.
         check_data(stored, clerk, stored["other_in_the_backup"], ignored=[b"user/010"])
         check_locks(stored, clerk)
         check_watch(stored, clerk)
-        admin(new, "access", "enable")
+        admin(new, "user", "enable", "--all")
         check_accounts(stored, new)
 
 

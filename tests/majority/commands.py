@@ -164,6 +164,7 @@ SETTINGS = [
     command("admin quota set --for-user app --operations 500", WITH_CONTROLLERS),
     command("admin quota list", WITH_CONTROLLERS, shows="app.*500"),
     command("admin quota remove --for-user app", WITH_CONTROLLERS),
+    command("admin user enable app", WITH_CONTROLLERS),
     command("admin user remove app", WITH_CONTROLLERS),
     # The groups of a new cluster have the newest level.
     command("admin raise-level", WITH_CONTROLLERS, shows="already"),

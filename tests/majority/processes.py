@@ -128,7 +128,7 @@ ROWS = [
     ),
     command("admin revoke --list", WITH_CONTROLLERS, TLS, shows="1 certificate"),
     command(
-        "restore ./earlier --merge-users",
+        "restore ./earlier",
         WITH_CONTROLLERS,
         TLS,
         shows=lambda cluster, _: "stolen" in cluster.run("admin user list"),

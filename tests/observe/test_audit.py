@@ -216,8 +216,8 @@ def test_admin_requests_are_logged_without_tokens() -> None:
     # Cover every operation that a client can send.
     for field in ctl.AdminRequest.DESCRIPTOR.oneofs_by_name["op"].fields:
         empty = ctl.AdminRequest()
-        if field.name == "import_state":
-            empty.import_state = b"verifiers of all tokens"
+        if field.name in ("import_state", "restore_accounts"):
+            setattr(empty, field.name, b"verifiers of all tokens")
         elif field.message_type is None:
             setattr(empty, field.name, b"change" if field.type == field.TYPE_BYTES else 7)
         else:

@@ -80,14 +80,3 @@ def test_a_replicas_list_of_controllers_is_ignored_if_it_is_malformed(hints, kno
     client = ControllerClient(["c:1"], dialer, Random(1))
     run(client.discover(["g:1"]))
     assert client.address_list.with_fallbacks() == known
-
-
-@pytest.mark.parametrize(
-    ("verifiers", "users"),
-    [([b"v"], "1 user with tokens"), ([b"v", b"", b""], "1 user with tokens, 2 certificate-only users")],
-)
-def test_a_restore_counts_the_users_without_tokens_separately(verifiers, users):
-    accounts = pb.Accounts(users=[{"name": f"u{n}", "verifier": each} for n, each in enumerate(verifiers)])
-    state = pb.ExportedState(format=1, accounts=accounts.SerializeToString()).SerializeToString()
-    client = ControllerClient(["c:1"], Scripted(lambda *call: ok_reply(b"")), Random(1))
-    assert run(client.import_state(state, None, 10)) == (f"restored {users}, and 0 quotas", "")

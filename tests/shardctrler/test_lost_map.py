@@ -250,10 +250,9 @@ async def test_the_users_of_one_cluster_come_into_another_one(world: World) -> N
     await world.controller.admin(pb.AdminRequest(set_user=user), 5.0)
     state = await world.controller.export_state(None, 5.0)
     with pytest.raises(AdminRefused, match="already has users"):
-        await world.controller.import_state(state, None, 5.0)
+        await world.controller.admin(pb.AdminRequest(import_state=state), 5.0)
     await world.controller.admin(pb.AdminRequest(remove_user=pb.RemoveUser(name="ada")), 5.0)
-    done, left = await world.controller.import_state(state, None, 5.0)
-    assert "restored 1 user " in done and not left
+    await world.controller.admin(pb.AdminRequest(import_state=state), 5.0)
     accounts = world.of(0)[0].controller.machine.accounts
     assert accounts.users["ada"].verifier == Verifier.decode(token) and not accounts.enabled
 

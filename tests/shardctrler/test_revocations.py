@@ -88,9 +88,8 @@ def test_a_backup_keeps_revocations_and_an_old_process_prevents_them() -> None:
         old = dialer_double(mock.AsyncMock(return_value=ok_reply(ReplicaStatus().encode())))
         with pytest.raises(AdminRejection, match="does not check revocations"):
             await check_revocation(server, old, [], force=True)
-        backup = pb.ExportedState(accounts=Accounts().with_revocations(request(1), "").encode())
         await world.controller.admin(pb.AdminRequest(revoke=request(2).SerializeToString()), 60.0)
-        lines = await restore_revocations(world.controller, backup.SerializeToString(), None, 60.0)
+        lines = await restore_revocations(world.controller, request(1).certificates, None, 60.0)
         assert lines == ("restored 1 revocation", "") and server.machine.level >= POLICY_LEVEL
         assert len(Accounts.decode(run_at_once(server.machine.export()).accounts).revoked) == 2
 

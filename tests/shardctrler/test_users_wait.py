@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 
-from shardkv.backup.restoring.merge_users import merge_users
 from shardkv.process.cluster_wide.process_list import Processes
 from shardkv.process.cluster_wide.users_wait import UsersWait
 from shardkv.shardctrler import shardctrler_pb2 as pb
@@ -91,6 +90,8 @@ async def test_every_kind_of_change_is_enforced_everywhere_when_it_returns(world
         {"revoke": revocation_of(1).SerializeToString()},
         {"access_control": pb.SetAccessControl(enabled=True)},
         {"remove_user": pb.RemoveUser(name="ada")},
+        {"restore_accounts": pb.ExportedState.FromString(exported("bob")).accounts},
+        {"enable_users": pb.EnableUsers(names=["bob"])},
     ]
     assert {name for each in operations for name in each} == ACCOUNT_OPERATIONS
     with slow_long_polls(0.2):
@@ -171,16 +172,6 @@ async def test_only_a_successful_change_with_a_timeout_waits(world):
         await change(world, set_user=new_user())
     await world.controller.change(pb.AdminRequest(set_auto=pb.SetAuto(mode="off")), 10.0)
     assert world_time() - began < MAX_SECONDS / 2
-
-
-@in_world(groups=(1,), users=True)
-async def test_a_merge_of_many_users_waits_only_once(world):
-    frozen = world.of(1)[0]
-    frozen.host.pause()
-    began = world_time()
-    await merge_users(world.controller, exported(*"abcdef"), None, 10.0)
-    assert MAX_SECONDS <= world_time() - began < 2 * MAX_SECONDS
-    assert behind(world) == list(world.controller.unconfirmed) == [frozen.address]
 
 
 @in_world(groups=(1,), users=True)

@@ -12,7 +12,6 @@ cluster. Begin with `restore.py`:
     _layout.py              splits and moves the empty cluster's shards accordingly
     cluster_writer.py       locks the cluster's shards, writes the data, and reopens them
     restored_accounts.py    computes the users and quotas to restore
-    merge_users.py          adds them to those that the cluster has
     put_back.py             copies only the keys that the cluster lacks
     incident_times.py       dates the incidents in which writes may have been lost
     incident_advice.py      words the warnings about them

@@ -20,7 +20,7 @@ from typing import Final, Literal
 
 from shardkv.backup.history.archive import ArchivedGroup, check_listing
 from shardkv.backup.history.recovery_window import RecoveryWindows
-from shardkv.backup.manifest import BackupError, Manifest
+from shardkv.backup.manifest import BackupError, Damaged, Manifest
 from shardkv.backup.retention import catalog
 from shardkv.backup.stores.clusters import BackedUpCluster, GroupIdentity, group_by_cluster, groups_of
 from shardkv.backup.stores.store import Store
@@ -55,10 +55,12 @@ async def choose_restore_point(
     label: str = "",
     own_groups: Collection[GroupIdentity] = (),
     warn: Callable[[str], None] = lambda message: None,
+    skips_corruption: bool = True,
 ) -> RestorePoint:
     """Choose the backup with this `id`, or else the best one for the time `at`. Raises BackupError.
 
     If the store has several clusters, `id` or `label` must select one, or one must have any of `own_groups`.
+    Without `skips_corruption`, a corrupt object that may hide later times than the "latest" one is an error.
     """
     if id:
         named = await catalog.find(store, id)
@@ -76,7 +78,7 @@ async def choose_restore_point(
     if at is None:
         return RestorePoint(cluster, backups[-1], backups[-1].time_ms)
     if not isinstance(at, int):
-        return await _latest_point(store, cluster, backups, warn)
+        return await _latest_point(store, cluster, backups, warn, skips_corruption)
     earlier = [manifest for manifest in backups if manifest.time_ms <= at]
     if not earlier:
         raise BackupError(
@@ -140,12 +142,21 @@ def _describe(cluster: BackedUpCluster) -> str:
 
 
 async def _latest_point(
-    store: Store, cluster: BackedUpCluster, backups: Sequence[Manifest], warn: Callable[[str], None]
+    store: Store,
+    cluster: BackedUpCluster,
+    backups: Sequence[Manifest],
+    warn: Callable[[str], None],
+    skips_corruption: bool,
 ) -> RestorePoint:
     """The latest time that any of these backups reaches. Warns if later writes are archived, but unusable."""
     windows = RecoveryWindows(store)
     manifest, time_ms = await windows.furthest(backups)
     latest = RestorePoint(cluster, manifest, time_ms)
+    if windows.damaged and not skips_corruption:
+        raise Damaged(
+            f"{windows.damaged[0]}. So the archive may have writes after {format_time(time_ms)} that cannot be "
+            f"restored. Repair that object, or give `--at {LATEST}` to restore that time"
+        )
     for error in windows.damaged:
         warn(str(error))
     # Each group's watermark says up to which time its log is archived, even beyond a gap. So if all of them are

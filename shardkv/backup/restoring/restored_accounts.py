@@ -23,7 +23,6 @@ Quotas are those of the base. Access control is enabled if it is in the base or 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from operator import itemgetter
 
 from shardkv.backup.history.account_records import (
@@ -38,7 +37,6 @@ from shardkv.backup.restoring.restore_point import RestorePoint
 from shardkv.backup.stores.store import Store
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.access.accounts import Accounts, Role, User
-from shardkv.shardctrler.machine import EXPORT_FORMAT
 from shardkv.wire.security.secrets import Verifier
 from shardkv.wire.util.key_text import escape_key
 
@@ -64,11 +62,10 @@ class RestoredAccounts:
         self._revoked |= record.accounts.revoked
         if record.time_ms <= self._time_ms:
             self._base = record.accounts
-            self._users = dict(record.accounts.users)
+            self._users = record.accounts.all_users
             return
-        restricted = [
-            self._restrict(user, record.accounts.users.get(name)) for name, user in self._users.items()
-        ]
+        later = record.accounts.all_users
+        restricted = [self._restrict(user, later.get(name)) for name, user in self._users.items()]
         self._users = {user.name: user for user in restricted if user is not None}
 
     def _restrict(self, user: User, later: User | None) -> User | None:
@@ -97,16 +94,12 @@ class RestoredAccounts:
         for name in quotas.users.keys() - self._users.keys():
             quotas = quotas.without_user(name)
         enabled = self._base.enabled or self._newest.enabled
-        return replace(self._base, enabled=enabled, users=self._users, quotas=quotas, revoked=self._revoked)
-
-    def exported_state(self) -> bytes:
-        """The accounts to restore, in the form that a backup stores."""
-        return pb.ExportedState(format=EXPORT_FORMAT, accounts=self.accounts().encode()).SerializeToString()
+        return Accounts(self._base.version, enabled, self._users, quotas, self._revoked)
 
     def applied_changes(self) -> list[str]:
         """Describe what was withdrawn after the restored time, and stays withdrawn."""
         changes = []
-        for name, before in sorted(self._base.users.items()):
+        for name, before in sorted(self._base.all_users.items()):
             user = self._users.get(name)
             if user is None:
                 changes.append(f"user {name!r} is removed")
@@ -126,7 +119,7 @@ class RestoredAccounts:
     def skipped_grants(self) -> list[str]:
         """Describe what the newest record grants beyond the restored accounts."""
         grants = []
-        for name, newest in sorted(self._newest.users.items()):
+        for name, newest in sorted(self._newest.all_users.items()):
             user = self._users.get(name)
             if user is None:
                 grants.append(f"user {name!r} with {_describe_permissions(newest)}")
@@ -173,8 +166,7 @@ async def read_accounts(
     unreadable: list[Damaged] = []  # No readable version has followed these records yet.
     # The archiver's records may be many, so they are given by name, and read one at a time.
     sources: list[tuple[Position, str | AccountRecord]] = [*await list_records(store, point.cluster.name)]
-    backup_warnings: list[str] = []
-    backed_up = await _records_in_backups(store, point, backup_warnings.append)
+    backed_up = await _records_in_backups(store, point, warn)
     sources += [(record.position, record) for record in backed_up]
     for _, source in sorted(sources, key=itemgetter(0)):
         try:
@@ -199,9 +191,6 @@ async def read_accounts(
             f"{unreadable[-1]}. It is the newest record of users and revocations. To restore without it, "
             "delete that object, and afterwards repeat the latest removals and revocations"
         )
-    if restored is not None:  # Otherwise the caller reports that it restores no users at all.
-        for warning in backup_warnings:
-            warn(warning)
     return restored
 
 
