@@ -7,6 +7,7 @@ on that overhead. So the connection itself is the waiter of such an operation (`
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -69,7 +70,6 @@ T = TypeVar("T")
 MAX_READS_IN_FLIGHT = 1024  # One command has at most this many reads in flight.
 SNAPSHOT_READ_KEYS = 64  # An MGET checks its `ReadBudget` after reading this many keys from a snapshot.
 ARGUMENT_OVERHEAD_BYTES = 64  # An upper bound on the bytes that a TTL and other arguments add to a value.
-DELETE_ATTEMPTS = 5  # After this many conflicts, a DEL of several keys replies with an approximate count.
 TOO_LATE = "its timeout has passed while it waited for earlier commands, or had conflicts with other writes"
 
 
@@ -143,6 +143,8 @@ class ProxyClerk(LoginClerk):
                 return join(await self._get_atomically(steps))
             case MultiKeyWork(steps, join) if steps[0][3] == READ_TRAFFIC:
                 return join(await self._probe_atomically(steps))
+            case MultiKeyWork(deletes, join):
+                return join(await self._delete_in_pieces(deletes, may_split_by_group=True))
             case AtomicWork(writes, join, expected, otherwise) if expected:
                 fingerprints = [(key, value and fingerprint(value)) for key, value in expected]
                 with suppress(InSeveralGroups):
@@ -151,7 +153,7 @@ class ProxyClerk(LoginClerk):
             case RangeWork(run):
                 self._lift_deadline()
                 return await run(self)
-            case MultiKeyWork() | AtomicWork():
+            case AtomicWork():
                 pass
             case _:
                 assert_never(work)
@@ -177,7 +179,7 @@ class ProxyClerk(LoginClerk):
         writes = [step for part in writes_by_work for step in part or ()]
         if writes and None not in writes_by_work:
             if not expected and all(step[0] == DELETE for step in writes):
-                return join_replies(works, await self._delete_in_pieces(writes))
+                return join_replies(works, await self._delete_in_pieces(writes, may_split_by_group=False))
             with suppress(InSeveralGroups):
                 replies = await self.commit_blind(writes, expected)
                 return None if replies is None else join_replies(works, replies)
@@ -229,7 +231,6 @@ class ProxyClerk(LoginClerk):
         self,
         works: Sequence[TransactionalWork],
         expected: Expected,
-        attempts: int = DEFAULT_ATTEMPTS,
         conditions: Body | None = None,
         footprint: Footprint | None = None,
     ) -> list[Reply] | None:
@@ -264,7 +265,7 @@ class ProxyClerk(LoginClerk):
             return replies
 
         try:
-            return await self.run_attempts(attempt, reads, attempts)
+            return await self.run_attempts(attempt, reads)
         finally:
             if probing is not None:
                 probing.cancel()
@@ -352,39 +353,44 @@ class ProxyClerk(LoginClerk):
 
     # ---- Deletes
 
-    async def _delete_in_pieces(self, deletes: Sequence[Step]) -> list[Reply]:
-        """Delete the keys in order, in as few transactions as the limits allow."""
-        replies: list[Reply] = []
-        size = MAX_KEYS
-        while piece := deletes[len(replies) : len(replies) + size]:
+    async def _delete_in_pieces(self, deletes: Sequence[Step], may_split_by_group: bool) -> list[Reply]:
+        """Delete the keys in as few transactions as the limits allow, each of which counts its keys exactly.
+
+        Only a single operation returns the results of its deletes, so a larger transaction reads the values.
+        With `may_split_by_group`, values that are too large for that are deleted by single operations instead.
+        """
+        replies: dict[int, Reply] = {}
+        pieces = _cut(range(len(deletes)), MAX_KEYS)[::-1]  # Positions in `deletes`. The last piece is next.
+        if len(deletes) > MAX_READS_IN_FLIGHT:
+            self._lift_deadline()
+        while pieces:
+            piece = pieces.pop()
             try:
-                if len(deletes) > MAX_READS_IN_FLIGHT:
-                    self._lift_deadline()
-                replies += await self._delete_atomically(piece)
-            except ShardKVError as error:
-                if isinstance(error, TransactionTooLarge) and len(piece) > 1:
-                    size = len(piece) // 2
+                piece_replies = await self._delete_atomically([deletes[at] for at in piece])
+                replies.update(zip(piece, piece_replies, strict=True))
+            except (CommandError, ShardKVError) as error:
+                if isinstance(error, ReadTooLarge) and may_split_by_group and len(piece) > 1:
+                    pieces += self._split_by_group(deletes, piece)
+                elif isinstance(error, TransactionTooLarge) and len(piece) > 1:
+                    pieces += _cut(piece, (len(piece) + 1) // 2)[::-1]
                 elif replies:
                     raise OutcomeUnknown(f"the first {len(replies)} keys were deleted: {error}") from error
                 else:
                     raise
-        return replies
+        return [replies[at] for at in range(len(deletes))]
+
+    def _split_by_group(self, deletes: Sequence[Step], piece: Sequence[int]) -> list[Sequence[int]]:
+        """Split a piece into smaller ones that need only one operation each, as far as the cached map shows."""
+        by_group = defaultdict[int, list[int]](list)
+        for at in piece:
+            by_group[self.locate(deletes[at][1])[1]].append(at)
+        max_keys = min(MAX_PART_KEYS, (len(piece) + 1) // 2)
+        return [smaller for of_group in by_group.values() for smaller in _cut(of_group, max_keys)]
 
     async def _delete_atomically(self, deletes: Sequence[Step]) -> list[Reply]:
         with suppress(InSeveralGroups):
             return await self.commit_blind(deletes, ()) or []
-        with suppress(TransactionConflict, TransactionTooLarge, CommandError):
-            return await self.run_optimistically(deletes, (), DELETE_ATTEMPTS) or []
-        # The values change constantly, or are too large to validate. The keys are still deleted atomically,
-        # but the count comes from just before the deletion.
-        keys = list(dict.fromkeys(step[1] for step in deletes))
-        probed, _ = await self._read_each([probe(key, was_done) for key in keys])
-        existed = dict(zip(keys, probed, strict=True))
-        atomic = self.atomic()
-        for key in keys:
-            atomic.delete(key)
-        await atomic.commit(timeout=self.time_left())
-        return [_reply_for_existence(step, existed.pop(step[1], 0)) for step in deletes]
+        return await self.run_optimistically(deletes, ()) or []
 
     # ---- Reads
 
@@ -487,6 +493,10 @@ class ProxyClerk(LoginClerk):
                 )
                 results += _results_of(reads[start:])
         return [step[4](*result) for step, result in zip(steps, results, strict=True)], saw_one_instant(reads)
+
+
+def _cut(positions: Sequence[int], size: int) -> list[Sequence[int]]:
+    return [positions[start : start + size] for start in range(0, len(positions), size)]
 
 
 def _reply_for_existence(step: Step, exists: Reply) -> Reply:

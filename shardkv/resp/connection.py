@@ -1,9 +1,8 @@
 """The connection of one Redis client. It runs commands in order, singly or in batches (`pipeline.py`).
 
-Backpressure works in both directions. The connection stops reading while commands wait for the cluster, and
-stops running commands while replies wait for the client. Many clients write a whole pipeline before they read
-the first reply, so in the second case it keeps reading. If both buffers are full, it rejects commands, because
-waiting would deadlock.
+Many clients write a whole pipeline before they read the first reply, and send it again if that takes too long.
+So the connection reads ahead for as long as the proxy has memory to spare. It stops running commands while
+replies wait for the client. If both buffers are full, it rejects commands, because waiting would deadlock.
 
 A write with an unknown outcome may still take effect. So the commands that wait behind it are rejected, because
 they could overtake it. Those behind a failed WATCH are rejected too, because they would lead to an EXEC that
@@ -13,6 +12,10 @@ The commands that a client has sent before a clean close still run. A client tha
 given up waiting, and probably sends them again, so they get no further attempt after a conflict. A reset right
 after sending counts as a clean close: `close` causes one if a reply or a TLS session ticket is unread.
 
+A planned stop must not close a connection between a write and its reply, or in the middle of a pipeline: the
+client would send everything again. RESP does not mark the end of a pipeline, but a client that waits for a
+reply sends nothing. So the connection holds its replies back until the client is quiet, and closes with them.
+
 `_deadlines.py` says how long each command may take.
 """
 
@@ -21,6 +24,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Coroutine, Sequence
+from enum import IntEnum
 from math import inf
 from typing import Any
 
@@ -41,11 +45,16 @@ from shardkv.resp.replies import CommandError, encode, error_reply
 from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
 from shardkv.resp.work import Step, value_or_nil
 from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.util.platform import enable_keepalive
 from shardkv.wire.util.text import format_mib
 
-READ_AHEAD_BYTES = 1 << 20  # The connection stops reading when so many bytes of commands wait for the cluster.
+# So many bytes of commands may always wait for the cluster. The connection parses no more than that ahead.
+READ_AHEAD_BYTES = 1 << 20
+# It reads further only while this much of the proxy's limit for all buffers is free, which is left for replies.
+SPARE_BYTES = 128 << 20
 WRITE_AHEAD_BYTES = 4 << 20  # It stops running commands when so many bytes of replies wait for the client.
-MAX_BUFFER_BYTES = 64 << 20  # The hard limit of each of the two buffers.
+# The limit of unsent replies. While replies wait for the client, it may always send as many bytes of commands.
+MAX_BUFFER_BYTES = 64 << 20
 # A client that has not logged in may have this many bytes buffered.
 MAX_BYTES_BEFORE_LOGIN = 64 << 10
 UNREAD_REPLIES = f"ERR nothing was done: {format_mib(MAX_BUFFER_BYTES)} of replies wait to be read"
@@ -57,9 +66,25 @@ FAILED_WATCH_SECONDS = 0.5
 # A client that closes the connection more than this long after its last bytes has given up waiting for a reply.
 # This too leaves time for one retransmission.
 GIVE_UP_SECONDS = 0.25
+KEEPALIVE_SECONDS = 120  # Load balancers drop a silent connection after as little as four minutes.
+# During a stop, a client that has sent nothing for this long has ended its pipeline. One retransmission fits.
+QUIET_SECONDS = 0.25
+# A client that many callers share may never be quiet, so replies are held back only up to this age and size.
+MAX_HOLD_SECONDS, MAX_HELD_BYTES = 2 * QUIET_SECONDS, 64 << 10
+INTERRUPTED = "the proxy has stopped before the cluster replied"
+STOPPING = "UNAVAILABLE nothing was done: the proxy is stopping"
 # These words of an HTTP request abort the connection. Otherwise a web page could make a browser send commands
 # to a proxy on the browser's machine.
 HTTP_WORDS = (b"POST", b"HOST:")
+
+
+class Stage(IntEnum):
+    """The stages of a planned stop, in order. `proxy.py` has their times."""
+
+    SERVING = 0
+    DRAINING = 1  # Commands run as usual, but their replies are held back.
+    REJECTING = 2  # No command begins. Those that wait get errors once the client is quiet.
+    INTERRUPTING = 3  # The commands in flight get the error that their outcome is unknown.
 
 
 class Connection(asyncio.Protocol):
@@ -95,12 +120,16 @@ class Connection(asyncio.Protocol):
         self._has_given_up = False  # See `GIVE_UP_SECONDS`.
         self._must_finish = False  # Whether the received commands run even without a transport.
         self._is_transport_lost = False
+        self._stage = Stage.SERVING
+        self._held_since = 0.0  # When the replies that a stop holds back were last sent.
 
     # ---- Transport callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = self._inbound.transport = transport
         self._transport.set_write_buffer_limits(WRITE_AHEAD_BYTES)
+        if (sock := transport.get_extra_info("socket")) is not None:
+            enable_keepalive(sock, KEEPALIVE_SECONDS)
         self._statistics.connected_clients += 1
         self._statistics.connections += 1
 
@@ -164,6 +193,46 @@ class Connection(asyncio.Protocol):
         self._session.log_out()
         self._inbound.on_closed()
 
+    # ---- A planned stop
+
+    @property
+    def is_open(self) -> bool:
+        return self._transport is not None and not self._is_closed
+
+    def stop(self, stage: Stage) -> None:
+        """Work towards closing the connection. The proxy calls this repeatedly, because it depends on times."""
+        if self._stage is Stage.SERVING:
+            self._held_since = self._loop.time()
+        self._stage = stage
+        if stage is Stage.INTERRUPTING:
+            self._interrupt()
+        self._advance()
+
+    def _is_quiet(self) -> bool:
+        """Whether the client has sent all that it will send before it gets a reply."""
+        if self._has_ended or not self._is_reading:
+            return self._has_ended or self._stage >= Stage.REJECTING  # Only rejections can then make room.
+        return self._loop.time() - self._received_at >= QUIET_SECONDS
+
+    def _is_drained(self) -> bool:
+        return self._has_pipeline_ended() and self._is_reading and self._is_quiet()
+
+    def _count_releasable(self) -> int:
+        """How many of the first replies may be sent during a stop. The client keeps waiting for the last."""
+        now = self._loop.time()
+        if self._stage >= Stage.REJECTING or (self._is_idle() and self._is_finished()):
+            return len(self._replies)
+        if now - self._held_since < MAX_HOLD_SECONDS and sum(map(len, self._replies)) < MAX_HELD_BYTES:
+            return 0
+        self._held_since = now
+        return len(self._replies) - 1
+
+    def _interrupt(self) -> None:
+        if self._step is not None:
+            self._end_step(self._step, OutcomeUnknown(INTERRUPTED))
+        elif self._task is not None and not self._task.cancelling():
+            self._task.cancel()
+
     # ---- The main loop
 
     def _advance(self) -> None:  # Hot path: runs per command.
@@ -189,7 +258,7 @@ class Connection(asyncio.Protocol):
             self._task is None or self._session.queue is None
         ):  # The replies after MULTI share a packet with EXEC's.
             self._flush()
-        if self._is_idle() and self._is_finished() and not self._unwritten:
+        if self._is_idle() and self._is_finished() and not self._unwritten and not self._replies:
             self._close()
         else:
             self._limit_input()
@@ -198,10 +267,19 @@ class Connection(asyncio.Protocol):
         return self._step is None and self._task is None
 
     def _may_start(self) -> bool:
-        is_waiting = self._is_client_slow and self._input_bytes <= MAX_BUFFER_BYTES
+        is_waiting = self._is_client_slow and self._has_room()
+        if self._stage >= Stage.REJECTING and not self._is_quiet():
+            return False
         return self._is_idle() and not is_waiting and not self._session.is_over
 
+    def _has_room(self) -> bool:
+        """Whether a client that has logged in may send more."""
+        guaranteed_bytes = MAX_BUFFER_BYTES if self._is_client_slow else READ_AHEAD_BYTES
+        return self._input_bytes <= guaranteed_bytes or self._inbound.free_bytes > SPARE_BYTES
+
     def _is_finished(self) -> bool:
+        if self._stage and self._is_drained():
+            return True
         return self._session.is_over or (self._has_ended and not self._has_waiting_commands())
 
     def _has_waiting_commands(self) -> bool:
@@ -248,8 +326,9 @@ class Connection(asyncio.Protocol):
         """Write a large reply in slices. A TLS transport would pass it on to a buffer of unreported size."""
         if self._is_transport_lost:
             self._replies.clear()
-        if self._replies and not self._transport.is_closing():
-            data, self._replies = b"".join(self._replies), []
+        count = self._count_releasable() if self._stage and self._replies else len(self._replies)
+        if count and not self._transport.is_closing():
+            data, self._replies = b"".join(self._replies[:count]), self._replies[count:]
             if self._unwritten or len(data) > WRITE_AHEAD_BYTES:
                 self._unwritten += data
             else:
@@ -260,7 +339,8 @@ class Connection(asyncio.Protocol):
 
     def _unsent_bytes(self) -> int:
         transport_bytes: int = 0 if self._is_transport_lost else self._transport.get_write_buffer_size()
-        return transport_bytes + len(self._unwritten)
+        held_bytes = sum(map(len, self._replies)) if self._stage else 0
+        return transport_bytes + len(self._unwritten) + held_bytes
 
     def _limit_input(self) -> None:
         """Pause or resume reading, and report the memory of this connection to the acceptor."""
@@ -270,7 +350,7 @@ class Connection(asyncio.Protocol):
             if not has_room and self._is_idle():
                 self._spawn(self._enter_or_abort())
         else:
-            has_room = self._input_bytes <= (MAX_BUFFER_BYTES if self._is_client_slow else READ_AHEAD_BYTES)
+            has_room = self._has_room()
         if has_room != self._is_reading and not self._has_ended:
             self._is_reading, self._has_paused = has_room, True
             self._received_at = self._loop.time()  # A pause delays the EOF, which must not look like giving up.
@@ -300,7 +380,7 @@ class Connection(asyncio.Protocol):
     # ---- Running commands
 
     def _start_next(self) -> None:  # Hot path: runs per command.
-        rejection = self._rejection
+        rejection = STOPPING if self._stage >= Stage.REJECTING else self._rejection
         if self._is_client_slow and self._unsent_bytes() > MAX_BUFFER_BYTES:
             rejection = UNREAD_REPLIES
         if self._backlog.timeouts:
@@ -321,6 +401,9 @@ class Connection(asyncio.Protocol):
         if name in HTTP_WORDS:
             self._commands.clear()
             self.abort()
+        elif self._stage >= Stage.REJECTING:
+            self._commands.popleft()
+            self._reply(CommandError(STOPPING))
         elif rejection and (name in COMMANDS or session.queue is not None) and name not in AFTER_MULTI:
             self._commands.popleft()
             if session.queue is not None:
@@ -394,9 +477,16 @@ class Connection(asyncio.Protocol):
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         self._task = None
-        if task.cancelled() or task.exception() is not None:
+        if task.cancelled() and self._stage is Stage.INTERRUPTING and self._session.clerk is not None:
+            for _ in self._run.steps if self._run is not None else [task]:
+                self._reply(OutcomeUnknown(INTERRUPTED))
+            self._run, self._taken = None, []
+            self._advance()
+        elif task.cancelled():
             self.abort()
-        if not task.cancelled():
+        else:
+            if task.exception() is not None:
+                self.abort()
             task.result()  # The loop logs an unexpected error.
             self._advance()
 
@@ -468,7 +558,7 @@ class Connection(asyncio.Protocol):
     # ---- The waiter of a single operation (`client/operations.py::Waiter`)
 
     def done(self) -> bool:
-        return self._is_closed
+        return self._is_closed or self._stage is Stage.INTERRUPTING
 
     def set_result(self, result: tuple[int, bytes], /) -> None:  # Hot path: runs per command.
         assert self._step is not None

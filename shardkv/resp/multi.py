@@ -7,11 +7,14 @@ transaction is optimistic: it reads first, and runs again if something has chang
 **Deduplication.** A client that loses its connection sends a transaction again, although it may have been done.
 If one of its commands is `ECHO once:ID`, the id is an idempotency key: the transaction also stores its replies
 under it. A retry gets these replies again, and does nothing else. In Redis itself, the ECHO has no effect.
+A second key has a digest of the commands, so that another transaction with the same id is refused. Proxies of
+0.17 neither write nor read that key, and send the whole value of the first one as the reply.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container
+from hashlib import blake2b
 
 from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError, ValueTooLarge
 from shardkv.resp.clerk import ProxyClerk
@@ -44,6 +47,13 @@ KEPT_WORK_BYTES = 8 << 10  # Only the commands within this size keep their works
 TIMESTAMP_WORDS = frozenset((b"EXAT", b"PXAT", b"EXPIREAT", b"PEXPIREAT"))
 IDEMPOTENCY_PREFIX = b"once:"
 IDEMPOTENCY_TTL_MS = 600_000  # The replies are stored for this long. Clients retry for at most a minute.
+DIGEST_SUFFIX = b"\0digest"  # As a suffix, it keeps the digest in the shard of the replies.
+REUSED_ID = "ERR this once: id belongs to a transaction with other commands: give each one its own id"
+# The position at which the options of a command begin. Their case does not matter.
+FIRST_OPTIONS = {
+    b"GETEX": 2,
+    **dict.fromkeys((b"SET", b"COPY", b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT"), 3),
+}
 
 
 class MultiQueue:
@@ -136,18 +146,37 @@ class MultiQueue:
         """The reply if a watched key has changed. An earlier attempt of this transaction may have done that."""
         key = self._idempotency_key
         stored = await clerk.get(key, timeout=clerk.time_left()) if key else None
-        return NULL_ARRAYS[version] if stored is None else _stored_replies(stored, version)
+        if stored is None:
+            return NULL_ARRAYS[version]
+        self._check_digest(await clerk.get(key + DIGEST_SUFFIX, timeout=clerk.time_left()))
+        return _stored_replies(stored, version)
+
+    def _digest(self) -> bytes:
+        """A digest of the queued commands and their databases."""
+        digest = blake2b(digest_size=16)
+        for command, prefix in self._commands:
+            name = command[0].upper()
+            options = FIRST_OPTIONS.get(name, len(command))
+            digest.update(encode([prefix, name, *command[1:options], *map(bytes.upper, command[options:])], 2))
+        return digest.digest()
+
+    def _check_digest(self, stored: bytes | None) -> None:
+        """Raises CommandError if the id was used for other commands. An id of 0.17 has no digest."""
+        if stored is not None and stored != self._digest():
+            raise CommandError(REUSED_ID)
 
     def _deduplicated(self, works: list[TransactionalWork], version: int) -> ReadModifyWrite:
         """Wrap the works so that they run only if the idempotency key has no stored replies."""
-        idempotency_key = self._idempotency_key
+        idempotency_key, digest_key = self._idempotency_key, self._idempotency_key + DIGEST_SUFFIX
 
         async def run(tx: TransactionContext) -> Reply:
             stored = await tx.get(idempotency_key)
             if stored is not None:
+                self._check_digest(await tx.get(digest_key))
                 return _stored_replies(stored, version)
             replies: list[Reply] = [await tx.do_work(work) for work in works]
             await tx.do(put(idempotency_key, bytes([version]) + encode(replies, version), IDEMPOTENCY_TTL_MS))
+            await tx.do(put(digest_key, self._digest(), IDEMPOTENCY_TTL_MS))
             return replies
 
         keys, reads, updated = footprint_of(works)
@@ -155,7 +184,7 @@ class MultiQueue:
             [idempotency_key, *reads],
             run,
             reads_ttls=any(reads.values()),
-            overwrites=sorted(keys - reads.keys()),
+            overwrites=[digest_key, *sorted(keys - reads.keys())],
             only_reads=reads.keys() - updated,
         )
 

@@ -9,7 +9,7 @@ from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.commands.database import KeyPrefix
 from shardkv.resp.connection import Connection
 from shardkv.resp.info import Statistics
-from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.rpc.acceptor import Inbound, MemoryBudget
 from shardkv.wire.security.auth import NoAudit
 from tests.resp.concurrency import spread
 from tests.resp.raw_client import encode_commands, read_reply
@@ -67,13 +67,30 @@ def record_commits(proxy):
     return bodies
 
 
+class MemoryOnlyAcceptor(Untracked):
+    """An acceptor whose only limit is that of the buffers."""
+
+    def __init__(self):
+        self.memory = MemoryBudget(Inbound.abort)
+
+    @property
+    def free_bytes(self):
+        return self.memory.max_bytes - self.memory.total
+
+    def set_buffered_bytes(self, inbound, buffered):
+        self.memory.set_buffered_bytes(inbound, buffered)
+
+    def on_closed(self, inbound):
+        self.memory.release(inbound)
+
+
 class SimulatedProxy:
     """A `SessionHost` with a simulated clerk. Its keys begin with `0/`."""
 
     def __init__(self, world):
         dialer = SimDialer(world.network, f"proxy-{world.rng.getrandbits(32)}:1")
         self.clerk = ProxyClerk(world.controllers, 60.0, dialer=dialer, rng=Random(world.rng.random()))
-        self.statistics = Statistics()
+        self.statistics, self.acceptor = Statistics(), MemoryOnlyAcceptor()
         self.audit = CallerAudit(NoAudit(), "redis")
         world.clerks.append(self.clerk)
 
@@ -99,9 +116,13 @@ class SimulatedClient:
         self._received, self._has_data = b"", asyncio.Event()
         self.proxy = proxy
         self.is_reading = True
-        self.inbound = Inbound("client:1", "client", 0.0, Untracked())
+        self.inbound = Inbound("client:1", "client", 0.0, proxy.acceptor)
         self.connection = Connection(proxy, self.inbound, 1)
         self.connection.connection_made(self)
+
+    def limit_memory(self, max_bytes):
+        """Give the proxy this limit for the buffers of all its connections."""
+        self.proxy.acceptor.memory.max_bytes = max_bytes
 
     async def pipeline(self, commands):
         self.connection.data_received(encode_commands(commands))

@@ -56,18 +56,20 @@ def test_a_connection_that_has_sent_nothing_outlives_the_default_login_deadline(
     asyncio.run(scenario())
 
 
-def test_closing_the_proxy_drops_the_commands_of_its_connections():
+def test_a_connection_has_tcp_keepalive():
     async def scenario():
-        proxy = RedisProxy(["127.0.0.1:1"], 60.0)
+        proxy = RedisProxy(["127.0.0.1:1"], 1.0)
         await proxy._acceptor.open("127.0.0.1", 0)
-        _, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
-        writer.write(b"INCR a\n")
-        while not proxy.statistics.connected_clients or not any(each._task for each in proxy._connections):
-            await asyncio.sleep(0.01)
-        await proxy.close()
-        await asyncio.sleep(0)
-        assert proxy.statistics.connected_clients == 0
+        reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
+        writer.write(b"CLIENT ID\n")
+        assert await reader.readline() == b":1\r\n"
+        (connection,) = proxy._connections
+        accepted = connection._transport.get_extra_info("socket")
+        assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        if hasattr(socket, "TCP_KEEPIDLE"):
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 120
         writer.close()
+        await proxy.close()
 
     asyncio.run(scenario())
 

@@ -141,6 +141,7 @@ def test_commands_that_have_waited_in_the_socket_do_not_get_a_new_timeout(monkey
     async def scenario(world):
         client = (await with_dead_group(world)).connect()
         await client("PING")
+        client.limit_memory(connection.SPARE_BYTES)
         began = now()
         for _ in range(20):
             while not client.is_reading:
@@ -223,6 +224,7 @@ def test_a_pause_in_reading_does_not_make_a_half_close_look_like_giving_up(monke
         proxy = await start_proxy(world)
         client, send, conflicts = proxy.connect(), proxy.clerk._send, [(Status.CAS_FAILED, b"0/a")]
         await client("PING")
+        client.limit_memory(connection.SPARE_BYTES)
         slow_down(proxy, 0.3)
 
         async def conflict_once(make, timeout):

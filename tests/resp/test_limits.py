@@ -101,10 +101,17 @@ def test_replies_wait_for_a_client_that_reads_late(proxy, two_groups):
     assert peak_mib(proxy) < before + 100
 
 
-def test_a_client_that_never_reads_gets_errors_instead_of_a_deadlock(proxy):
-    """The commands must not fit into the buffers: 64 MiB in the proxy, and up to 36 MiB in Linux's sockets."""
+def test_a_client_may_send_far_more_than_64_mib_before_it_reads(proxy):
     proxy("SET", "a", bytes(MIB))
     commands = [*[["GET", "a"]] * 120, *[["SET", "z", bytes(MIB)]] * 150]
-    replies = proxy.pipeline(commands)
-    errors = {reply for reply in replies if reply not in (bytes(MIB), "+OK")}
+    assert proxy.pipeline(commands) == [*[bytes(MIB)] * 120, *["+OK"] * 150]
+
+
+def test_a_client_that_never_reads_gets_errors_instead_of_a_deadlock(proxy):
+    """The commands must not fit into the buffers: 384 MiB in the proxy, and up to 36 MiB in Linux's sockets."""
+    proxy("SET", "a", bytes(MIB))
+    proxy.send([["GET", "a"]] * 120)
+    for _ in range(450):
+        proxy.send([["SET", "z", bytes(MIB)]])
+    errors = {proxy.read() for _ in range(120 + 450)} - {bytes(MIB), "+OK"}
     assert errors == {"-ERR nothing was done: 64 MiB of replies wait to be read"}

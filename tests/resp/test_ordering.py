@@ -244,15 +244,16 @@ def test_rewriting_a_value_does_not_move_its_deadline(command):
 
 
 @in_world(groups=[1], shards=1)
-async def test_a_long_pipeline_is_held_back_and_batched(world):
+async def test_a_long_pipeline_is_read_while_the_proxy_has_memory_to_spare_and_is_batched(world):
     proxy = SimulatedProxy(world)
     client, chunk = proxy.connect(), encode_commands([["INCR", "k" * 500]] * 200)
     await client("GET", "a")
-    chunks = 0
+    chunks, spare_bytes = 0, 3 * connection.READ_AHEAD_BYTES
+    client.limit_memory(connection.SPARE_BYTES + spare_bytes)
     while client.is_reading:
         client.connection.data_received(chunk)
         chunks += 1
-    assert chunks * len(chunk) < 2 * connection.READ_AHEAD_BYTES
+    assert spare_bytes - 2 * len(chunk) < chunks * len(chunk) < spare_bytes + 2 * len(chunk)
     assert await client.read(200 * chunks) == list(range(1, 200 * chunks + 1))
     assert client.is_reading
     assert sum(proxy.clerk.answered_by_group().values()) < 2 * chunks

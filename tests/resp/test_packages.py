@@ -338,3 +338,24 @@ def test_fastapi_cache(url):
     asyncio.run(use())
     FastAPICache.reset()
     assert runs == [1, 2, 1]
+
+
+def test_the_mutex_of_redis_semaphore_is_renewed_and_released_by_its_holder(url):
+    """This package is for Node, so the test sends its commands, with the scripts of version 5.8."""
+    import redis
+
+    renew = """
+        local key = KEYS[1] local identifier = ARGV[1] local lockTimeout = ARGV[2]
+        local value = redis.call('get', key)
+        if value == identifier then redis.call('pexpire', key, lockTimeout) return 1 end
+        return 0"""
+    release = """
+        local key = KEYS[1] local identifier = ARGV[1]
+        if redis.call('get', key) == identifier then return redis.call('del', key) end
+        return 0"""
+    with redis.Redis.from_url(url) as client:
+        assert client.set("mutex:a", "holder", px=10_000, nx=True)
+        assert [client.eval(renew, 1, "mutex:a", token, 90_000) for token in ("other", "holder")] == [0, 1]
+        assert client.pttl("mutex:a") > 10_000
+        assert [client.eval(release, 1, "mutex:a", token) for token in ("other", "holder")] == [0, 1]
+        assert not client.exists("mutex:a")

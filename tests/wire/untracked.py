@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from shardkv.wire.rpc.acceptor import Inbound
+from shardkv.wire.rpc.acceptor import OPTIONS, Inbound
 from shardkv.wire.rpc.server_stream import ServerStream
 from shardkv.wire.security.auth import AuthState
 
@@ -13,6 +13,7 @@ class Untracked:
     """Stands in for the `Acceptor` of a connection."""
 
     is_memory_tight = False
+    free_bytes = OPTIONS.max_buffered_bytes
 
     def set_auth_state(self, inbound: Inbound, auth_state: AuthState, owner: str) -> None:
         inbound.auth_state = auth_state

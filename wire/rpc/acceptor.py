@@ -96,6 +96,11 @@ class Inbound:
         if buffered != self.buffered_bytes:
             self.acceptor.set_buffered_bytes(self, buffered)
 
+    @property
+    def free_bytes(self) -> int:
+        """How many more bytes the listener's connections may buffer together, before one of them is closed."""
+        return self.acceptor.free_bytes
+
     def on_closed(self) -> None:
         """Record that the connection was closed. A second call does nothing."""
         self.acceptor.on_closed(self)
@@ -798,6 +803,10 @@ class Acceptor:
     @property
     def is_memory_tight(self) -> bool:
         return self._memory.is_tight
+
+    @property
+    def free_bytes(self) -> int:
+        return self._memory.max_bytes - self._memory.total
 
     def _pool(self, auth_state: AuthState) -> FairPool[Inbound]:
         match auth_state:

@@ -188,6 +188,15 @@ def set_tcp_option(sock: socket.socket, name: str, value: int) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
+def enable_keepalive(sock: Any, idle_seconds: int) -> None:
+    """Probe the peer of a transport's socket after this long a silence, and close after three lost probes."""
+    with suppress(OSError), duplicate_socket(sock) as duplicate:  # The peer may have reset the connection.
+        duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        set_tcp_option(duplicate, "TCP_KEEPIDLE", idle_seconds)
+        set_tcp_option(duplicate, "TCP_KEEPINTVL", max(1, idle_seconds // 3))
+        set_tcp_option(duplicate, "TCP_KEEPCNT", 3)
+
+
 def tcp_info(sock: Any, size: int) -> bytes:
     """Return the start of Linux's `struct tcp_info`. It is empty on other systems, whose layouts differ."""
     if sys.platform != "linux" or not hasattr(socket, "TCP_INFO"):

@@ -208,10 +208,12 @@ def _window_ms(seconds: bytes) -> int:
 SCRIPTS: dict[str, Script] = {  # The scripts by digest. The comments name the packages that send them.
     "0545ef5f44dfc081": _delete_if_equal,  # redis-py
     "01fa16b5788f298e": _delete_if_equal,  # redlock-py, aiocache, cashews
+    "cc2fb67fe70b5d9a": _delete_if_equal,  # redis-semaphore
     "3f8297c874ca6add": partial(_extend, may_end=False),  # redis-py from 8 on
     "8cb190bc9b0208dc": partial(_extend, may_end=True),  # redis-py before 8
     "f82d09a67c5ae480": partial(_renew, may_end=False),
     "7c05f0b4fd5c86f1": partial(_renew, may_end=True),
+    "c66c84331b4b0422": partial(_renew, may_end=True),  # redis-semaphore
     "7c112b0d93e4f28c": _set_if_equal,  # aiocache
     "26733892de6ac029": _count,  # django-redis
     "5b812f9027ff0ed0": _count_if_present,
