@@ -29,6 +29,9 @@ const CHANNEL_OPTIONS = {
   "grpc.dns_min_time_between_resolutions_ms": 1000,
   // By default, all clients of a process that have equal options share one connection to each node.
   "grpc.use_local_subchannel_pool": 1,
+  // gRPC repeats only the requests that it has kept. By default, it keeps 1 MiB for a call and 16 MiB for a client.
+  "grpc.per_rpc_retry_buffer_size": 18874368,
+  "grpc.retry_buffer_size": 268435456,
 };
 
 // `addresses` is NAME:PORT or IP:PORT,IP:PORT,...

@@ -19,6 +19,7 @@ from shardkv.shardctrler.access.quotas import Quota
 from shardkv.wire.calls import busy_text
 from shardkv.wire.kv import frames
 from shardkv.wire.kv.frames import overwrite_kinds
+from shardkv.wire.kv.request_tags import is_tag
 from shardkv.wire.kv.transactions import KINDS_WITH_BODY, keys_in_body
 from shardkv.wire.security.auth import Audit
 from shardkv.wire.util.limits import TokenBucket
@@ -186,6 +187,8 @@ class QuotaEnforcer:
 
         def marked_kind(kind: int, key: bytes, value: bytes) -> int:
             nonlocal rejected
+            if is_tag(kind, value):
+                return kind  # It is a part of the request before it.
             if kind == frames.SETTLE:
                 # The transaction was charged before, and its keys stay locked until it is resolved.
                 return kind

@@ -29,8 +29,7 @@ NUMBERS_PER_BATCH = SESSIONS_PER_CALLER = 1024
 # caller or the identity.
 CALL_ERRORS = (*TEMPORARY, *INCONCLUSIVE, ErrorCode.BUSY, ErrorCode.DENIED, ErrorCode.UNACKNOWLEDGED)
 READ_BEFORE_WRITE = (
-    "gRPC has repeated the batch, so this read might see the batch's later write to its key: "
-    "to read a key and then write it, use `Txn` with `read`"
+    "the batch reads a key and then writes it, so its repetition would return that write: use `Txn` with `read`"
 )
 
 
@@ -143,9 +142,8 @@ async def run_batch(
     """Execute a batch. `is_repetition` means that gRPC has sent the call before. Raises CallFailed."""
     operations, stages = _plan(request)
     if identity is not None:
+        _reject_reads_before_writes(stages)
         call.blocked_keys = {}
-        if is_repetition:
-            _fail_reads_before_writes(stages)
     numbers = _identity_of_writes(identity) if identity is not None else None
     for stage in stages:
         parts = []
@@ -216,8 +214,8 @@ def _plan(request: pb.BatchRequest) -> tuple[list[tuple[str, KeyOperation]], lis
     return operations, stages
 
 
-def _fail_reads_before_writes(stages: list[Stage]) -> None:
-    """Fail each read whose key the batch writes later.
+def _reject_reads_before_writes(stages: list[Stage]) -> None:
+    """Raise CallFailed if the batch reads a key that it writes later.
 
     A repetition skips the writes that an earlier call has applied, but no group has recorded the results of
     the reads. They would run again, and so take effect after those writes.
@@ -226,7 +224,7 @@ def _fail_reads_before_writes(stages: list[Stage]) -> None:
     for stage in reversed(stages):
         for read in (*stage.reads, *stage.stale_reads):
             if read.key in written_later:
-                read.fail(CallFailed(ErrorCode.REFUSED, READ_BEFORE_WRITE))
+                raise CallFailed(ErrorCode.REFUSED, READ_BEFORE_WRITE)
         written_later.update(write.key for write in stage.writes)
 
 

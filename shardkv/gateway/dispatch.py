@@ -86,6 +86,9 @@ class Call:
     # Only a batch with an identity has this: the keys of its writes that have failed without a record, with
     # their errors. A repetition may still apply such a write, so no later write to its key may be applied now.
     blocked_keys: dict[bytes, CallFailed] | None = None
+    tag: bytes = (
+        b""  # Only a call with an identity has this packed `RequestTag`. It ends each section of writes.
+    )
 
     @classmethod
     def begin(cls, principal: Principal, time_remaining: float | None) -> Call:
@@ -239,6 +242,7 @@ class _Execution:
         self._call = call
         self._method = method
         self._identity = identity
+        self._tag = call.tag if method == WRITE else b""
         # Unless the caller has stated when it issued its writes, they are issued now (`raft/sessions.py`).
         self._issued_ms = identity.issued_ms
         if not self._issued_ms and method == WRITE:
@@ -257,7 +261,8 @@ class _Execution:
         """Send rounds until each operation has a result or an error."""
         max_bytes = self._dispatcher.limits.frame_bytes - frames.SINGLE_WRITE_BYTES
         for operation in operations:
-            if len(operation.key) + len(operation.value) > max_bytes:
+            tag_bytes = frames.WRITE_BYTES + len(operation.key) + len(self._tag) if self._tag else 0
+            if len(operation.key) + len(operation.value) + tag_bytes > max_bytes:
                 operation.fail(CallFailed.from_status(Status.VALUE_SIZE))
         pending = self._still_pending(operations)
         failures = 0  # This counts the consecutive rounds that have completed no operation.
@@ -394,6 +399,8 @@ class _Execution:
             if code is Code.OK:
                 clock_ms, replies = frames.unpack_reply(body)
                 for (shard, members), reply in zip(frame.sections.items(), replies, strict=True):
+                    if self._tag:
+                        reply.statuses, reply.values = reply.statuses[:-1], reply.values[:-1]
                     self._on_section(target, shard, members, reply, clock_ms)
             else:
                 self._on_rejection(target, frame, code, body.decode(errors="replace"))
@@ -462,9 +469,14 @@ class _Execution:
             seqs = [operation.seq for operation in members] if is_write else []
             keys = [operation.key for operation in members]
             values = [operation.value for operation in members]
+            all_kinds += kinds
+            if self._tag:
+                kinds += bytes([frames.ABANDON])
+                seqs.append(frames.TAG_SEQ)
+                keys.append(keys[-1])
+                values.append(self._tag)
             acked_below = self._identity.acked_below
             sections.append(frames.pack_section(shard, session, acked_below, kinds, seqs, keys, values))
-            all_kinds += kinds
         kind = frames.WRITE if is_write else frames.READ
         # This stays a generator, because `frame_version` reads the values only if there is a transaction.
         all_values = (operation.value for members in frame.sections.values() for operation in members)

@@ -103,6 +103,10 @@ REJECTIONS: dict[int, tuple[ErrorCode, str]] = {
         "which across groups is at most 8 MiB with its overhead, or a transaction's new values exceed 64 MiB",
     ),
     Status.ABANDONED: (ErrorCode.REFUSED, "another call has used this identity: use a new `seq`"),
+    Status.IDENTITY_REUSED: (
+        ErrorCode.REFUSED,
+        "another request has used this identity or Idempotency-Key: give each request a new `seq` or key",
+    ),
     Status.NOT_A_NUMBER: (ErrorCode.NOT_A_NUMBER, "the key's value is not a 64-bit decimal integer"),
     Status.OVERFLOW: (ErrorCode.OVERFLOW, "the counter's new value would not fit into 64 bits"),
     Status.KEY_SIZE: (ErrorCode.INVALID, "the key is empty, or longer than the server allows"),

@@ -20,6 +20,7 @@ from shardkv.gateway.parking import OpenCall
 from shardkv.gateway.principal import PRINCIPAL, Principal
 from shardkv.shardctrler.access.accounts import Accounts
 from shardkv.shardctrler.shardctrler_pb2 import QueryRequest
+from shardkv.shardkv_pb2 import RenewRequest
 from shardkv.wire.calls import GRPC_PERMISSIONS, USERS_NOT_LOADED, Permission
 from shardkv.wire.rpc.acceptor import OVER_QUOTA
 from shardkv.wire.rpc.fairness import OWNER
@@ -32,6 +33,10 @@ from shardkv.wire.util.loggers import logger_of
 log = logger_of(__name__)
 
 NO_SUCH_METHOD = "this process has no such method: groups serve `KV`, and controllers serve `Controller`"
+REPEATED_WRITE = (
+    "gRPC has repeated a write whose first attempt may have been done: give each write an `identity`, "
+    "with which it can be repeated safely"
+)
 
 
 class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
@@ -159,6 +164,9 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Authorize and charge the request, and set the call's principal. Raises CallFailed."""
         access = self._access
         _check(access.grpc_rejection(caller, path, request))
+        if is_repetition(context) and _is_unsafe_to_repeat(path, request):
+            # No retry policy names this status, so the caller learns at once that the outcome is unknown.
+            raise CallFailed(ErrorCode.UNKNOWN, REPEATED_WRITE, status=grpc.StatusCode.FAILED_PRECONDITION)
         wait_seconds = access.charge_grpc_request(caller, path, request)
         if wait_seconds:
             raise CallFailed.busy("a quota is used up", wait_seconds)
@@ -187,6 +195,13 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self.calls.check_not_overdue()
         if self._access.accounts is not admitted_under:  # The users have changed since the call was admitted.
             _check(self._access.grpc_rejection(caller, path, request))
+
+
+def _is_unsafe_to_repeat(path: str, request: Any) -> bool:
+    """Whether a request is a write without an identity. A second renewal of a lock does no harm."""
+    if permission_for(path, request) is not Permission.WRITE or has_identity(request):
+        return False
+    return not (isinstance(request, RenewRequest) and request.ttl_ms)
 
 
 async def _read_request(handler: Any, context: Any) -> Any:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 
+from shardkv.wire.kv.request_tags import RequestTag
 from shardkv.wire.kv.user_sessions import user_session
 from shardkv.wire.security.auth import AssertedLogin, Login
 
@@ -34,7 +35,8 @@ class Principal:
     recheck: Callable[[], None] = lambda: None
     # It is set if the caller has only a certificate, and this process may assert names.
     asserted: AssertedLogin | None = None
-    has_idempotency_key: bool = False  # The HTTP proxy has derived the call's identity, so no gRPC call has it.
+    # It is set if the HTTP proxy has derived the call's identity from an idempotency key.
+    idempotency_tag: RequestTag | None = None
 
     @property
     def can_forward(self) -> bool:

@@ -37,6 +37,7 @@ from shardkv.wire.kv.frames import (
     TTL,
     Status,
 )
+from shardkv.wire.kv.request_tags import RequestTag
 from shardkv.wire.kv.ttl import NUMBERED, TAKES_OVER, pack_hold, pack_release, pack_renew
 from shardkv.wire.util.read_meter import report_read_bytes
 
@@ -81,13 +82,11 @@ class KVService(pb_grpc.KVServicer):
     # ---- Several keys
 
     async def Batch(self, request: pb.BatchRequest, context: Any) -> pb.BatchReply:
-        call = _call_of(context)
-        identity = _identity_of(request)
+        call, identity = _writing_call_of(context, request)
         return await run_batch(self._dispatcher, call, request, identity, is_repetition(context))
 
     async def Txn(self, request: pb.TxnRequest, context: Any) -> pb.TxnReply:
-        call = _call_of(context)
-        identity = _identity_of(request)
+        call, identity = _writing_call_of(context, request)
         return await run_transaction(self._dispatcher, self._gateway, call, request, identity)
 
     async def DeleteRange(self, request: pb.DeleteRangeRequest, context: Any) -> pb.DeleteRangeReply:
@@ -257,7 +256,8 @@ class KVService(pb_grpc.KVServicer):
     # ---- Executing one operation
 
     async def write_one(self, context: Any, operation: KeyOperation, request: Any) -> KeyOperation:
-        await self._dispatcher.write(_call_of(context), [operation], _identity_of(request))
+        call, identity = _writing_call_of(context, request)
+        await self._dispatcher.write(call, [operation], identity)
         return operation.check()
 
     async def read_one(self, context: Any, operation: KeyOperation, is_stale: bool = False) -> KeyOperation:
@@ -325,11 +325,27 @@ def _call_of(context: Any) -> Call:
     return Call.begin(PRINCIPAL.get(), context.time_remaining())
 
 
-def _identity_of(request: Any) -> WriteIdentity | None:
-    """The identity of a request, if it has one. Raises CallFailed."""
-    identity = request.identity
+def _writing_call_of(context: Any, request: Any) -> tuple[Call, WriteIdentity | None]:
+    """The call of a request that may write, and its identity, if it has one. Raises CallFailed."""
+    call = _call_of(context)
     if not has_identity(request):
-        return None
-    if len(identity.session) != len(NO_SESSION):
+        return call, None
+    given = request.identity
+    if len(given.session) != len(NO_SESSION):
         raise CallFailed(ErrorCode.INVALID, f"the session must have {len(NO_SESSION)} bytes")
-    return WriteIdentity(identity.session, identity.seq, identity.issued_ms, identity.acked_below)
+    identity = WriteIdentity(given.session, given.seq, given.issued_ms, given.acked_below)
+    tag = call.principal.idempotency_tag
+    if tag is None:
+        scope = call.principal.logged_session(identity.session)
+        tag = RequestTag.of(scope, identity.seq, identity.acked_below, _content_of(request))
+    call.tag = tag.pack()
+    return call, identity
+
+
+def _content_of(request: Any) -> bytes:
+    """What all repetitions of a request have in common. They may differ in their `acked_below`."""
+    content = type(request)()
+    content.CopyFrom(request)
+    content.ClearField("identity")
+    name: str = request.DESCRIPTOR.name
+    return b"%s\n%s" % (name.encode(), content.SerializeToString(deterministic=True))

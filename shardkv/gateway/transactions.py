@@ -135,6 +135,7 @@ class Transaction:
     wants_results: bool
     mismatch: bytes = b""  # A key that was found without its expected version. It never has it again.
     is_login_bound: bool = False  # `_bind_login` has succeeded, and need not be repeated.
+    is_request_bound: bool = False  # The same for `_bind_request`.
     reservation: Reservation | None = None  # Only a contended transaction has one.
 
     async def run(self) -> pb.TxnReply:
@@ -428,9 +429,28 @@ class Transaction:
     async def _commit_across_groups(
         self, body: Body, identity: WriteIdentity | None, reads_sizes: bool = True
     ) -> Outcome:
+        await self._bind_request()
         await self._bind_login()
         self.call.principal.recheck()
         return await self.gateway.transact(body, identity, self.call.remaining, reads_sizes)
+
+    async def _bind_request(self) -> None:
+        """Let each shard of the transaction check the request's tag, which no part has. Raises CallFailed.
+
+        Otherwise a shard could take a part for that of another request with the same identity, and skip it.
+        """
+        if self.identity is None or self.is_request_bound:
+            return
+        locate = self.dispatcher.forwarder.locate
+        keys = list({locate(key) or key: key for key in self.body.keys}.values())
+        for start in range(0, len(keys), frames.MAX_SECTIONS):
+            # These writes only carry the tag. Without a session, they leave no record of their own.
+            carriers = [KeyOperation(ABANDON, key) for key in keys[start : start + frames.MAX_SECTIONS]]
+            await self.dispatcher.write(self.call, carriers, WriteIdentity(frames.NO_SESSION, 1))
+            for carrier in carriers:
+                if carrier.status != Status.ABANDONED:
+                    carrier.check()
+        self.is_request_bound = True
 
     async def _bind_login(self) -> None:
         """Ensure that all two-phase commits of this identity log in alike. Raises CallFailed.
@@ -443,7 +463,7 @@ class Transaction:
         principal = self.call.principal
         # A proxy sees only tokens, but its user may send the same identity to a replica, with a certificate.
         is_proxy_user = bool(principal.user) and not self.dispatcher.has_replica
-        may_change_login = principal.has_certificate or (is_proxy_user and not principal.has_idempotency_key)
+        may_change_login = principal.has_certificate or (is_proxy_user and principal.idempotency_tag is None)
         if self.is_login_bound or not (may_change_login and principal.can_forward):
             return
         # In this register, the field `key_index` holds the kind of login: 1 without one, and otherwise 0.

@@ -41,6 +41,7 @@ from shardkv.http.sliced_response import SlicedResponse
 from shardkv.http.targets import parse_number, split_target
 from shardkv.wire.calls import Permission
 from shardkv.wire.kv.frames import NO_SESSION
+from shardkv.wire.kv.request_tags import RequestTag
 from shardkv.wire.kv.small_frames import MAX_SMALL_BYTES
 from shardkv.wire.util.read_meter import READ_METER
 
@@ -210,6 +211,9 @@ class Exchange:
 
         The session depends on the whole request, so a key that is used again never makes a different write be
         skipped. The groups keep each user's sessions apart. Proxies of all releases must derive the same one.
+
+        The tag lets a shard reject such a write. Its scope includes the token, so that no other user can take a
+        key that is easy to guess.
         """
         key = self.header("Idempotency-Key")
         if key is None:
@@ -222,7 +226,10 @@ class Exchange:
         digest.update(request.SerializeToString(deterministic=True))
         request.identity.session = digest.digest()
         request.identity.seq = 1
-        PRINCIPAL.set(replace(PRINCIPAL.get(), has_idempotency_key=True))
+        principal = PRINCIPAL.get()
+        scope = f"{principal.user}\n{principal.login.token if principal.login else ''}\n{key}"
+        tag = RequestTag.of(scope.encode(errors="surrogateescape"), 1, 0, request.identity.session)
+        PRINCIPAL.set(replace(principal, idempotency_tag=tag))
 
     def time_remaining(self) -> float:
         return max(self._deadline - asyncio.get_running_loop().time(), MIN_SECONDS)

@@ -19,6 +19,7 @@ from tests.cluster.grpc_world import (
     SESSION,
     THERE,
     Context,
+    FrontEnd,
     after_attempts,
     failure,
     follower,
@@ -113,29 +114,23 @@ async def test_a_batch_that_was_partly_done_can_be_repeated(world: World) -> Non
 
 
 @in_world(replicas=1, controllers=1)
-async def test_a_read_that_grpc_repeats_does_not_see_a_later_write_of_its_batch(world: World) -> None:
-    service = service_at(world, world.of(1)[0].server)
-    operations = [
-        {"get": {"key": HERE}},
-        {"get": {"key": THERE, "stale": True}},
-        {"incr": {"key": HERE, "by": 1}},
-        {"ttl": {"key": HERE}},
-        {"put": {"key": THERE}},
-        {"expire": {"key": HERE, "ttl_ms": 60_000}},
-        {"get": {"key": HERE}},
-        {"get": {"key": b"only read"}},
-    ]
-    request = pb.BatchRequest(operations=operations, identity=identity(1))
-    first = await service.Batch(request, Context())
-    repeated = await service.Batch(request, Context(metadata=after_attempts(1)))
-    assert (first.errors, repeated.errors) == (0, 3)
-    for at, (original, result) in enumerate(zip(first.results, repeated.results, strict=True)):
-        assert result.error.reason == "refused" if at in (0, 1, 3) else result == original
+async def test_a_batch_that_may_be_repeated_cannot_read_a_key_and_then_write_it(world: World) -> None:
+    front_end, clerk = FrontEnd(service_at(world, world.of(1)[0].server)), world.clerk()
+    incr, other = {"incr": {"key": HERE, "by": 1}}, {"put": {"key": THERE}}
+    for read in ({"get": {"key": HERE}}, {"get": {"key": HERE, "stale": True}}, {"ttl": {"key": HERE}}):
+        for operations in ([other, read, incr], [incr, read, incr]):
+            request = pb.BatchRequest(operations=operations, identity=identity(1))
+            assert await failure(front_end.call("Batch", request)) == ("FAILED_PRECONDITION", "refused")
+    assert await clerk.count() == 0
 
-    # The manual states that the caller's own repetition reads again. Without an identity, it all runs again.
-    assert (await service.Batch(request, Context())).results[0].get.value == b"1"
-    request.ClearField("identity")
-    assert not (await service.Batch(request, Context(metadata=after_attempts(1)))).errors
+    request = pb.BatchRequest(operations=[incr, {"get": {"key": HERE}}], identity=identity(1))
+    for _ in range(2):
+        assert (await front_end.call("Batch", request)).results[1].get.value == b"1"
+    request = pb.BatchRequest(operations=[{"get": {"key": HERE}}, incr])
+    assert (await front_end.call("Batch", request)).results[0].get.value == b"1"
+    repetition = front_end.call("Batch", request, metadata=after_attempts(1))
+    assert await failure(repetition) == ("FAILED_PRECONDITION", "outcome-unknown")
+    assert await clerk.get(HERE) == b"2"
 
 
 @in_world(replicas=1, controllers=1)

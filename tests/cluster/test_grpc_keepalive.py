@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from shardkv.gateway.errors import is_repetition
 from tests.cluster.quiet_streams import KV_WATCH, listening
 from tests.cluster.silent_proxy import SilentProxy
 from tests.helpers.waiting import eventually
@@ -38,6 +40,7 @@ def test_the_node_example_has_the_settings_of_the_guide():
     settings = dict(re.findall(r'"(grpc\.[\w.]+)": (\d+)', (directory / "connect.js").read_text()))
     (timeout,) = re.findall(r"pingTimeoutMs: (\d+)", (directory / "client.js").read_text())
     for_all_languages = {name: value for name, value in ROWS if not name.startswith("grpc.http2.")}
+    assert settings.pop("grpc.retry_buffer_size"), "only grpc-js limits the buffers of a whole client"
     assert settings | {"grpc.keepalive_timeout_ms": timeout} == for_all_languages
 
 
@@ -53,6 +56,34 @@ def test_a_server_accepts_the_pings_on_an_idle_connection_and_during_a_quiet_wat
             assert not watch.done()
 
     run_scenario(scenario)
+
+
+def test_the_retry_policy_of_the_guide_repeats_the_largest_request():
+    guide = re.search(r"(?ms)^backoff = .*?^\]$", (ROOT / "docs" / "grpc.md").read_text())[0]
+    names, were_marked = {"json": json}, []
+    exec(guide, names)
+
+    async def fail_once(request, context):
+        were_marked.append(is_repetition(context))
+        if len(were_marked) == 1:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "the first attempt fails")
+        return b""
+
+    async def scenario():
+        handlers = {"Put": grpc.unary_unary_rpc_method_handler(fail_once)}
+        server = grpc.aio.server(options=[("grpc.max_receive_message_length", -1)])
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("KV", handlers)])
+        port = server.add_insecure_port("127.0.0.1:0")
+        await server.start()
+        options = [*names["options"], ("grpc.enable_http_proxy", 0)]
+        try:
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) as channel:
+                await channel.unary_unary("/KV/Put")(bytes(17 << 20), timeout=30)
+        finally:
+            await server.stop(None)
+
+    run_scenario(scenario)
+    assert were_marked == [False, True]
 
 
 def test_a_watch_at_a_silent_machine_ends_with_a_code_that_is_retried():

@@ -90,7 +90,7 @@ def test_a_write_can_require_that_its_key_exists(http):
         assert http(method, "/v1/kv/star", If_Match="*").failure == (412, "refused")
     assert http("PUT", "/v1/kv/star", "1").status == 204
     replies = [
-        http("PUT", "/v1/kv/star?ttl_ms=600000", "2", If_Match="*", Idempotency_Key="a") for _ in range(2)
+        http("PUT", "/v1/kv/star?ttl_ms=600000", "2", If_Match="*", Idempotency_Key="star") for _ in range(2)
     ]
     stored = http("GET", "/v1/kv/star")
     assert stored.body == b"2" and {each.headers["ETag"] for each in replies} == {stored.headers["ETag"]}
@@ -327,11 +327,11 @@ def test_a_second_proxy_deduplicates_writes_and_drains(cluster, http):
         assert [each.post("Incr", incr, Idempotency_Key="a").json["value"] for each in (http, other)] == [
             "1"
         ] * 2
-        assert other.post("Incr", incr | {"by": 2}, Idempotency_Key="a").json["value"] == "3"
-        assert other.post("Incr", incr, Idempotency_Key="b").json["value"] == "4"
-        tag = http("PUT", "/v1/kv/new", "1", If_None_Match="*", Idempotency_Key="a").headers["ETag"]
+        assert other.post("Incr", incr | {"by": 2}, Idempotency_Key="a").failure == (400, "refused")
+        assert other.post("Incr", incr, Idempotency_Key="b").json["value"] == "2"
+        tag = http("PUT", "/v1/kv/new", "1", If_None_Match="*", Idempotency_Key="c").headers["ETag"]
         http("PUT", "/v1/kv/new", "2")
-        assert other("PUT", "/v1/kv/new", "1", If_None_Match="*", Idempotency_Key="a").headers["ETag"] == tag
+        assert other("PUT", "/v1/kv/new", "1", If_None_Match="*", Idempotency_Key="c").headers["ETag"] == tag
         assert http("GET", "/v1/kv/new").body == b"2"
 
         with other.connect() as watching, socket.create_connection(("127.0.0.1", other.port), 60) as slow:
@@ -463,7 +463,7 @@ def test_users_get_their_rights_and_quotas(cluster, http):
             until(lambda: app("PUT", "/v1/kv/app/q/1", bytes(1000), Connect_Timeout_Ms="500").status == 429)
             for reply in (
                 app("PUT", "/v1/kv/app/q/2", **quick),
-                app("PUT", "/v1/kv/app/q/2", Idempotency_Key="a", **quick),
+                app("PUT", "/v1/kv/app/q/2", Idempotency_Key="quota", **quick),
                 app("GET", "/v1/kv/app/q/2", **quick),
                 app.post("Incr", incr, **quick),
                 app.post("Batch", {"operations": [{"incr": incr}] * 2}, **quick),
@@ -540,4 +540,4 @@ def test_a_known_login_is_served_without_the_controllers(cluster, http):
             assert other.post("Txn", {"write": writes}).json["done"]
             # A check of the login takes longer than this request may.
             assert other("GET", "/v1/kv/alone", Connect_Timeout_Ms="900").body == b"1"
-            assert other("PUT", "/v1/kv/alone", "2", Idempotency_Key="a").status == 204
+            assert other("PUT", "/v1/kv/alone", "2", Idempotency_Key="alone").status == 204

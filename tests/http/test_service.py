@@ -35,9 +35,19 @@ def simulated(scenario):
     return test
 
 
-def replace(http, value, session=b""):
-    request = pb.PutIfRequest(key=KEY, value=value, identity={"session": session * 16, "seq": 1})
-    return http.call("replace_value", request)
+def keyed_call(http, method, request, idempotency_key):
+    """Make a call with this header, in a task of its own as in the proxy."""
+
+    async def call():
+        headers = {"Idempotency-Key": idempotency_key}
+        Exchange._set_identity(SimpleNamespace(header=headers.get), method, request)
+        return await http.call(method, request)
+
+    return asyncio.create_task(call())
+
+
+def replace(http, value, idempotency_key=None):
+    return keyed_call(http, "replace_value", pb.PutIfRequest(key=KEY, value=value), idempotency_key)
 
 
 def interfere(http, write, times):
@@ -55,16 +65,34 @@ def interfere(http, write, times):
 
 @simulated
 async def test_a_repeated_replacement_gets_the_first_result(world, http, clerk):
-    assert not (await replace(http, b"early", b"a")).done
+    assert not (await replace(http, b"early", "a")).done
     await clerk.put(KEY, b"v")
-    assert not (await replace(Http(world), b"early", b"a")).done
+    assert not (await replace(Http(world), b"early", "a")).done
     interfere(http, lambda: clerk.put(KEY, b"other"), 2)
-    first = await replace(http, b"new", b"b")
+    first = await replace(http, b"new", "b")
     assert first.done and await clerk.get(KEY) == b"new"
     await clerk.put(KEY, b"later")
-    assert await replace(Http(world), b"new", b"b") == first and await clerk.get(KEY) == b"later"
+    assert await replace(Http(world), b"new", "b") == first and await clerk.get(KEY) == b"later"
     await clerk.delete(KEY)
-    assert await replace(Http(world), b"new", b"b") == first and await clerk.get(KEY) is None
+    assert await replace(Http(world), b"new", "b") == first and await clerk.get(KEY) is None
+
+
+@simulated
+async def test_an_idempotency_key_belongs_to_one_request_of_its_user(world, http, clerk):
+    await world.wait_for_levels()
+    for _ in range(2):
+        assert (await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=1), "a")).value == 1
+    for method, other in (
+        ("Incr", pb.IncrRequest(key=KEY, by=2)),
+        ("Put", pb.PutRequest(key=KEY + b"2")),
+        ("replace_value", pb.PutIfRequest(key=KEY)),
+        ("Txn", pb.TxnRequest(write=[{"key": KEY, "add": 1}, {"key": FAR, "add": 1}])),
+    ):
+        with pytest.raises(CallFailed, match="another request has used"):
+            await keyed_call(Http(world), method, other, "a")
+    assert await clerk.multi_get([KEY, KEY + b"2", FAR]) == {KEY: b"1", KEY + b"2": None, FAR: None}
+    PRINCIPAL.set(Principal("ann", Login("ann", "token")))
+    assert (await keyed_call(http, "Incr", pb.IncrRequest(key=KEY, by=2), "a")).value == 3
 
 
 @simulated

@@ -1,11 +1,15 @@
 """The proxy behind a real nginx, which is configured as docs/http.md advises."""
 
 import json
+import re
 import shutil
 import socket
 import subprocess
 from contextlib import contextmanager
 from http.client import IncompleteRead
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from threading import Thread
 
 import pytest
 
@@ -35,32 +39,73 @@ http {{
     fastcgi_temp_path fastcgi;
     scgi_temp_path scgi;
     uwsgi_temp_path uwsgi;
-    server {{
-        listen 127.0.0.1:{port};
-        location / {{
-            proxy_pass http://127.0.0.1:{upstream_port};
-            proxy_read_timeout {read_timeout_ms}ms;
-            {advice}
-        }}
+    {site}
+}}
+"""
+SITE = """
+server {{
+    listen 127.0.0.1:{port};
+    location / {{
+        proxy_pass http://127.0.0.1:{upstream_port};
+        proxy_read_timeout {read_timeout_ms}ms;
+        {advice}
     }}
 }}
 """
 
 
-@contextmanager
 def nginx_before(upstream, directory, read_timeout_ms=600_000, advice=ADVICE):
     """Run nginx in front of the proxy of the client `upstream`, and yield a client of nginx."""
+    port = free_port_base(1)
+    site = SITE.format(port=port, upstream_port=upstream.port, read_timeout_ms=read_timeout_ms, advice=advice)
+    return running_nginx(site, port, directory)
+
+
+def site_of_the_manual(port, upstream_ports):
+    """The configuration in docs/http.md, on the loopback interface and without TLS."""
+    page = (Path(__file__).parents[3] / "docs" / "http.md").read_text()
+    site = re.search(r"```nginx\n(.*?)```", page, re.S)[1]
+    site = re.sub(r"(?m)^ *(proxy_)?ssl_.*$", "", site).replace("https://", "http://")
+    ports = iter(upstream_ports)
+    site = re.sub(r"server [\d.]+:7480", lambda _: f"server 127.0.0.1:{next(ports)}", site)
+    site, listeners = re.subn(r"listen .*;", f"listen 127.0.0.1:{port};", site)
+    assert listeners == 1 and set(re.findall(r"server (\S+):\d", site)) == {"127.0.0.1"}
+    return site
+
+
+@contextmanager
+def dying_proxy(http):
+    """Yield a port that passes one request to the proxy and drops the response, and a list for its status."""
+    statuses = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_PUT(self):
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            names = [name for name in self.headers if name.startswith(("If-", "Idempotency-"))]
+            headers = {name.replace("-", "_"): self.headers[name] for name in names}
+            statuses.append(http(self.command, self.path, body, **headers).status)
+
+        do_DELETE = do_PUT
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.timeout = 30
+        thread = Thread(target=server.handle_request)
+        thread.start()
+        try:
+            yield server.server_port, statuses
+        finally:
+            thread.join()
+
+
+@contextmanager
+def running_nginx(site, port, directory):
 
     def is_listening():
         assert process.poll() is None, "nginx has exited"
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    port = free_port_base(1)
-    configuration = CONFIGURATION.format(
-        port=port, upstream_port=upstream.port, read_timeout_ms=read_timeout_ms, advice=advice
-    )
-    (directory / "nginx.conf").write_text(configuration)
+    (directory / "nginx.conf").write_text(CONFIGURATION.format(site=site))
     with subprocess.Popen(["nginx", "-p", directory, "-c", "nginx.conf", "-e", "stderr"]) as process:
         try:
             until(is_listening)
@@ -132,6 +177,29 @@ def test_a_watch_that_fails_stays_incomplete(cluster, tmp_path):
         assert next_event(events)["error"]["reason"] == "not-reachable"
         with pytest.raises(IncompleteRead):
             events.read()
+
+
+@pytest.mark.parametrize(
+    ("method", "size", "headers"),
+    [
+        ("PUT", 1, {"If_None_Match": "*"}),
+        ("PUT", 1 << 20, {"If_None_Match": "*"}),
+        ("PUT", 1, {"If_None_Match": "*", "Idempotency_Key": "through nginx"}),
+        ("DELETE", 0, {"If_Match": "*"}),
+    ],
+)
+def test_the_recipe_of_the_manual_applies_a_write_once_if_a_proxy_dies(http, tmp_path, method, size, headers):
+    path, port = f"/v1/kv/{tmp_path.name}", free_port_base(1)
+    if method == "DELETE":
+        http("PUT", path, "1")
+    with (
+        dying_proxy(http) as (dying_port, statuses),
+        running_nginx(site_of_the_manual(port, [dying_port, http.port]), port, tmp_path) as nginx,
+    ):
+        assert nginx(method, path, bytes(size), **headers).status == 204
+        assert statuses == [204], "the first attempt must have been applied"
+        # A new request fails its condition, unless it has the client's own key.
+        assert nginx(method, path, bytes(size), **headers).status == (204 if len(headers) > 1 else 412)
 
 
 def test_a_foreign_host_name_is_rejected(http, tmp_path):

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import combinations
 from typing import Any
 
 from shardkv import shardkv_pb2 as pb
@@ -91,6 +92,7 @@ class GrpcDoor(Door):
             self.read_txn: 1,
             self.read_stale: 0.2,
             self.repeat_late: 1,
+            self.reuse_identity: 0.5,
             self.scan: 1.5,
             self.list_keys: 0.7,
             self.list_history: 0.3,
@@ -139,7 +141,9 @@ class GrpcDoor(Door):
                 break
             except Failed as failure:
                 failure.is_repeated = write.is_repeated
-                if not write.has_identity or failure.reason not in INCONCLUSIVE or attempt == ATTEMPTS - 1:
+                # gRPC repeats even a write without an identity, which must not be applied again.
+                may_repeat = write.has_identity or (is_marked and not attempt)
+                if not may_repeat or failure.reason not in INCONCLUSIVE or attempt == ATTEMPTS - 1:
                     raise
             self.history.counts["repetitions after a lost reply"] += 1
         if write.has_identity and not getattr(write.reply, "errors", 0):
@@ -167,6 +171,17 @@ class GrpcDoor(Door):
                 if not messages.is_repeated_reply(write.reply, reply):
                     raise WrongReply(f"{self.name}: {write} was repeated, and has now got {reply}")
                 self.history.counts["late repetitions"] += 1
+
+    async def reuse_identity(self) -> None:
+        """grpc.md: a shard that has seen an identity "refuses another request with it"."""
+        requests = [each.request for each in self._kept if hasattr(each.request, "key")]
+        if requests:
+            first = self.rng.choice(requests)
+            other = pb.AppendRequest(key=first.key, value=b"under a reused identity", identity=first.identity)
+            with suppress(Failed):
+                await self.send("Append", other)
+                raise WrongReply(f"{self.name}: {other} has succeeded with the identity of {first}")
+            self.history.counts["reused identities"] += 1
 
     # ---- Keys
 
@@ -201,6 +216,12 @@ class GrpcDoor(Door):
         calls = [self.begin("Batch", [operation]) for operation in operations]
         request = messages.batch_request(operations, want_versions=self.rng.random() < 0.6)
         write = self.new_write("Batch", request)
+        if write.has_identity and _reads_before_writing(operations):
+            with suppress(Failed):  # grpc.md: such a batch "is refused".
+                raise WrongReply(f"{request} has got {await self.send('Batch', write.request)}")
+            for call in calls:
+                self.end(call, NO_EFFECT)
+            return
         try:
             reply = await self.complete(write)
         except Failed as failure:
@@ -213,11 +234,10 @@ class GrpcDoor(Door):
             raise WrongReply(f"a batch has miscounted its errors: {reply}")
         for call, sent, result in zip(calls, request.operations, reply.results, strict=True):
             self.end(call, self._record_batch_result(call, sent, result, write))
-        # caveats.md: "A read can see a later write of its own gRPC or HTTP `Batch`".
         ordered: list[Call] = []
         for call in calls:
             call.after = [each for each in ordered if each.operations[0].key == call.operations[0].key]
-            if call.outcome is DONE and (call.is_write or not write.is_repeated):
+            if call.outcome is DONE:
                 ordered.append(call)
 
     def _record_batch_result(self, call: Call, sent: Any, result: Any, write: Write) -> Outcome:
@@ -369,6 +389,13 @@ def listing_reads(
     if delimiter != LAST_DELIMITER:
         return listed(call, family, found)
     return scanned(family, end_of(family), [(key, True) for key in found], limit, False, "exists")
+
+
+def _reads_before_writing(operations: Sequence[Operation]) -> bool:
+    pairs = combinations(operations, 2)
+    return any(
+        first.key == later.key and first.kind in READS and later.kind not in READS for first, later in pairs
+    )
 
 
 def _page_reads(

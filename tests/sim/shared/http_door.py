@@ -176,8 +176,9 @@ class HttpDoor(GrpcDoor):
     async def _write_key(self, write: Operation, request: Request) -> None:
         conditions = self._add_condition(request, write.key)
         if has_identity := self.rng.random() < 0.7:
-            # http.md: "A different request with the same key is a different write." Long values are unique.
-            request.headers["Idempotency-Key"] = "reused" if len(request.body) > 1 else self.rng.getrandbits(64)
+            # A request with a reused key is refused or applied, but never skipped. Long values are unique.
+            is_reused = len(request.body) > 1 and self.rng.random() < 0.2
+            request.headers["Idempotency-Key"] = "reused" if is_reused else self.rng.getrandbits(64)
         with self.calling(request.method, [*conditions, write]) as call:
             response = await self.complete(Write(request.method, request, has_identity))
             if response.status == CONDITION_FAILED:

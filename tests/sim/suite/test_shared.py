@@ -326,4 +326,4 @@ def test_a_seed_has_replies_through_every_door():
     doors = "a clerk", "a lone clerk", "a namespace", "a typed namespace", "a mirror", "gRPC", "HTTP", "Redis"
     assert all(counts[f"calls through {door}"] for door in doors)
     assert counts["watched changes"] and counts["reads of a mirror"] and counts["late repetitions"]
-    assert counts["checks of running TTLs"] and counts[SHARED_COMMANDS]
+    assert counts["checks of running TTLs"] and counts[SHARED_COMMANDS] and counts["reused identities"]
