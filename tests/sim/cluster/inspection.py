@@ -172,7 +172,7 @@ class Inspection:
                 for key, _ in server.machine.engine.scan(b"", b"\xff"):
                     # An expiry record belongs to its key.
                     item = layout.data_key(key[1:]) if key[:1] == b"x" else key
-                    kept = key[:1] in (b"c", b"m", b"y") or any(
+                    kept = key[:1] in (b"c", b"m", layout.TOUCHES, b"y") or any(
                         layout.all_belong([item], row.shard, row.start, row.end) for row in rows
                     )
                     assert kept, f"{process.address} still holds {key!r}"
