@@ -9,7 +9,7 @@ from shardkv.raft.quiet_groups.log_aging import AgingOptions
 from shardkv.server.reports import key_survival
 from shardkv.shardctrler.balance import heat
 from shardkv.shardctrler.balance.options import OPTIONS
-from shardkv.state import change_buffer, deduplication
+from shardkv.state import change_buffer, deduplication, touches
 
 NOISE_PER_EVENT = 0.5
 MAX_LINES_RATIO = 1.2  # The same calls and timers may execute this much more code in the older cluster.
@@ -23,6 +23,7 @@ LOWERED_LIMITS = [
     (heat, "MAX_COLUMNS", 8),
     (key_survival, "MAX_WITNESSES", 4),
     (reservations, "MAX_HOT_KEYS", 4),
+    (touches, "PAGES", 2),
 ]
 LOG_AGING = AgingOptions(interval_seconds=10.0, replay_entries=20, kept_entries=100)
 MAX_LOG_ENTRIES = 2 * LOG_AGING.kept_entries
@@ -35,6 +36,7 @@ MAX_LENGTHS = {
     "ChangeBuffer._terms": BUFFER_BYTES // change_buffer.CHANGE_OVERHEAD_BYTES,
     "LeaderReads.sent_at": MAX_TIMED_BROADCASTS,
     "HeatMap.columns": 8,
+    "TouchRing._hashes": 2 * touches.PAGE_BYTES,
     "LoadStatistics.windows": 2,  # Each group has a deque with a maximum length.
     "LoadStatistics.peaks": 104,  # Twice the shards, and 100 more.
 }
