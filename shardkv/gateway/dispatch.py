@@ -86,9 +86,8 @@ class Call:
     # Only a batch with an identity has this: the keys of its writes that have failed without a record, with
     # their errors. A repetition may still apply such a write, so no later write to its key may be applied now.
     blocked_keys: dict[bytes, CallFailed] | None = None
-    tag: bytes = (
-        b""  # Only a call with an identity has this packed `RequestTag`. It ends each section of writes.
-    )
+    # Only a call with an identity has this packed `RequestTag`. It ends each section of writes.
+    tag: bytes = b""
 
     @classmethod
     def begin(cls, principal: Principal, time_remaining: float | None) -> Call:
@@ -399,8 +398,9 @@ class _Execution:
             if code is Code.OK:
                 clock_ms, replies = frames.unpack_reply(body)
                 for (shard, members), reply in zip(frame.sections.items(), replies, strict=True):
-                    if self._tag:
-                        reply.statuses, reply.values = reply.statuses[:-1], reply.values[:-1]
+                    if self._tag:  # The result of the tag means nothing.
+                        reply.statuses = reply.statuses[: len(members)]
+                        del reply.values[len(members) :]
                     self._on_section(target, shard, members, reply, clock_ms)
             else:
                 self._on_rejection(target, frame, code, body.decode(errors="replace"))

@@ -103,7 +103,8 @@ async def test_every_writing_call_reports_no_effect_only_if_that_is_certain(worl
                 if await reason_of(front_end.call(name, sent, 0.05, after_attempts(attempts))) != UNKNOWN:
                     kept.add((has_identity, attempts))
             is_refused = (name, rejection) == ("Txn", Status.RESTORING)  # `refused` invites no retry.
-            assert kept == ({FIRST, WITH_IDENTITY} if is_refused else expected), (name, rejection)
+            never_sent = set() if name == "Renew" else {REPEATED}  # Such a call might be applied twice.
+            assert kept == ({FIRST, WITH_IDENTITY} if is_refused else expected - never_sent), (name, rejection)
 
     reads = pb.BatchRequest(operations=[{"get": {"key": HERE}}], identity=identity(1))
     for name, sent in (("Get", pb.GetRequest(key=HERE)), ("Batch", reads)):
@@ -128,13 +129,14 @@ def test_a_repetition_that_is_rejected_before_its_request_is_read_may_have_been_
 @in_world()
 async def test_a_locked_key_is_no_conflict_while_another_call_may_apply_the_identity(world: World) -> None:
     await lock_keys(world, HERE, THERE)
-    lost = asyncio.create_task(service_at(world, follower(world, 2)).Txn(request(1, HERE), Context(60)))
-    service = service_at(world, leader(world, 1))
-    for fields in ({}, {"want_results": True}):
-        call = service.Txn(request(1, HERE, **fields), Context(0.2))
-        assert await failure(call) == ("DEADLINE_EXCEEDED", UNKNOWN)
-    assert (await lost).done and (await service.Txn(request(1, HERE), Context())).done
-    assert await world.clerk().get(HERE) == b"2"
+    requests = [request(1, HERE), request(2, HERE, want_results=True)]
+    other, service = service_at(world, follower(world, 2)), service_at(world, leader(world, 1))
+    lost = [asyncio.create_task(other.Txn(sent, Context(60))) for sent in requests]
+    for sent in requests:
+        assert await failure(service.Txn(sent, Context(0.2))) == ("DEADLINE_EXCEEDED", UNKNOWN)
+    for sent, call in zip(requests, lost, strict=True):
+        assert (await call).done and (await service.Txn(sent, Context())).done
+    assert await world.clerk().get(HERE) == b"3"
 
 
 @in_world()
