@@ -496,7 +496,7 @@ class PullReply(_message.Message):
     def __init__(self, ready: bool = ..., items: _Optional[_Iterable[_Union[_kv_pb2.Item, _Mapping]]] = ..., next: _Optional[_Union[Cursor, _Mapping]] = ..., final: bool = ..., clock_ms: _Optional[int] = ..., incarnation: _Optional[int] = ..., other_group: bool = ..., frozen: bool = ..., left_bytes: _Optional[int] = ..., ended: bool = ..., restoring: bool = ..., work: _Optional[int] = ..., left_ms: _Optional[_Iterable[int]] = ..., fences: _Optional[_Iterable[int]] = ..., last_fence: _Optional[int] = ..., needs_level: _Optional[int] = ..., page: _Optional[bytes] = ..., gone: _Optional[_Iterable[bytes]] = ..., left_changes: _Optional[int] = ..., leaves: bool = ..., table: _Optional[_Union[Table, _Mapping]] = ..., has_tables: bool = ..., table_bytes: _Optional[int] = ..., has_log_readers: bool = ..., floors: _Optional[_Iterable[_Union[Floor, _Mapping]]] = ..., written: _Optional[int] = ..., min_attempt: _Optional[int] = ..., recovering: bool = ...) -> None: ...
 
 class ServesRequest(_message.Message):
-    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen", "restart", "takeover")
+    __slots__ = ("shard", "epoch", "gid", "joined", "attempt", "frozen", "restart", "takeover", "recovered_gid", "recovered_term")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     GID_FIELD_NUMBER: _ClassVar[int]
@@ -505,6 +505,8 @@ class ServesRequest(_message.Message):
     FROZEN_FIELD_NUMBER: _ClassVar[int]
     RESTART_FIELD_NUMBER: _ClassVar[int]
     TAKEOVER_FIELD_NUMBER: _ClassVar[int]
+    RECOVERED_GID_FIELD_NUMBER: _ClassVar[int]
+    RECOVERED_TERM_FIELD_NUMBER: _ClassVar[int]
     shard: int
     epoch: int
     gid: int
@@ -513,7 +515,9 @@ class ServesRequest(_message.Message):
     frozen: bool
     restart: bool
     takeover: bool
-    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., frozen: bool = ..., restart: bool = ..., takeover: bool = ...) -> None: ...
+    recovered_gid: int
+    recovered_term: int
+    def __init__(self, shard: _Optional[int] = ..., epoch: _Optional[int] = ..., gid: _Optional[int] = ..., joined: _Optional[int] = ..., attempt: _Optional[int] = ..., frozen: bool = ..., restart: bool = ..., takeover: bool = ..., recovered_gid: _Optional[int] = ..., recovered_term: _Optional[int] = ...) -> None: ...
 
 class ServesReply(_message.Message):
     __slots__ = ("yes", "incarnation", "other_group", "attempt", "given_up", "restarted", "newer_copy")

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from tests.ownership.group import Group
 from tests.ownership.memo import memoized
-from tests.ownership.process import CONTROLLERS, Change
+from tests.ownership.process import CONTROLLERS, Call, Change
 from tests.ownership.tasks import Point, Task, first_point, serve
 
 
@@ -15,6 +15,7 @@ class DelayedReply(NamedTuple):
     point: Point
     reply: bytes | None
     copied_keys: frozenset = frozenset()  # Some group had a complete copy of these when it was sent.
+    announcement: Call | None = None  # A recovered group has announced itself to the task's group since.
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -92,8 +93,8 @@ def run_task(cluster, task, silent=(), has_stalled=False):
 
 
 def deliver_delayed(cluster, silent=()):
-    point, reply, _ = cluster.delayed
-    return _run_from(point.after(reply, cluster.states[point.task.gid]), cluster, silent, False)
+    point, reply, _, announcement = cluster.delayed
+    return _run_from(point.after(reply, cluster.states[point.task.gid], announcement), cluster, silent, False)
 
 
 def _run_from(point, cluster, silent, has_stalled):

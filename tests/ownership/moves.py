@@ -4,6 +4,7 @@ from functools import partial
 from itertools import combinations
 from typing import NamedTuple
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.state.ownership import State as ShardState
 from tests.ownership import writes
 from tests.ownership.advice import (
@@ -298,7 +299,10 @@ def _admin_tasks(shards, groups):
 def _prefix(cluster, run, length):
     """The cluster after the first events of a run, and the events of the writes."""
     states, events = cluster.states, []
+    delayed = None if run.is_resumed else cluster.delayed
     for position, change in enumerate(run.events[:length]):
+        if delayed and type(change) is DelayedReply and _announces_to(delayed.point.task.gid, change):
+            delayed = delayed._replace(announcement=change.point.call)
         if type(change) is Change:
             gid = change.state.gid
             before, states = states[gid], replaced(states, gid, change.state)
@@ -312,7 +316,14 @@ def _prefix(cluster, run, length):
             elif "--data-is-lost" in run.task.name:
                 lost_gids, *_ = run.task.arguments
                 events.append(writes.Consented(writes.keys_in(run.result.lost_spans), is_leave=bool(lost_gids)))
-    return cluster_of(states, None if run.is_resumed else cluster.delayed), events
+    return cluster_of(states, delayed), events
+
+
+def _announces_to(gid, event):
+    """Whether this is a reply of that group to a recovered group's announcement."""
+    call = event.point.call
+    is_served = event.reply is not None and (call.gid, call.method) == (gid, "shard.serves")
+    return is_served and not pb.ServesRequest.FromString(call.payload).gid
 
 
 def _has_delayed_chunk(run, position):

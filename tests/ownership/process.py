@@ -80,6 +80,7 @@ class Process:
     """
 
     is_leader = True
+    term = 1
     backlog = SimpleNamespace(size_bytes=0, has_lagging_reader=False, leases=SimpleNamespace(positions=dict))
 
     def __init__(self, state):

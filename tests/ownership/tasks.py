@@ -30,7 +30,8 @@ class Point:
     """A task that waits for the reply to `call`, or has ended with a `result`."""
 
     task: Task
-    # The process's first state. Then each reply, with the state that other tasks had left meanwhile, if any.
+    # The process's first state. Then each reply, with the state that other tasks had left meanwhile, and
+    # with the announcement that had arrived meanwhile, if any.
     inputs: tuple
     state: object  # That of its own process.
     changes: tuple  # Those of its own process since the previous point.
@@ -38,14 +39,19 @@ class Point:
     result: object
     _following: dict = field(default_factory=dict)
 
-    def after(self, reply, state):
-        """The next point, if this reply arrives while the process has this state."""
-        point = self._following.get((reply, state))
+    def after(self, reply, state, announcement=None):
+        """The next point, if this reply arrives while the process has this state.
+
+        `announcement` is a recovered group's call that the process has served since the task made its own.
+        """
+        point = self._following.get((reply, state, announcement))
         if point is None:
             process = _suspended.pop(self, None) or self._replay()
-            arrival = reply, None if state is self.state else state
+            arrival = reply, None if state is self.state else state, announcement
             _deliver(process, *arrival)
-            point = self._following[reply, state] = _point(self.task, (*self.inputs, arrival), process)
+            point = self._following[reply, state, announcement] = _point(
+                self.task, (*self.inputs, arrival), process
+            )
         return point
 
     def _replay(self):
@@ -66,9 +72,12 @@ def first_point(task, state):
     return _point(task, (state,), process)
 
 
-def _deliver(process, reply, new_state):
+def _deliver(process, reply, new_state, announcement):
     if new_state:
         process.adopt(new_state)
+    if announcement:  # It changes only what the running tasks remember, which no state has.
+        with process.loop:
+            process.loop.create_task(process.handlers[announcement.method](announcement.payload))
     process.reply(reply)
 
 

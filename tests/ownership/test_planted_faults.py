@@ -11,6 +11,7 @@ from shardkv.observe.symptoms.replica_problems import Problem, ProblemKind
 from shardkv.server.migration import source
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.server.peers import PeerClient
+from shardkv.server.recovery.peer_recoveries import PeerRecoveries
 from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler.recovery import loss, reassignment
 from shardkv.state import commands
@@ -81,6 +82,10 @@ def a_recovery_deletes_every_partial_copy(patch):
         await original(self)
 
     patch.setattr(Reconciler, "_run_round", run_round)
+
+
+def a_source_acts_on_a_reply_from_before_a_recovery(patch):
+    patch.setattr(PeerRecoveries, "on_announced", lambda *_: None)
 
 
 def a_repair_overlooks_all_copies(patch):
@@ -173,6 +178,7 @@ def test_a_planted_fault_violates_its_property(monkeypatch, plant, scope, violat
     ("plant", "scope", "bound", "violated"),
     [
         (a_stale_chunk_is_installed, replace(ONE_MOVE, abandons=1), {"delays": 1}, LOST_WRITE),
+        (a_source_acts_on_a_reply_from_before_a_recovery, Scope(groups=2), {"delays": 1}, LOST_WRITE),
         (silence_counts_as_a_confirmation, ONE_RECOVERY, {"silent": 1}, TWO_OWNERS),
         (a_recovery_trusts_its_whole_log, replace(ONE_RECOVERY, abandons=1), {"tails": True}, LOST_WRITE),
         (a_source_never_serves_again, ONE_MOVE, {"abandons": 1}, CRASH),

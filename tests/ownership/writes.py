@@ -21,7 +21,8 @@ A write is protected from its acknowledgement on. That ends in only two ways:
 - A disaster destroys the last complete copy that has the write.
 - A source releases the last such copy, but it is *outdated*: another group has received or written the key
   since, and only a disaster has taken that group's copy. The source cannot know that. An outdated copy that a
-  reassignment has already halted when the disaster strikes counts as released.
+  reassignment has already halted when the disaster strikes counts as released. The exception ends once
+  a recovered group has deleted its own copy because of the others, as it has then told them of the disaster.
 
 Two writes that the same copies have will always share their fate. So a write is represented by the set of its
 *holders*, as a bit mask. A holder is a group, a group's survivor, or the source's state in a delayed reply.
@@ -101,6 +102,7 @@ class KeyWrites(NamedTuple):
     may_lose: bool = False  # The step that is being taken may end the protection of writes.
     consent: int = 0  # The holders whose partial copies the operator has given up with `--data-is-lost`.
     has_lost_group: bool = False  # The operator has declared a group lost.
+    is_relied_on: bool = False  # Since the last disaster, a recovered group has left the key to other copies.
 
     def owned_by(self, gid):
         return self._replace(last_owner=gid, current=1 << gid)
@@ -164,12 +166,19 @@ class Deleted(NamedTuple):
     gid: int
     keys: tuple = KEYS
     is_release: bool = False
+    is_recovering: bool = False
 
     def apply(self, position, before):
         if KEYS[position] not in self.keys:
             return before
         is_outdated = not before.current & (1 << self.gid)
-        return Copied(None, self.gid).apply(position, before)._replace(may_lose=self.is_release and is_outdated)
+        may_lose = self.is_release and is_outdated and (self.is_recovering or not before.is_relied_on)
+        is_relied_on = before.is_relied_on or (self.is_release and self.is_recovering)
+        return (
+            Copied(None, self.gid)
+            .apply(position, before)
+            ._replace(may_lose=may_lose, is_relied_on=is_relied_on)
+        )
 
 
 class Installed(NamedTuple):
@@ -226,6 +235,8 @@ class Checked(NamedTuple):
             raise Unsafe(LOST_WRITE, f"the last copy of a write to {key} is deleted")
         ended_journals = sum(1 << journal_of(copy.gid) for copy in copies if not copy.is_outgoing)
         after = before._replace(writes=frozenset(write & ~ended_journals for write in writes), may_lose=False)
+        if self.is_disaster or owners:
+            after = after._replace(is_relied_on=False)
         if self.is_disaster and before.has_lost_group:
             after = after._replace(consent=GROUPS | SURVIVORS)
         if not owners:
@@ -307,7 +318,8 @@ def data_events(before, change, holder, has_delayed_chunk):
             events.append(Installed(holder, keys))
     if keys := keys_in(change.dropped):
         is_release = change.entry[0] == commands.RELEASE
-        events.append(Deleted(holder, keys, is_release) if holder == before.gid else Copied(None, holder, keys))
+        deleted = Deleted(holder, keys, is_release, is_recovering=before.memory is not None)
+        events.append(deleted if holder == before.gid else Copied(None, holder, keys))
     return tuple(events)
 
 

@@ -10,11 +10,13 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv import shardkv_pb2 as pb
 from shardkv.server.migration.options import MigrationOptions
+from shardkv.server.recovery.peer_recoveries import PeerRecoveries
 from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.state.values import HEADER_BYTES
-from shardkv.wire.calls import Unreachable, ok_reply
+from shardkv.wire.calls import Code, Unreachable, ok_reply
 from shardkv.wire.status import ReplicaStatus
 from tests.helpers.cases import cases
 from tests.sim import loop
@@ -188,6 +190,57 @@ def test_an_older_copy_goes_by_itself_once_a_leader_confirms_a_newer_one_that_is
     simulate(scenario)
 
 
+@pytest.mark.parametrize("late", ["reply", "commit"])
+def test_two_groups_do_not_delete_their_copies_because_of_each_other(late):
+    """The shard has moved to group 2 and back. As group 2 deletes its copy, group 1 forgets both moves."""
+
+    async def scenario(world):
+        survivor = Survivor(world, 1)
+        await move(world, 2)
+        call, is_confirmed = world.network.call, asyncio.Event()
+
+        async def delay_the_deletion(source, target, method, *arguments, **options):
+            reply = await call(source, target, method, *arguments, **options)
+            is_to_source = source.startswith("g2-") and method == "shard.serves" and reply[0] == Code.OK
+            if is_to_source and pb.ServesReply.FromString(reply[1:]).yes and not is_confirmed.is_set():
+                is_confirmed.set()
+                if late == "reply":
+                    await asyncio.sleep(1.9)
+                else:
+                    slow_down_for_one_sync(world.of(2), 1.9)
+            return reply
+
+        world.network.call = delay_the_deletion
+        await world.move(1, 1)
+        await is_confirmed.wait()
+        await survivor.recover()
+        await asyncio.sleep(30)
+        await Operator(world).repair()
+        assert await values(world) == {OLD}
+
+    simulate(scenario)
+
+
+def slow_down_for_one_sync(processes, seconds):
+    for process in processes:
+        process.disk.faults.extra_sync_seconds = seconds
+        asyncio.get_running_loop().call_later(0.1, setattr, process.disk.faults, "extra_sync_seconds", 0.0)
+
+
+def test_a_peer_interrupts_a_group_once_for_each_term_of_its_recovery():
+    recoveries, counts = PeerRecoveries(), []
+    for gid, term in (2, 5), (2, 5), (3, 5), (2, 6), (0, 0), (0, 0):
+        recoveries.on_announced(gid, term)
+        counts.append(recoveries.count)
+    assert counts == [1, 1, 2, 3, 4, 5]
+
+
+def reconciler_with(call):
+    return SimpleNamespace(
+        dialer=SimpleNamespace(call=call), machine=SimpleNamespace(gid=1), replica=SimpleNamespace(term=1)
+    )
+
+
 @pytest.mark.parametrize(
     ("role", "term", "is_current"), [("leader", 5, True), ("follower", 5, False), ("leader", 6, False)]
 )
@@ -195,7 +248,7 @@ def test_a_status_is_not_current_if_the_leader_may_have_restarted_since_the_barr
     async def call(address, method, payload, timeout):
         return ok_reply(ReplicaStatus(gid=2, role=role, term=term).encode() if method == "kv.status" else b"")
 
-    reconciler = SimpleNamespace(dialer=SimpleNamespace(call=call))
+    reconciler = reconciler_with(call)
     before = ReplicaStatus(gid=2, role="leader", leader="g2-1:1", term=5)
     status = loop.run(Reconciler._current_status(reconciler, before))
     assert (status is not None) == is_current
@@ -210,5 +263,5 @@ def test_a_status_is_not_current_if_the_barrier_or_the_poll_after_it_fails(faili
             raise Unreachable(f"{address}: no reply", was_sent=True)
         return ok_reply(leader.encode() if method == "kv.status" else b"")
 
-    reconciler = SimpleNamespace(dialer=SimpleNamespace(call=call))
+    reconciler = reconciler_with(call)
     assert loop.run(Reconciler._current_status(reconciler, leader)) is None

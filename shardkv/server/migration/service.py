@@ -139,6 +139,10 @@ class MigrationService(Service):
         if request.restart:
             await self._replica.read_barrier()
             self._replica.check_leader()
+            if not request.gid:
+                self._tasks.peer_recoveries.on_announced(request.recovered_gid, request.recovered_term)
+                if not await self._apply_proposed_entries():
+                    return reject(Code.BUSY, "this group has entries that it cannot commit")
         ownership = self._machine.ownership
         is_this_group = ownership.is_us(request.gid, request.joined)
         if request.takeover:
@@ -162,6 +166,20 @@ class MigrationService(Service):
             elif request.frozen:
                 self._tasks.on_source_frozen(shard, epoch, request.attempt)
         return ok_reply(reply.SerializeToString())
+
+    async def _apply_proposed_entries(self) -> bool:
+        """Wait until the status shows every deletion that is in the log. Returns False after a timeout.
+
+        This appends nothing, so it also works on full disks. Raises NotLeader.
+        """
+        replica, clock = self._replica, asyncio.get_running_loop().time
+        last_index, deadline = replica.core.log.last_index, clock() + CALL_SECONDS
+        while self._machine.applied.index < last_index:
+            if clock() >= deadline:
+                return False
+            await replica.wait_for_ready()
+            replica.check_leader()
+        return True
 
     async def _judge_takeover(self, request: pb.ServesRequest) -> bytes:
         """Answer a peer whose log makes it the owner after `shardkv recover`, perhaps by an uncommitted entry.

@@ -26,6 +26,7 @@ from shardkv.server.migration.progress import MigrationLog, StallReason, StallTr
 from shardkv.server.migration.target import ShardFetcher
 from shardkv.server.peers import CALL_SECONDS, PeerClient
 from shardkv.server.recovery.gate import RecoveryGate
+from shardkv.server.recovery.peer_recoveries import PeerRecoveries
 from shardkv.server.recovery.reconciler import Reconciler
 from shardkv.shardctrler import shardctrler_pb2 as ctl
 from shardkv.shardctrler.client import (
@@ -86,8 +87,17 @@ class LeaderTasks:
             replica, machine, self._peers, self._tracker, pacer, options, levels, self._back_off
         )
         self.gate = RecoveryGate(replica)
+        self.peer_recoveries = PeerRecoveries()
         self.reconciler = Reconciler(
-            replica, machine, self.gate, controller, dialer, self._peers, options, self.reconcile
+            replica,
+            machine,
+            self.gate,
+            self.peer_recoveries,
+            controller,
+            dialer,
+            self._peers,
+            options,
+            self.reconcile,
         )
 
     def reconcile(self) -> None:
@@ -319,11 +329,14 @@ class LeaderTasks:
                 attempt=descriptor.attempt,
                 frozen=True,
             )
+            recoveries = self.peer_recoveries.count
             body = await self._peers.call(
                 target.gid, target.addresses, "shard.serves", request.SerializeToString()
             )
             if self._releasable(shard, epoch) is None:
                 break  # An earlier proposal has taken effect meanwhile.
+            if self.peer_recoveries.count != recoveries:
+                continue  # The target may have been recovered since it replied, and now rely on this copy.
             reply = pb.ServesReply.FromString(body or b"")
             if reply.yes:
                 await self._replica.propose(commands.release(shard, epoch))

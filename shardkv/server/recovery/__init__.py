@@ -9,6 +9,7 @@ false, and lets the group forget what it has given away. One rule repairs both:
 - `gate.py` enforces the rule. The recovery's own log entry closes the gate (`Membership.is_recovering`).
 - `doubts.py` finds the keys that another group may have taken.
 - `tail.py` finds the takeovers that perhaps only the recovery has committed.
+- `peer_recoveries.py` makes the other groups discard the replies that they got before the recovery.
 - `reconciler.py` queries the controllers and the other groups, and opens the gate.
 
 This logs only the ordinary steps of migrations, so it works at every feature level. Where those cannot bring
@@ -31,7 +32,8 @@ The source of a migration, about its target:
 - "It serves the shard, so I may delete my copy." If the source has not done that yet, the target copies the
   shard again. If a later owner has the keys, the target skips the migration. Otherwise they are reassigned:
   to the newest copy that is left, or to an empty shard. A lagging replica of the source may still show the
-  deleted copy, so the target does not rely on such a replica when it deletes a copy of its own.
+  deleted copy, so the target does not rely on such a replica when it deletes a copy of its own. Nor
+  does it rely on a source that may still act on this reply, so it first announces its recovery there.
 - "It has abandoned this attempt, or given up." The target deletes its partial copy once it knows of a complete
   one, and continues with an attempt that the source accepts, and for which it is not frozen yet. It reports
   neither to a source while it may have passed the shard on.

@@ -36,6 +36,7 @@ from shardkv.server.recovery.doubts import (
     without_changing_shards,
 )
 from shardkv.server.recovery.gate import MigrationId, RecoveryGate
+from shardkv.server.recovery.peer_recoveries import PeerRecoveries
 from shardkv.server.recovery.tail import Takeover
 from shardkv.shardctrler.client import ControllerClient
 from shardkv.shardctrler.locating.whereabouts import (
@@ -89,6 +90,7 @@ class Reconciler:
     replica: Replica
     machine: ShardMachine
     gate: RecoveryGate
+    peer_recoveries: PeerRecoveries
     controller: ControllerClient
     dialer: Dialer
     peers: PeerClient
@@ -154,8 +156,10 @@ class Reconciler:
         self._found.uncopied_keys = await self._find_uncopied_keys(config)
         await self._restart_incoming_copies()
         await self._query_targets()
+        recoveries = self.peer_recoveries.count
         copies = await self._find_copies(config)  # A target that has served the shard must show its copy.
-        await self._skip_superseded_migrations(copies)
+        if not await self._skip_superseded_migrations(copies, recoveries):
+            return
         await self._narrow_doubts(copies, misassigned)
         self.on_progress()
 
@@ -333,9 +337,13 @@ class Reconciler:
         """A status with all entries that the leader's group had committed before this call, or None.
 
         The leader may be deposed, or still be replaying its log. So it must first pass a read barrier, which
-        precedes every request with `restart`. This one names no migration, and so has no other effect.
+        precedes every request with `restart`. This one names no migration, and announces our recovery
+        instead. So the group deletes no copy in the status because of what this group has said before that.
         """
-        barrier = pb.ServesRequest(restart=True).SerializeToString()
+        request = pb.ServesRequest(
+            restart=True, recovered_gid=self.machine.gid, recovered_term=self.replica.term
+        )
+        barrier = request.SerializeToString()
         result = await call_once(self.dialer, leader.leader, "shard.serves", barrier, CALL_SECONDS)
         if result.code is not Code.OK:
             return None
@@ -343,14 +351,21 @@ class Reconciler:
         has_kept_leading = status is not None and status.is_leader and status.term == leader.term
         return status if has_kept_leading else None
 
-    async def _skip_superseded_migrations(self, copies: ForeignCopies) -> None:
-        """Take the remaining steps of these migrations without any data. Each may begin a queued one."""
+    async def _skip_superseded_migrations(self, copies: ForeignCopies, recoveries: int) -> bool:
+        """Take the remaining steps of these migrations without any data. Each may begin a queued one.
+
+        `recoveries` is the count of `peer_recoveries` before the copies were found. Returns False if a peer
+        has been recovered since, and may have lost such a copy.
+        """
         has_advanced = True
         while has_advanced:
             has_advanced = False
             for descriptor in self._held_back():
                 if descriptor.peer is not None and copies.supersede(descriptor):
+                    if self.peer_recoveries.count != recoveries:
+                        return False
                     has_advanced |= await self._skip_step(descriptor)
+        return True
 
     async def _skip_step(self, descriptor: ShardDescriptor) -> bool:
         shard, epoch = descriptor.shard, descriptor.epoch
