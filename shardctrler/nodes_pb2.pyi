@@ -357,7 +357,7 @@ class CallTimer(_message.Message):
     def __init__(self, node: _Optional[int] = ..., replica: _Optional[int] = ..., seconds: _Optional[float] = ..., has_replied: bool = ...) -> None: ...
 
 class GroupReport(_message.Message):
-    __slots__ = ("gid", "replica", "incarnation", "leader", "members", "is_changing", "abandoned", "preferred_leader", "applied_index", "config_num", "partners", "is_in_use", "archived_index", "level")
+    __slots__ = ("gid", "replica", "incarnation", "leader", "members", "is_changing", "abandoned", "preferred_leader", "applied_index", "config_num", "partners", "is_in_use", "archived_index", "level", "retained_until_ms")
     GID_FIELD_NUMBER: _ClassVar[int]
     REPLICA_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -372,6 +372,7 @@ class GroupReport(_message.Message):
     IS_IN_USE_FIELD_NUMBER: _ClassVar[int]
     ARCHIVED_INDEX_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    RETAINED_UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
     gid: int
     replica: int
     incarnation: int
@@ -386,7 +387,8 @@ class GroupReport(_message.Message):
     is_in_use: bool
     archived_index: int
     level: int
-    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., incarnation: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberReport, _Mapping]]] = ..., is_changing: bool = ..., abandoned: _Optional[int] = ..., preferred_leader: _Optional[int] = ..., applied_index: _Optional[int] = ..., config_num: _Optional[int] = ..., partners: _Optional[_Iterable[int]] = ..., is_in_use: bool = ..., archived_index: _Optional[int] = ..., level: _Optional[int] = ...) -> None: ...
+    retained_until_ms: int
+    def __init__(self, gid: _Optional[int] = ..., replica: _Optional[int] = ..., incarnation: _Optional[int] = ..., leader: _Optional[str] = ..., members: _Optional[_Iterable[_Union[MemberReport, _Mapping]]] = ..., is_changing: bool = ..., abandoned: _Optional[int] = ..., preferred_leader: _Optional[int] = ..., applied_index: _Optional[int] = ..., config_num: _Optional[int] = ..., partners: _Optional[_Iterable[int]] = ..., is_in_use: bool = ..., archived_index: _Optional[int] = ..., level: _Optional[int] = ..., retained_until_ms: _Optional[int] = ...) -> None: ...
 
 class MemberReport(_message.Message):
     __slots__ = ("replica", "address", "incarnation", "is_voter", "is_reached", "is_caught_up", "replication", "is_slow", "is_closed")

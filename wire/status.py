@@ -442,6 +442,8 @@ class ChangeLogStatus(Document):
     size_bytes: int = 0
     since_ms: int = 0  # It has all retained changes from this wall time on. 0 means since the group has joined.
     newest_ms: int = 0  # The wall time of the newest change, or of the last departure of a shard.
+    # If the group has left the map, readers of its log still need it until this wall time. Otherwise it is 0.
+    needed_until_ms: int = 0
 
 
 class _SpaceOfOlderRelease:

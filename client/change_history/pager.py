@@ -200,10 +200,12 @@ class HistoryPager:
             try:
                 config = await _latest_map(controller, calls, deadline)
                 self.retention = config.retention or Retention()
-                plan = await self._plan_with(config, calls, deadline)
+                plan = await self._plan_with(config, config.num, calls, deadline)
                 while leaving := await _reachable_groups(controller, calls, plan.leaving, deadline):
                     config.groups |= leaving  # Only this listing uses this copy of the map.
-                    plan = await self._plan_with(config, calls, deadline)
+                    # The owners of the keys have the map by now. A group that has left may never learn it, as
+                    # after `rebuild-map`.
+                    plan = await self._plan_with(config, 0, calls, deadline)
                 return plan
             except Retriable as error:
                 failure = error
@@ -214,9 +216,10 @@ class HistoryPager:
             if not await retries.pause():
                 raise failure.as_timeout(NOT_READ)
 
-    async def _plan_with(self, config: Config, calls: GroupCalls, deadline: float) -> Plan:
+    async def _plan_with(self, config: Config, min_num: int, calls: GroupCalls, deadline: float) -> Plan:
+        """The groups reply only once they have learned configuration `min_num`."""
         joins = [(group.gid, group.joined) for group in config.groups.values()]
-        request = HistoryRequest(self._span, self._since_ms, config.num, joins, after_version=0)
+        request = HistoryRequest(self._span, self._since_ms, min_num, joins, after_version=0)
         return await HistoryPlanner(calls, config, request, deadline).plan(self._allows_gaps)
 
     async def _read(self, calls: GroupCalls, log: _GroupLog, deadline: float) -> None:
@@ -267,7 +270,7 @@ async def _latest_map(controller: ControllerClient, calls: GroupCalls, deadline:
 async def _reachable_groups(
     controller: ControllerClient, calls: GroupCalls, leaving: frozenset[Gid], deadline: float
 ) -> dict[Gid, Group]:
-    """Those of these leaving groups that have a leader. The log of any other one counts as a gap.
+    """Those of these departed groups that have a leader. The log of any other one counts as a gap.
 
     Raises Retriable at the deadline, because a search that was cut short proves no gap.
     """
@@ -276,16 +279,22 @@ async def _reachable_groups(
     reachable: dict[Gid, Group] = {}
 
     def on_status(gid: Gid, address: str, status: ReplicaStatus) -> None:
-        if status.leader:
+        if status.leader and status.config_num:  # A group on empty disks has no map, and no log.
             reachable[gid] = located[gid]
             calls.router.learn_addresses(gid, located[gid].addresses)
             calls.router.learn_leader(gid, status.leader)
+        if len(reachable) == len(located):
+            asking.cancel()  # A replica that is down must not delay every listing.
 
     try:
         async with asyncio.timeout_at(deadline):
             located = await controller.locate(sorted(leaving))
             addresses = {gid: group.addresses for gid, group in located.items()}
-            await ask_groups(controller.dialer, addresses, on_status)
+            asking = calls.spawn(ask_groups(controller.dialer, addresses, on_status))
+            try:
+                await asyncio.wait([asking])
+            finally:
+                asking.cancel()
     except TimeoutError:
         raise Retriable("a group that has left may have some of the changes, but has not replied") from None
     return reachable

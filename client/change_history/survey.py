@@ -16,7 +16,7 @@ at group 3, whose arrival leads to group 2. The arrival at group 2 is older than
 there, and group 1 may be down.
 
 A *gap* is a time for which a group's log lacks changes of the keys. The trail is *broken* if it is also unknown
-which groups held the keys then, for example because the source of a migration has left the cluster. Only
+which groups held the keys then, for example because the source of a migration has left and was stopped. Only
 the period matters: a gap or a break that ends before `since_ms` is ignored.
 
 There are three kinds of `Arrival`:
@@ -69,7 +69,7 @@ class Trail:
     held_after: dict[Gid, int] = field(default_factory=dict)
     gaps: dict[Gid, int] = field(default_factory=dict)  # The wall time at which each group's last gap ends.
     is_broken: bool = False  # Whether a gap may hide further groups.
-    leaving: set[Gid] = field(default_factory=set)  # These still have some of the keys, but were not asked.
+    leaving: set[Gid] = field(default_factory=set)  # These have left the map, and were not asked.
 
 
 class _Reply(NamedTuple):
@@ -213,6 +213,8 @@ class Survey:
         is_in_period = arrival.wall_ms >= self._request.since_ms
         if arrival.source in self._tasks and is_in_period:
             source = await self._reply(arrival.source)
+        elif is_in_period:
+            self._trail.leaving.add(arrival.source)
         elif arrival.source in self._tasks:
             source = await self._reply_within(arrival.source, CLOCK_CHECK_SECONDS)
         if source is None or self._has_left(arrival):

@@ -13,6 +13,7 @@ from shardkv.shardctrler.nodes.retention import (
     NOT_NEEDED,
     UNARCHIVED,
     ArchiverRecord,
+    describe_retained,
     retention_reason,
 )
 from shardkv.shardctrler.shard_map import Gid
@@ -68,5 +69,8 @@ class Departure:
         )
         # Any other reason is a use of the group, after which the timer begins again.
         self._unused = unused if self.obstacle in (NOT_NEEDED, UNARCHIVED) else None
+        # Only other groups and the archiver need the timers, so they run while the change log is served.
+        if not self.obstacle and own is not None and own.retained_until_ms:
+            self.obstacle = PlannerLine(f"it is needed for {describe_retained(own.retained_until_ms)}")
         if not self.obstacle and now - unused.since < self._options.departed_seconds:
             self.obstacle = PlannerLine("an archiver may still read its log")

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from shardkv.shardctrler import nodes_pb2 as pb
 from shardkv.shardctrler.nodes.lines import PlannerLine
 from shardkv.shardctrler.shard_map import Gid
+from shardkv.wire.util.text import format_time
 
 NOT_NEEDED = PlannerLine("")
 UNARCHIVED = PlannerLine("an archiver has not read all of its log")
@@ -23,6 +24,11 @@ class ArchiverRecord(NamedTuple):
 
 
 NO_RECORD = ArchiverRecord()
+
+
+def describe_retained(until_ms: int) -> str:
+    """Name the further need of a departed group that serves `history`, `undo` and watches from its log."""
+    return f"its retained changes until {format_time(until_ms)}"
 
 
 def retention_reason(

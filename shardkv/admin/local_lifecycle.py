@@ -19,7 +19,7 @@ from shardkv.admin.startup import (
     READY_TIMEOUT_SECONDS,
     check_needs_no_rebuild,
     departed_replicas,
-    find_unarchived,
+    find_possibly_read,
     reasons_to_keep,
     run_smoke_test,
     wait_ready,
@@ -253,7 +253,7 @@ class Lifecycle:
             reasons = await reasons_to_keep(session, gids, MEMBERS_TIMEOUT_SECONDS)
             unneeded = {gid for gid in gids if not reasons[gid]}
             if stopped := unneeded - running:
-                unneeded -= stopped.intersection(await find_unarchived(session, MEMBERS_TIMEOUT_SECONDS))
+                unneeded.difference_update(await find_possibly_read(session, stopped, MEMBERS_TIMEOUT_SECONDS))
             return sorted(unneeded)
 
         cluster.left += self._connector.if_reachable(find_unneeded) or []

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Collection
 
 from shardkv.admin.errors import Failed
 from shardkv.admin.repetition import is_repetition
-from shardkv.admin.retention import warnings_for_leave
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
 from shardkv.shardctrler import planner
@@ -19,7 +18,6 @@ from shardkv.shardctrler.shard_map import Config, Shard
 async def submit_change(
     session: Session,
     request: pb.AdminRequest | None,
-    leaving: Collection[int],
     timeout: float,
     on_warning: Callable[[str], None],
     may_repeat: bool = False,
@@ -29,29 +27,23 @@ async def submit_change(
     """Send a change, and return the numbers of the configurations before and after it.
 
     They are equal if `request` is None, if a rebalance had nothing to do, or if `may_repeat` is set and the
-    change is made already. `leaving` has the groups that the change removes. A dry run passes `send`, which
-    takes the place of `ControllerClient.change`.
+    change is made already. A dry run passes `send`, which takes the place of `ControllerClient.change`.
     """
     before = 0
     if request is None or request.HasField("rebalance"):  # These may not create a new configuration.
         before = (await session.controller.query(None, timeout)).num
     if request is None:
         return before, before
-    losses = await warnings_for_leave(session, leaving, timeout)
     try:
         await _check_neighbours(session, request.merge, timeout)
         num, warning = await (send or session.controller.change)(request, timeout)
     except AdminRefused as rejection:
-        losses = []
         if not await is_repetition(session, request, rejection, timeout):
             raise
         if not may_repeat:
             raise await _explain_repetition(session, request, rejection, timeout) from None
         num = await _accept_repetition(session, request, timeout, on_warning)
         return num, num
-    finally:  # Without a reply, the groups may have left too.
-        for line in losses:
-            on_warning(line)
     if warning:
         on_warning(warning)
         await _check_logins(session, [group.gid for group in request.join.groups], timeout)
@@ -121,7 +113,7 @@ async def describe_still_needed(session: Session, gids: Collection[int], timeout
         return ""
     if not overview.unserved():
         departed = await session.departed(gids, timeout)
-        return "; ".join(str(group) for group in departed if group.readers)
+        return "; ".join(str(group) for group in departed if group.readers or group.retained_until_ms)
     named = ", ".join(f"group {gid}" for gid in sorted(gids))
     has, them = ("has", "it") if len(gids) == 1 else ("have", "them")
     return (

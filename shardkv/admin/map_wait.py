@@ -102,7 +102,7 @@ class MapWait:
             departed = await self._session.departed(leaving, self._timeout)
             busy = _describe_busy(departed)
             ends_at = deadline if busy else released_at
-            if all(group.can_stop for group in departed) or self._clock() >= ends_at:
+            if all(group.is_drained for group in departed) or self._clock() >= ends_at:
                 break
             if busy:
                 on_progress(f"waiting: {busy}")

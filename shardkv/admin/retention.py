@@ -12,15 +12,12 @@ level 6, `Feature.VERSIONS`, from which keys have versions.
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Collection
 
 from shardkv.admin.errors import UNREACHABLE, Failed
 from shardkv.admin.session import Session
 from shardkv.observe.collecting.overview import Overview
 from shardkv.observe.symptoms.phrases import Phrase
 from shardkv.shardctrler import shardctrler_pb2 as pb
-from shardkv.shardctrler.nodes.options import OPTIONS as NODE_OPTIONS
 from shardkv.shardctrler.shard_map import Gid, Retention, quote_key
 from shardkv.wire.kv.features import Feature
 from shardkv.wire.status import ChangeLogStatus, ReplicaStatus, reachable
@@ -106,43 +103,6 @@ async def repeat_rule(session: Session, timeout: float) -> None:
     if rule is not None and rule.prefixes:
         repeated = pb.Retention(prefixes=rule.prefixes, minutes=rule.minutes, max_bytes=rule.max_bytes)
         await session.controller.admin(pb.AdminRequest(retain=repeated), timeout)
-
-
-async def warnings_for_leave(session: Session, leaving: Collection[Gid], timeout: float) -> list[str]:
-    """A warning for each of these groups whose log may have changes that the rule still retains."""
-    if not leaving:
-        return []
-    rule = (await session.controller.query(None, timeout)).retention
-    if rule is None or not rule.prefixes:
-        return []
-    overview = await session.overview(timeout, with_sizes=False)
-    expired_ms = (time.time() - 60 * rule.minutes) * 1000
-    if overview.has_nodes:
-        until = (
-            f"the planner deletes its data, about {NODE_OPTIONS.departed_seconds:g} s after its shards have "
-            "moved. `shardkv admin node pause` delays that, and all repairs, until `shardkv admin node resume`"
-        )
-    else:
-        until = "you delete its data"
-    warnings = []
-    for gid in dict.fromkeys(leaving):  # The command line may name a group twice.
-        group = overview.config.groups.get(gid)
-        if group is None:
-            continue
-        log = change_log_of(overview, gid)
-        if log is None:  # A group that replies without a log retains nothing.
-            may_have_changes = not reachable(overview.replicas(gid))
-        else:  # An outage does not age a log, so it may have only expired changes.
-            may_have_changes = log.size_bytes > 0 and log.newest_ms > expired_ms
-        if may_have_changes:
-            warnings.append(
-                f"group {gid} takes its retained changes with it when it leaves: `shardkv history` will lack "
-                f"them, and watches that need them may be reset. "
-                f"`shardkv admin join {gid} {','.join(group.addresses)}` brings them back, until {until}. "
-                "To lose none, let the group join again, move its shards away with `shardkv admin move`, and "
-                f"repeat the leave {format_period(rule)} later"
-            )
-    return warnings
 
 
 def change_log_of(overview: Overview, gid: Gid) -> ChangeLogStatus | None:

@@ -91,9 +91,14 @@ async def reasons_to_keep(session: Session, gids: Collection[int], timeout: floa
     return {gid: reasons.get(gid, "") for gid in gids}
 
 
-async def find_unarchived(session: Session, timeout: float) -> Collection[int]:
-    """The departed groups that an archiver may still need. `reasons_to_keep` sees only those that run."""
-    return unarchived_groups(await session.overview(timeout, with_sizes=False))
+async def find_possibly_read(session: Session, stopped: Collection[int], timeout: float) -> Collection[int]:
+    """Those of these departed groups that an archiver or a reader of retained changes may still need.
+
+    `reasons_to_keep` knows that only of the groups that run.
+    """
+    overview = await session.overview(timeout, with_sizes=False)
+    rule = overview.config.retention
+    return stopped if rule and rule.prefixes else set(stopped).intersection(unarchived_groups(overview))
 
 
 def _check_quorums(

@@ -43,9 +43,7 @@ async def preview_change(
         warn(f"the real command would warn: {text}")  # Such a text may say that something is done.
 
     preview = Preview(session, warn)
-    await submit_change(
-        session, request, leaving, timeout, predict_warning, may_repeat, send=preview.plan_request
-    )
+    await submit_change(session, request, timeout, predict_warning, may_repeat, send=preview.plan_request)
     with ProgressLine(output) as progress:
         may_split = request is not None and not leaving
         await preview.complete(may_split, timeout, progress.show)

@@ -16,13 +16,16 @@ joined the cluster. It tells apart groups that had the same id (`state/ownership
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import inf
 
+from shardkv.raft.errors import RaftError
 from shardkv.raft.replica import Replica
 from shardkv.server._large_entries import count_that_fits
 from shardkv.server.service import CallHandler, Service, StatusRequest
 from shardkv.shardctrler.shard_map import inside, overlap
 from shardkv.shardctrler.upgrades.feature_levels import LevelUpgrader
+from shardkv.state.change_log import MINUTE_MS
 from shardkv.state.change_rows import previous_ttls_of, values_of
 from shardkv.state.machine import ShardMachine
 from shardkv.state.ownership import Event, QueuedEvent, ShardDescriptor, State
@@ -49,7 +52,11 @@ class HistoryService(Service):
     def status(self, request: StatusRequest) -> ReplicaStatus:
         if not self._machine.change_log.is_on:
             return ReplicaStatus()
-        return ReplicaStatus(change_log=change_log_status(self._machine, self._replica.wall_ms()))
+        status = change_log_status(self._machine, self._replica.wall_ms())
+        with suppress(RaftError):  # A replica that has stopped still reports its status.
+            if until_ms := needed_until_ms(self._replica, self._machine):
+                status.needed_until_ms = until_ms
+        return ReplicaStatus(change_log=status)
 
     async def _on_history(self, payload: bytes) -> bytes:
         return await read_history(self._replica, self._machine, payload, self._levels)
@@ -173,6 +180,21 @@ def _covered_from_ms(machine: ShardMachine, request: HistoryRequest, now_ms: int
         if is_source_unread:
             times.append(arrival.wall_ms or now_ms)  # An arrival that is not complete has no time yet.
     return max(times)
+
+
+def needed_until_ms(replica: Replica, machine: ShardMachine) -> int:
+    """The wall time until which a group that has left the map must keep serving its log, or else 0.
+
+    Rows do not migrate with their shard. Even a log without changes is needed if the group had retained keys,
+    because only it proves that they did not change there. Raises RaftError.
+    """
+    log = machine.change_log
+    until_ms = log.newest_ms + log.rule.minutes * MINUTE_MS
+    has_left = not machine.ownership.addresses
+    if not log.is_on or not has_left or until_ms <= replica.wall_ms():
+        return 0
+    with replica.guard_read():
+        return until_ms if log.reader.has_rows_for(log.rule.prefixes) else 0
 
 
 def change_log_status(machine: ShardMachine, now_ms: int) -> ChangeLogStatus:

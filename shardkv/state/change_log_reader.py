@@ -85,6 +85,18 @@ class ChangeLogReader:
                 return arrival.index
         return 0
 
+    def has_rows_for(self, prefixes: Sequence[bytes]) -> bool:
+        """Whether the log has any change, or shows where some keys with these prefixes have gone.
+
+        This reads at most one row of changes. The only other rows are those of the shards that have left.
+        """
+        spans = [(prefix, after_prefix(prefix)) for prefix in prefixes]
+        for _, encoded in self._engine.scan(*layout.change_range(self._state.base + 1)):
+            row = pb.ChangeRow.FromString(encoded)
+            if row.keys or any(overlap(row.start, row.end, *span) for span in spans):
+                return True
+        return False
+
     # ---- By time
 
     def index_before(self, wall_ms: int) -> Index:

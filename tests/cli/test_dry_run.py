@@ -7,13 +7,11 @@ from unittest import mock
 
 import pytest
 
-from shardkv.admin import retention
 from shardkv.shardctrler import shardctrler_pb2 as pb
 from shardkv.shardctrler.client import BadQuery
 from shardkv.shardctrler.machine import PLACEMENT_LEVEL, POLICY_LEVEL
 from shardkv.shardctrler.server import ControllerServer
 from tests.helpers.refusals import assert_refused
-from tests.server.retained_changes import passed_time, retain
 from tests.sim.environment.network import SimDialer
 from tests.sim.nodes.node_world import with_nodes
 from tests.sim.workloads.console import Console
@@ -270,14 +268,9 @@ async def assert_same_history(world, machine, level, words):
 
 @with_nodes(slots=(2, 2, 2))
 async def test_a_leave_on_nodes_has_the_warnings_of_the_real_command(world):
-    await retain(world, b"a/")
-    now = await passed_time(world)
-    await world.clerk().put("a/1", "1")
-    gid = str((await world.config()).lookup(b"a/").gid)
-    with mock.patch.object(retention, "time", time=lambda: now):
-        planned = await dry_run(world, "admin", "leave", gid)
-        real = await Console(world).type("admin", "leave", gid)
-    assert "retained changes" in planned.stderr and "planner stops adding groups" in planned.stderr
+    planned = await dry_run(world, "admin", "leave", "2")
+    real = await Console(world).type("admin", "leave", "2")
+    assert "planner stops adding groups" in planned.stderr
     assert planned.stderr == real.stderr.replace("shardkv: ", "shardkv: the real command would warn: ")
 
 

@@ -87,7 +87,7 @@ def test_a_consumer_resumes_after_a_move_a_split_and_a_restart_of_everything(tmp
         assert [line.split("\t")[2] for line in listing.stdout.splitlines()] == ["created", *["changed"] * 3]
         assert listing.exit_code == 1 and "covers these keys only from" in listing.stderr
         assert re.search(r"group 2 retains [\d.]+ MB of changes, since", run(cluster, "status").stdout)
-        assert "takes its retained changes with it" in run(cluster, "admin", "leave", "2", "--wait").stderr
+        assert "for its retained changes until" in run(cluster, "admin", "leave", "2", "--wait").stdout
 
         backup = f"file://{tmp_path}/backup"
         cluster.run("backup", "create", backup)

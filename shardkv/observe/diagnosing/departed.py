@@ -15,7 +15,13 @@ from shardkv.observe.collecting.fan_out import FanOut
 from shardkv.observe.collecting.leaving_groups import departed_addresses, is_trail_broken, possibly_running
 from shardkv.observe.collecting.overview import GroupCollector, Overview
 from shardkv.shardctrler.client import ControllerClient
-from shardkv.shardctrler.nodes.retention import NO_RECORD, UNARCHIVED, ArchiverRecord, retention_reason
+from shardkv.shardctrler.nodes.retention import (
+    NO_RECORD,
+    UNARCHIVED,
+    ArchiverRecord,
+    describe_retained,
+    retention_reason,
+)
 from shardkv.shardctrler.nodes_pb2 import GroupReport
 from shardkv.shardctrler.shard_map import Gid, Shard, ShardId
 from shardkv.wire.calls import WITHOUT_SIZES, Dialer
@@ -57,6 +63,13 @@ class DepartedGroup:
         return found
 
     @property
+    def retained_until_ms(self) -> int:
+        """The wall time until which readers of the group's change log need it, or 0."""
+        statuses = reachable(self.replicas).values()
+        newest = max(statuses, key=lambda status: status.applied_index, default=None)
+        return newest.change_log.needed_until_ms if newest and newest.change_log else 0
+
+    @property
     def has_lost_archiver(self) -> bool:
         """Whether the group is needed only for an archiver that has stopped calling, so waiting is useless."""
         archives = [status.archive for status in reachable(self.replicas).values() if status.archive]
@@ -64,14 +77,21 @@ class DepartedGroup:
         return self.reason == UNARCHIVED and silent_seconds > LEASE_SECONDS
 
     @property
-    def can_stop(self) -> bool:
+    def is_drained(self) -> bool:
+        """Whether the group is needed at most for its retained changes, for which no command waits."""
         return not self.shards and not self.reason
+
+    @property
+    def can_stop(self) -> bool:
+        return self.is_drained and not self.retained_until_ms
 
     def __str__(self) -> str:
         if self.can_stop:
             return f"group {self.gid} has left and is no longer needed: its processes can be stopped"
         shards = f"shard {self.shards[0]}" if len(self.shards) == 1 else f"{len(self.shards)} shards"
         needs = ([f"the migration of {shards}"] if self.shards else []) + self.readers
+        if self.retained_until_ms:
+            needs.append(describe_retained(self.retained_until_ms))
         if not needs:
             return f"group {self.gid} has left, but may still be needed, because {self.reason}: keep it running"
         advice = LOST_ARCHIVER_ADVICE if self.has_lost_archiver else "keep it running"
@@ -82,6 +102,7 @@ class DepartedGroup:
             "can_stop": self.can_stop,
             "shards": list(self.shards),
             "readers": self.readers,
+            "retained_until_ms": self.retained_until_ms,
             "replicas": documents(self.replicas),
         }
 
@@ -116,6 +137,8 @@ async def find_departed(
     recent = {gid for status in reachable(overview.controllers).values() for gid in status.recently_departed}
     if not is_trail_broken(overview.config, overview.groups):  # Otherwise one without a leader may have data.
         recent &= possibly_running(overview.controllers)
+    if overview.config.retention:  # The rule may keep a group needed for more than a day.
+        recent |= possibly_running(overview.controllers)
     recent.update(wanted)
     candidates = sorted((recent | sources.keys()) & addresses.keys())
     collector = GroupCollector(overview, dialer, FanOut(dialer), timeout, WITHOUT_SIZES)

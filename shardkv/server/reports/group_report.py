@@ -7,6 +7,7 @@ from math import inf
 
 from shardkv import shardkv_pb2 as pb
 from shardkv.raft.replica import Replica
+from shardkv.server.history import needed_until_ms
 from shardkv.server.service import CallHandler, Service
 from shardkv.server.snapshots.store import SnapshotStore
 from shardkv.server.state_views import Views
@@ -108,4 +109,5 @@ async def report_group(
     report.config_num = machine.ownership.config_num
     report.archived_index = archiver.index
     report.is_in_use = has_readers or bool(active)
+    report.retained_until_ms = needed_until_ms(replica, machine)
     return report.SerializeToString()
