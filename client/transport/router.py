@@ -388,6 +388,13 @@ class Router:
             search = self._run_search(gid, wanted, failed, asks_group)
             self._rounds[gid] = asyncio.get_running_loop().create_task(search)
 
+    async def locate_departed(self, gid: Gid) -> None:
+        """If this group has left the map, add the last addresses that the controllers have for it."""
+        is_in_map = self.config is not None and gid in self.config.groups
+        if not is_in_map and not isinstance(self.error, ControllerUnavailable):
+            for group in (await self._controller.locate([gid])).values():
+                self._add_addresses(gid, group.addresses)
+
     def _is_searching(self, gid: Gid) -> bool:
         return gid in self._rounds and not self._rounds[gid].done()
 
@@ -397,10 +404,8 @@ class Router:
     async def _run_search(
         self, gid: Gid, wanted: Collection[ShardId], failed: Collection[ShardId], asks_group: bool
     ) -> None:
+        await self.locate_departed(gid)
         assert self.config is not None
-        if gid not in self.config.groups and not isinstance(self.error, ControllerUnavailable):
-            for group in (await self._controller.locate([gid])).values():
-                self._add_addresses(gid, group.addresses)
         shards = [shard for shard in self.config.in_order if self._route_of(shard) == gid or shard.id in failed]
         # The latest migrations are the most likely to be still in progress.
         shards.sort(key=lambda shard: (shard.id not in wanted, -shard.epoch))

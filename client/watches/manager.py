@@ -592,6 +592,8 @@ class WatchManager:
         last_reply_at = self._loop.time()
         hopeless: set[str] = set()  # The replicas at which a retry will not help.
         certificate_rejections = CertificateRejections()
+        if not self._router.addresses(gid):  # A token may name a group that has left, and still has its log.
+            await self._router.locate_departed(gid)
         while subscriptions := self._with_room(gid):
             addresses = self._router.addresses(gid)
             if address not in addresses:
