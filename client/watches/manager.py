@@ -592,7 +592,9 @@ class WatchManager:
         last_reply_at = self._loop.time()
         hopeless: set[str] = set()  # The replicas at which a retry will not help.
         certificate_rejections = CertificateRejections()
-        if not self._router.addresses(gid):  # A token may name a group that has left, and still has its log.
+        rule = self._router.config.retention if self._router.config is not None else None
+        if rule is not None and rule.prefixes and not self._router.addresses(gid):
+            # A token may name a group that has left, and still serves its retained changes.
             await self._router.locate_departed(gid)
         while subscriptions := self._with_room(gid):
             addresses = self._router.addresses(gid)

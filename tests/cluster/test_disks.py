@@ -26,6 +26,7 @@ from shardkv.wire.rpc.dialer import TcpDialer
 from shardkv.wire.security.secrets import Secrets
 from tests.cluster.real_processes import joining, serve
 from tests.helpers.waiting import until
+from tests.sim.environment.disk import last_batch
 from tests.sim.loop import run
 
 pytestmark = pytest.mark.timeout(180)
@@ -146,7 +147,7 @@ def test_up_does_not_start_a_replica_whose_directory_is_empty() -> None:
 @pytest.mark.processes
 def test_up_names_a_replica_that_exits_at_once_and_starts_the_others() -> None:
     with LiveCluster(groups=1, controllers=1, replicas=3) as live, live.clerk() as clerk:
-        # Corruption in the last batch of a log counts as a torn write, so each log needs a later batch.
+        # Corruption in the last second's last batch counts as a torn write, so each log needs a later batch.
         until_all_have_the_log(live)
         clerk.put("k", "v")
         until_all_have_the_log(live)
@@ -165,6 +166,26 @@ def test_up_names_a_replica_that_exits_at_once_and_starts_the_others() -> None:
         assert "Move its data directory away" in up.stderr
         assert f"{hurt.address} does not reply" in live.run("admin", "damage")
         assert clerk.get("k") == b"v"
+
+
+@pytest.mark.processes
+def test_a_group_of_one_that_has_lost_its_last_batch_starts_only_after_a_recovery() -> None:
+    """The clean stop records the extent, although the last write came less than a second before it."""
+    with LiveCluster(groups=1, controllers=1, replicas=1) as live:
+        with live.clerk() as clerk:
+            clerk.put("k", "v")
+        (hurt,) = (process for process in live.cluster().processes if process.role == "group")
+        live.run("down", "--data", str(live.directory))
+        newest = max(Path(hurt.data).glob("wal-*.log"))
+        data = newest.read_bytes()
+        newest.write_bytes(data[: last_batch(data)])
+        start = ("up", "--data", str(live.directory), "--detach")
+        up = attempt(live, *start)
+        assert up.returncode == 1 and "shardkv recover" in up.stderr, up.stderr
+        assert "corrupt log" in live.run("recover", str(hurt.data), "--writes-may-be-lost")
+        live.run(*start)
+        with live.clerk() as clerk:
+            assert clerk.get("k") == b"v", "the database had the write"
 
 
 def test_an_empty_or_truncated_identity_is_rejected_with_a_clear_error(tmp_path: Path) -> None:
