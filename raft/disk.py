@@ -11,6 +11,7 @@ the loop blocks only until the write begins. A failed call is never retried: its
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import platform
 import re
@@ -139,6 +140,7 @@ class RealDirectory:
         make_directory(path)
         _sync_ancestors(path)
         self.path = path
+        self._opened = path.stat()
         # This receives each append's latency, on the append thread.
         self.on_append: Callable[[float], None] = lambda seconds: None
         self._thread = DiskThread(f"disk-{path.name}")
@@ -202,6 +204,9 @@ class RealDirectory:
 
     async def replace(self, name: str, data: bytes) -> None:
         def replace() -> None:
+            # Our record of the log's extent would make the log in any other directory look corrupt.
+            if not os.path.samestat(self.path.stat(), self._opened):
+                raise FileNotFoundError(errno.ENOENT, "another directory has taken its place", str(self.path))
             os.close(self._write_atomically(name, data))
 
         await self._run_housekeeping(replace)

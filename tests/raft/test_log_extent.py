@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from contextlib import closing
 from random import Random
 
 import pytest
 
+from shardkv.raft.disk import RealDirectory
 from shardkv.raft.errors import CorruptLog
 from shardkv.raft.integrity.checked_file import pack_file, unpack_file
 from shardkv.raft.integrity.extent import EXTENT_FILE, RECORD_SECONDS, Extent, segment_name
@@ -161,6 +163,22 @@ async def test_a_log_keeps_working_and_shrinking_if_it_cannot_create_the_record(
     await asyncio.sleep(2 * RECORD_SECONDS)
     await wal.append(None, [entry(4)])
     assert segment_name(1) not in disk.names and read_log(disk.open()).entries == [entry(4)]
+
+
+def test_a_replica_whose_directory_was_moved_records_nothing_in_the_one_that_replaces_it(tmp_path):
+    async def main():
+        with closing(RealDirectory(tmp_path / "data")) as directory:
+            wal, _ = await open_wal(directory, Random(1))
+            await wal.append(None, [entry(1)])
+            await wal.recorder.record()
+            (tmp_path / "data").rename(tmp_path / "moved")
+            (tmp_path / "data").mkdir()
+            await wal.append(None, [entry(2)])
+            await wal.recorder.record()
+            wal.close()
+
+    asyncio.run(main())
+    assert not list((tmp_path / "data").iterdir())
 
 
 # ---- Release 0.17
