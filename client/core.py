@@ -37,11 +37,13 @@ from shardkv.client.limits import LimitLearner
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import (
     CONTROLLER,
+    DETACHED,
     PARTICIPANT_TRAFFIC,
     WRITE_TRAFFIC,
     GroupClocks,
     Operation,
     TransactionOperation,
+    WaitCause,
 )
 from shardkv.client.runtime import forks
 from shardkv.client.runtime._restarting import RestartingTask
@@ -272,6 +274,18 @@ class ClerkCore:
         No later write waits for such a request, so none needs to be sent.
         """
         self.deadlines.withdraw_and_time_out(part, unparked=[])
+
+    def withdraw_if_blocked(self, commit: TransactionOperation, make_error: Callable[[], Exception]) -> None:
+        """Fail a commit that waits for a lock or behind a stuck write, if no attempt of it can be applied."""
+        if commit.waiter is None or commit.sent:
+            return
+        if commit.waiter is DETACHED:
+            if commit.cause is WaitCause.LOCKED_KEY:
+                self._coordinator.withdraw(commit, make_error)
+            return
+        first = commit.unfinished_predecessor() or commit
+        if first.cause is WaitCause.LOCKED_KEY or first.waiter is DETACHED:
+            self.operations.fail(commit, make_error())
 
     def finish_transaction(self, transaction: Operation) -> None:
         """Finish a transaction whose outcome is known and reported, and send the later writes to its keys."""

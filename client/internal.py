@@ -13,6 +13,7 @@ from typing import Any
 from shardkv.client._sync.clerk import ShardClerk
 from shardkv.client.clerk import AsyncShardClerk
 from shardkv.client.extended_core import ExtendedCore
+from shardkv.client.operations import OperationFactory
 from shardkv.client.pipelining import execute_batch
 from shardkv.client.requests import Request, Write
 from shardkv.client.runtime.waiting import LoopCall
@@ -68,13 +69,20 @@ class ClerkInternals:
 
 
 class InterceptingClerk(AsyncShardClerk):
-    """A clerk whose subclass can intercept the calls that submit many operations, such as `multi_get`."""
+    """A clerk whose subclass can intercept commits, and the calls that submit many operations."""
 
     async def submit_many(
         self, requests: Iterable[Request], traffic_class: int, timeout: float | None, return_errors: bool
     ) -> list[Any]:
         """Submit several operations, and return their results. With `return_errors`, errors are results."""
         return await super()._submit_many(requests, traffic_class, timeout, return_errors)
+
+    async def send_write(self, make_operation: OperationFactory, timeout: float | None) -> tuple[int, bytes]:
+        """Submit a write that involves several keys, such as a commit, and return its result."""
+        return await super()._send(make_operation, timeout)
+
+    async def _send(self, make_operation: OperationFactory, timeout: float | None) -> tuple[int, bytes]:
+        return await self.send_write(make_operation, timeout)
 
     async def _submit_many(
         self,

@@ -201,8 +201,7 @@ class Coordinator:
         self._deadline_timer: asyncio.TimerHandle | None = None  # This timer checks their deadlines.
         # The transactions that committed in this loop iteration. Their decisions are sent in the next one.
         self._committed: list[tuple[Attempt, TransactionOperation]] = []
-        # An ordered set, which keeps simulations repeatable.
-        self._tasks: dict[asyncio.Task[tuple[int, bytes]], None] = {}
+        self._tasks: dict[asyncio.Task[tuple[int, bytes]], tuple[Operation, CommitState]] = {}
         self._resolving: set[Attempt] = set()  # Attempts that are decided, but not yet resolved at all shards.
         self._all_resolved: asyncio.Future[None] | None = None  # `close` waits for it.
         self._is_closing = False
@@ -245,7 +244,7 @@ class Coordinator:
         """Run `work` as the task that decides the transaction."""
         timer = self._loop.call_at(state.deadline, partial(self._on_deadline, state))
         task = self._loop.create_task(work)
-        self._tasks[task] = None
+        self._tasks[task] = transaction, state
 
         def end(task: asyncio.Task[tuple[int, bytes]]) -> None:
             timer.cancel()
@@ -260,6 +259,12 @@ class Coordinator:
                 self._owner.finish_transaction(transaction)
 
         task.add_done_callback(end)
+
+    def withdraw(self, transaction: Operation, make_error: Callable[[], Exception]) -> None:
+        """Fail a transaction if it is between two attempts, so that later writes to its keys need not wait."""
+        for task, (operation, state) in self._tasks.items():
+            if operation is transaction and state.withdraw(make_error):
+                task.cancel()
 
     def _check_deadlines(self) -> None:
         """Fail the fast-path transactions whose deadline has passed. They share one timer, which costs less."""
@@ -1145,6 +1150,13 @@ class CommitState:
             attempt.session.id, attempt.participants.first, primary_key, attempt.issued_ms, spans
         )
         return error
+
+    def withdraw(self, make_error: Callable[[], Exception]) -> bool:
+        """Fail the caller and return True, unless an attempt is open or the caller has its outcome."""
+        if self.is_open or self.is_notified():
+            return False
+        self._fail(make_error())
+        return True
 
     def on_deadline(self) -> None:
         if self.is_notified():

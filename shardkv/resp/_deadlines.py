@@ -24,18 +24,23 @@ from shardkv.client.errors import DeadlineExceeded
 # further dead group delays the connection by as much, once.
 GRACE_SHARE = 0.25
 
+# The share of the timeout for which commands that run together wait for something that only one of them needs.
+SHORT_WAIT_SHARE = 0.125
+
 Groups = frozenset[int]
 NO_GROUPS = Groups()
 
 
 @dataclass(slots=True)
 class Deadline:
-    """When a command must have its reply. The task that runs the command sets `current`."""
+    """When a command must have its reply, and its link to its connection. Its task sets `current`."""
 
     current: ClassVar[ContextVar[Deadline]] = ContextVar("deadline")
 
     at: float  # A time of the event loop.
     has_client_left: Callable[[], bool] = lambda: False
+    # Sets this many bytes of the proxy's buffers aside for the command's reply. Raises CommandError.
+    reserve_replies: Callable[[int], None] = lambda size: None
 
     def check_retry(self) -> None:
         """Raises DeadlineExceeded if the client has given up. It may have sent the command again by now."""

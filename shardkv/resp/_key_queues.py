@@ -10,7 +10,9 @@ One command must not make the others fail:
 - If it raises an error, only its own writes are undone.
 - Commands share a queue only if they need the same groups, so a dead group fails only those that need it.
 - Its other keys are read first. If one is locked or forbidden, the command leaves the queue and runs alone.
-  A key that is locked after this check still blocks the one transaction that has it.
+- If the commit is blocked all the same, it is withdrawn. The commands that write the blocked keys then wait
+  outside the queue (`blocked_keys.py`).
+- Its reply must fit into the proxy's buffers, or its client could be disconnected after the commit.
 - If the transaction is rejected, for example for its size, it is halved until the cause runs alone.
 - It has its own deadline, which does not end the transaction.
 """
@@ -25,19 +27,17 @@ from itertools import takewhile
 from typing import Protocol
 
 from shardkv.client.errors import (
-    CounterOverflow,
     DeadlineExceeded,
-    KeyTooLarge,
-    NotANumber,
     OutcomeUnknown,
     ShardKVError,
     TransactionConflict,
-    ValueTooLarge,
 )
 from shardkv.client.requests import quoted
-from shardkv.resp._deadlines import Deadline, Groups
+from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline, Groups
+from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
+from shardkv.resp.read_window import ReadWindow
 from shardkv.resp.replies import CommandError, Reply
-from shardkv.resp.transaction import BufferedExecutor, Footprint, ProxyTransaction
+from shardkv.resp.transaction import OWN_ERRORS, BufferedExecutor, Footprint, ProxyTransaction, merge_reads
 from shardkv.resp.work import TransactionalWork
 from shardkv.wire.kv.transactions import MAX_PART_KEYS
 
@@ -45,11 +45,7 @@ MAX_COMMANDS = 512  # Executing this many commands blocks the event loop for a f
 MAX_KEYS = MAX_PART_KEYS // 2  # A command with more keys may need several participants, and runs alone.
 # The commits of a queue follow one another, so each must take several of the widest commands.
 MAX_SHARED_KEYS = 8 * MAX_KEYS
-MAX_WRITTEN_BYTES = 4 << 20  # A transaction that writes this much takes no further command.
-# The share of the timeout for which a queue waits for a lone command, or for a key that may be locked.
-SHORT_WAIT_SHARE = 0.125
-# The errors that a command's own arguments, or the values that it finds, can cause.
-OWN_ERRORS = (CommandError, CounterOverflow, KeyTooLarge, NotANumber, ValueTooLarge)
+MAX_READ_BYTES = 16 << 20  # A transaction that has read this much reads the keys of no further command.
 
 QueueName = tuple[bytes, Groups]  # The key, and the groups of all keys of its commands.
 Outcome = list[Reply] | Exception | None  # None means that nothing was done, and the command must run alone.
@@ -59,6 +55,7 @@ class QueueClerk(Protocol):
     """What the queues need of `clerk.py::ProxyClerk`."""
 
     timeout: float
+    blocked_keys: BlockedKeys
 
     def groups_of(self, keys: Iterable[bytes]) -> Groups: ...
 
@@ -92,6 +89,8 @@ class KeyQueue:
     worker: asyncio.Task[None] | None = None
     # The keys of the last transaction, unless it has failed. They need not be checked for the next one.
     _readable: set[bytes] = field(default_factory=set)
+    _probes_writes: bool = False  # Whether a commit was blocked, and some key of the clerk still is.
+    _window: ReadWindow = field(default_factory=lambda: ReadWindow(MAX_READ_BYTES))
 
     async def wait(self, command: WaitingCommand) -> Outcome:
         timer = asyncio.get_running_loop().call_at(command.deadline.at, self._time_out, command)
@@ -130,6 +129,8 @@ class KeyQueue:
 
     async def _release_blocked(self, commands: Sequence[WaitingCommand]) -> None:
         """Let the commands run alone that have another key which cannot be read promptly."""
+        if self._probes_writes:
+            commands = await self._release_unwritable(commands)
         keys = {key for command in commands for key in command.footprint.keys}
         unreadable: set[bytes] = set()
         if unchecked := sorted(keys - self._readable - {self.key}):
@@ -143,6 +144,16 @@ class KeyQueue:
                 command.end(None)
         self._readable = keys - unreadable
 
+    async def _release_unwritable(self, commands: Sequence[WaitingCommand]) -> list[WaitingCommand]:
+        """End the commands that have another key which cannot be written promptly, and return the others."""
+        keys = {key for command in commands for key in command.footprint.written} - self._readable
+        blocked = await self.clerk.blocked_keys.find(keys, SHORT_WAIT_SHARE * self.clerk.timeout)
+        self._probes_writes = bool(self.clerk.blocked_keys.probes)
+        for command in commands if self.key not in blocked else ():  # Otherwise all must wait.
+            if own := blocked & command.footprint.written:
+                command.end(KeysBlocked(own))
+        return [command for command in commands if not command.outcome.done()]
+
     async def _commit_or_halve(self, commands: list[WaitingCommand], may_grow: bool = False) -> None:
         """Commit these commands. After a rejection, bisect them: too many would time out if each ran alone."""
         commands = [command for command in commands if not command.outcome.done()]
@@ -150,39 +161,47 @@ class KeyQueue:
             await self._commit(commands, may_grow)
         except TransactionConflict:
             pass  # The commands keep their places until their deadlines.
-        except (CommandError, ShardKVError):  # Nothing was done, and any one command may be the cause.
-            self._readable = set()
-            if middle := len(commands) // 2:
+        except KeysBlocked:
+            self._readable, self._probes_writes = set(), True
+        except (CommandError, ShardKVError) as error:  # Nothing was done, and any one command may be the cause.
+            self._readable, middle = set(), len(commands) // 2
+            if middle and isinstance(error, CommandError):  # Two halves at once would read as much again.
+                self._window.reset()
+                await self._commit_or_halve(commands[:middle])
+            elif middle:
                 await asyncio.gather(*map(self._commit_or_halve, (commands[:middle], commands[middle:])))
             elif commands:
                 commands[0].end(None)
 
     async def _commit(self, commands: list[WaitingCommand], may_grow: bool) -> None:
         """Run these commands in one transaction. With `may_grow`, add later ones that need no further keys."""
-        reads: dict[bytes, bool] = {}
-        for command in commands:
-            for key, needs_ttl in command.footprint.reads.items():
-                reads[key] = needs_ttl or reads.get(key, False)
+        footprints = [command.footprint for command in commands]
         outcomes: dict[WaitingCommand, Outcome] = {}
 
-        async def attempt(tx: ProxyTransaction, executor: BufferedExecutor) -> None:
-            outcomes.clear()
-            await executor.prefetch(reads)
-            await self._execute(commands, executor, outcomes)
-            # The reads are older than the commands that have arrived meanwhile. A commit that writes validates
-            # them later, so it can take those commands too, which saves them a whole transaction's wait.
-            if may_grow and executor.written_keys():
-                later = [command for command in self._next_commands() if command not in outcomes]
-                await self._execute(takewhile(self._has_readable_keys, later), executor, outcomes)
-            await executor.flush()
+        def check_commit() -> None:
             # The client of a command that has ended was told that nothing was done.
             if any(command.outcome.done() for command in outcomes):
                 raise TransactionConflict("a command has ended during the attempt")
+
+        async def attempt(tx: ProxyTransaction, executor: BufferedExecutor) -> None:
+            outcomes.clear()
+            await self._window.execute(
+                footprints, executor, lambda window: self._execute(commands[window], executor, outcomes)
+            )
+            has_all = all(command in outcomes or command.outcome.done() for command in commands)
+            # The reads are older than the commands that have arrived meanwhile. A commit that writes validates
+            # them later, so it can take those commands too, which saves them a whole transaction's wait.
+            if may_grow and has_all and executor.has_writes:
+                later = [command for command in self._next_commands() if command not in outcomes]
+                await self._execute(takewhile(self._has_readable_keys, later), executor, outcomes)
+            await executor.flush()
+            check_commit()
+            tx.check_commit = check_commit
             for command in outcomes:
                 command.tx = tx
 
         try:
-            await self.clerk.run_attempts(attempt, reads)
+            await self.clerk.run_attempts(attempt, merge_reads(footprints))
         except OutcomeUnknown as error:
             outcomes = dict.fromkeys(outcomes, error)
             self._readable = set()
@@ -207,10 +226,10 @@ class KeyQueue:
                     command.end(error)
             if command.outcome.done():
                 continue
-            if executor.written_bytes >= MAX_WRITTEN_BYTES:
+            if executor.fullness >= 1:
                 return
             try:
-                outcomes[command] = await executor.do_or_undo(command.works)
+                outcomes[command] = await executor.do_or_undo(command.works, command.deadline.reserve_replies)
             except OWN_ERRORS as error:
                 outcomes[command] = error
 

@@ -25,15 +25,24 @@ from shardkv.client.errors import (
     reason_of,
 )
 from shardkv.client.internal import ClerkInternals
-from shardkv.client.operations import READ_TRAFFIC, WRITE_TRAFFIC, InSeveralGroups, Operation, Waiter
+from shardkv.client.operations import (
+    READ_TRAFFIC,
+    WRITE_TRAFFIC,
+    InSeveralGroups,
+    Operation,
+    OperationFactory,
+    TransactionOperation,
+    Waiter,
+)
 from shardkv.client.requests import Request, check_key, check_value
 from shardkv.client.snapshots.calls import NO_SNAPSHOT
 from shardkv.client.snapshots.handle import ranges_of_keys
 from shardkv.client.txn.api import OPTIMISTIC_READS, AsyncTransaction
 from shardkv.client.txn.buffer import DEFAULT_ATTEMPTS, ReadValidation
 from shardkv.proxy.clerk import LoginClerk
-from shardkv.resp._deadlines import Deadline, Groups
-from shardkv.resp._key_queues import KeyQueues
+from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline, Groups
+from shardkv.resp._key_queues import MAX_SHARED_KEYS, KeyQueues
+from shardkv.resp.blocked_keys import BlockedKeys, KeysBlocked
 from shardkv.resp.commands.keyspace import RangeWork
 from shardkv.resp.dispatch import Work
 from shardkv.resp.read_budget import Read, ReadBatch, ReadBudget, ReadTooLarge, saw_one_instant
@@ -64,12 +73,14 @@ from shardkv.wire.kv.transactions import (
     without_ttl,
 )
 from shardkv.wire.kv.versions import conditions_of, expected_position
+from shardkv.wire.util.tasks import cancel
 
 T = TypeVar("T")
 
 MAX_READS_IN_FLIGHT = 1024  # One command has at most this many reads in flight.
 SNAPSHOT_READ_KEYS = 64  # An MGET checks its `ReadBudget` after reading this many keys from a snapshot.
 ARGUMENT_OVERHEAD_BYTES = 64  # An upper bound on the bytes that a TTL and other arguments add to a value.
+WITHDRAWAL_RETRY_SECONDS = 0.02  # A commit can be withdrawn only between two attempts, so the proxy polls.
 TOO_LATE = "its timeout has passed while it waited for earlier commands, or had conflicts with other writes"
 
 
@@ -80,6 +91,8 @@ class ProxyClerk(LoginClerk):
         super().__init__(*arguments, **options)
         self._internals = ClerkInternals(self)
         self._queues = KeyQueues(self)
+        self.blocked_keys = BlockedKeys(lambda body: self._internals.transact(body, self.timeout))
+        self.batched_commands = 0  # The commands in the running mixed batches of all connections.
         self.contended: dict[bytes, asyncio.Event] = {}
         """Keys at which a transaction has had a conflict, each with an event for the end of that transaction.
 
@@ -147,7 +160,7 @@ class ProxyClerk(LoginClerk):
                 return join(await self._delete_in_pieces(deletes, may_split_by_group=True))
             case AtomicWork(writes, join, expected, otherwise) if expected:
                 fingerprints = [(key, value and fingerprint(value)) for key, value in expected]
-                with suppress(InSeveralGroups):
+                with suppress(InSeveralGroups, KeysBlocked):
                     replies = await self.commit_blind(writes, fingerprints)
                     return otherwise if replies is None else join(replies)
             case RangeWork(run):
@@ -174,6 +187,13 @@ class ProxyClerk(LoginClerk):
 
         As an exception, unconditional deletes that exceed the limits of a transaction are split into several.
         """
+        if self.blocked_keys.probes and len(written := footprint_of(works).written) > 1:
+            await self._wait_for_keys(written & self.blocked_keys.probes.keys())
+        return await self._retry_while_blocked(partial(self._try_atomically, works, expected))
+
+    async def _try_atomically(
+        self, works: Sequence[TransactionalWork], expected: Expected
+    ) -> list[Reply] | None:
         updates = [work for work in works if type(work) is ReadModifyWrite]
         writes_by_work = [] if updates else [blind_writes(work) for work in works]
         writes = [step for part in writes_by_work for step in part or ()]
@@ -261,6 +281,7 @@ class ProxyClerk(LoginClerk):
             replies = [await executor.do_work(work) for work in works]
             if probing is not None and executor.written_keys() and (error := await probing) is not None:
                 raise error
+            self._current_deadline().reserve_replies(executor.reply_bytes)
             await executor.flush()
             return replies
 
@@ -279,9 +300,7 @@ class ProxyClerk(LoginClerk):
         """
         if not reads or keys.issubset(reads):
             return None
-        read_groups = self.groups_of(reads)
-        by_group = {self.locate(key)[1]: key for key in sorted(keys)}
-        probes = [probe(key, was_done) for group, key in by_group.items() if group not in read_groups]
+        probes = self._probes_of_unread_groups(keys, reads)
 
         async def find_error() -> Exception | None:
             try:
@@ -291,6 +310,16 @@ class ProxyClerk(LoginClerk):
             return None
 
         return asyncio.create_task(find_error()) if probes else None
+
+    async def check_unread_groups(self, written: Collection[bytes], read: Collection[bytes]) -> None:
+        """Read once from each group that a transaction only writes. Raises ShardKVError if that fails."""
+        if len(self.groups_of([*written, *read])) > 1:
+            await self._read_each(self._probes_of_unread_groups(written, read))
+
+    def _probes_of_unread_groups(self, keys: Collection[bytes], reads: Collection[bytes]) -> list[Step]:
+        read_groups = self.groups_of(reads)
+        by_group = {self.locate(key)[1]: key for key in sorted(keys)}
+        return [probe(key, was_done) for group, key in by_group.items() if group not in read_groups]
 
     async def run_attempts(
         self,
@@ -351,6 +380,42 @@ class ProxyClerk(LoginClerk):
         )
         return found
 
+    # ---- Blocked commits
+
+    async def send_write(self, make_operation: OperationFactory, timeout: float | None) -> tuple[int, bytes]:
+        """All commits pass through here. Raises KeysBlocked if one of several keys blocks a commit for long."""
+        core, timer = self._internals.clerk_core, None
+
+        def withdraw(commit: TransactionOperation) -> None:
+            nonlocal timer
+            timer = core.loop.call_later(WITHDRAWAL_RETRY_SECONDS, withdraw, commit)
+            core.withdraw_if_blocked(commit, lambda: KeysBlocked({key for _, key, _ in commit.body.writes}))
+
+        def make_watched(deadline: float, waiter: Waiter) -> Operation:
+            nonlocal timer
+            operation = make_operation(deadline, waiter)
+            # With more keys, the probes would cost too much.
+            if isinstance(operation, TransactionOperation) and 1 < len(operation.written) <= MAX_SHARED_KEYS:
+                timer = core.loop.call_later(SHORT_WAIT_SHARE * self.timeout, withdraw, operation)
+            return operation
+
+        try:
+            return await super().send_write(make_watched, timeout)
+        finally:
+            cancel(timer)
+
+    async def _retry_while_blocked(self, run: Callable[[], Awaitable[T]]) -> T:
+        while True:
+            try:
+                return await run()
+            except KeysBlocked as error:
+                await self._wait_for_keys(error.keys)
+
+    async def _wait_for_keys(self, keys: Collection[bytes]) -> None:
+        """Wait until these keys can be written. Raises DeadlineExceeded."""
+        if await self.blocked_keys.find(keys, self.time_left()):
+            raise DeadlineExceeded(str(KeysBlocked(keys)))
+
     # ---- Deletes
 
     async def _delete_in_pieces(self, deletes: Sequence[Step], may_split_by_group: bool) -> list[Reply]:
@@ -366,7 +431,8 @@ class ProxyClerk(LoginClerk):
         while pieces:
             piece = pieces.pop()
             try:
-                piece_replies = await self._delete_atomically([deletes[at] for at in piece])
+                delete = partial(self._delete_atomically, [deletes[at] for at in piece])
+                piece_replies = await self._retry_while_blocked(delete)
                 replies.update(zip(piece, piece_replies, strict=True))
             except (CommandError, ShardKVError) as error:
                 if isinstance(error, ReadTooLarge) and may_split_by_group and len(piece) > 1:

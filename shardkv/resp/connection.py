@@ -1,4 +1,4 @@
-"""The connection of one Redis client. It runs commands in order, singly or in batches (`pipeline.py`).
+"""The connection of one Redis client. It runs commands in order, singly or in batches.
 
 Many clients write a whole pipeline before they read the first reply, and send it again if that takes too long.
 So the connection reads ahead for as long as the proxy has memory to spare. It stops running commands while
@@ -25,6 +25,7 @@ import asyncio
 from collections import deque
 from collections.abc import Coroutine, Sequence
 from enum import IntEnum
+from itertools import chain
 from math import inf
 from typing import Any
 
@@ -39,11 +40,12 @@ from shardkv.client.errors import (
 from shardkv.resp._deadlines import NO_GROUPS, Backlog, Deadline, Groups
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.dispatch import COMMANDS, Work, work_of
+from shardkv.resp.mixed_batch import MAX_COMMANDS, MIN_GAIN, MIN_UNITS, MixedBatches, Unit
 from shardkv.resp.parser import Command, Parser, ProtocolError, is_watch
 from shardkv.resp.pipeline import MAX_STEPS, Outcome, Run
-from shardkv.resp.replies import CommandError, encode, error_reply
+from shardkv.resp.replies import CommandError, Reply, encode, error_reply
 from shardkv.resp.session import AFTER_MULTI, Session, SessionHost
-from shardkv.resp.work import Step, value_or_nil
+from shardkv.resp.work import MultiKeyWork, Step, TransactionalWork, value_or_nil
 from shardkv.wire.rpc.acceptor import Inbound
 from shardkv.wire.util.platform import enable_keepalive
 from shardkv.wire.util.text import format_mib
@@ -55,6 +57,8 @@ SPARE_BYTES = 128 << 20
 WRITE_AHEAD_BYTES = 4 << 20  # It stops running commands when so many bytes of replies wait for the client.
 # The limit of unsent replies. While replies wait for the client, it may always send as many bytes of commands.
 MAX_BUFFER_BYTES = 64 << 20
+SMALL_REPLY_BYTES = 64 << 10  # A reply of this size fits into the socket's buffer, so it needs no reservation.
+NO_ROOM = "UNAVAILABLE nothing was done: too many large replies wait to be read at this proxy"
 # A client that has not logged in may have this many bytes buffered.
 MAX_BYTES_BEFORE_LOGIN = 64 << 10
 UNREAD_REPLIES = f"ERR nothing was done: {format_mib(MAX_BUFFER_BYTES)} of replies wait to be read"
@@ -110,6 +114,9 @@ class Connection(asyncio.Protocol):
         self._protocol_error: ProtocolError | None = None  # It is reported after the commands before it.
         self._run: Run | None = None
         self._taken: list[Command] = []  # The commands from which the steps of `_run` were made.
+        self._mixed = MixedBatches(self._session)
+        self._mixed_count = 0  # So many of the first `_commands` are in the mixed batch in flight.
+        self._reserved_bytes = 0  # The size of the replies of a transaction that may be about to commit.
         self._replies: list[bytes] = []
         self._unwritten = bytearray()  # The rest of a large reply, and the replies behind it.
         # At most one of these two is in flight.
@@ -300,7 +307,7 @@ class Connection(asyncio.Protocol):
 
     def _parse(self) -> None:
         """Parse enough for one batch, but only a bounded number of bytes ahead."""
-        while self._input and len(self._commands) < MAX_STEPS:
+        while self._input and len(self._commands) < MAX_COMMANDS:
             if self._commands and self._parsed_bytes > READ_AHEAD_BYTES:
                 return
             data, arrived_at = self._input.popleft()
@@ -357,7 +364,17 @@ class Connection(asyncio.Protocol):
             self._transport.resume_reading() if has_room else self._transport.pause_reading()
         self._update_sizes()
         commands = self._input_bytes + self._parsed_bytes + self._running_bytes
-        self._inbound.set_buffered_bytes(commands + session.held_bytes + self._unsent_bytes())
+        self._inbound.set_buffered_bytes(
+            commands + session.held_bytes + self._reserved_bytes + self._unsent_bytes()
+        )
+
+    def _reserve_replies(self, size: int) -> None:
+        """Count replies as buffered before their commit, because a lack of memory closes connections."""
+        if size > SMALL_REPLY_BYTES and size != self._reserved_bytes:
+            if self._inbound.free_bytes + self._reserved_bytes - size < SPARE_BYTES // 2:
+                raise CommandError(NO_ROOM)
+            self._inbound.set_buffered_bytes(self._inbound.buffered_bytes - self._reserved_bytes + size)
+            self._reserved_bytes = size
 
     async def _enter_or_abort(self) -> None:
         """Admit a client that has sent much data without logging in, or abort if the cluster needs a login."""
@@ -390,7 +407,7 @@ class Connection(asyncio.Protocol):
                 for _ in self._run.steps:
                     self._reply(CommandError(rejection))
                 self._run, self._taken = None, []
-            else:
+            elif not self._start_mixed(self._run.plan(), len(self._run.steps)):
                 self._set_deadline(self._groups_of(self._run.steps) if self._backlog.timeouts else NO_GROUPS)
                 self._spawn(self._continue(self._run))
             return
@@ -417,10 +434,32 @@ class Connection(asyncio.Protocol):
         elif session.clerk is not None and name in COMMANDS:
             self._start_on_keys(session.clerk)
         elif name == b"MULTI" and len(self._commands[0]) == 1 and self._may_begin_transaction():
-            self._commands.popleft()
-            self._reply(session.begin_transaction())  # This saves a task.
+            if not self._start_mixed(1, 0):
+                self._commands.popleft()
+                self._reply(session.begin_transaction())  # This saves a task.
         else:
             self._start_task(None)
+
+    def _start_mixed(self, plain_count: int, taken_count: int) -> bool:
+        """Start a mixed batch, unless a plain round trip for the first `plain_count` commands is preferable.
+
+        The first `taken_count` of the waiting commands are the last ones of `_taken`.
+        """
+        session, count = self._session, taken_count + len(self._commands)
+        if count < MIN_UNITS or min(count, MAX_COMMANDS) <= MIN_GAIN * plain_count or session.clerk is None:
+            return False
+        # Behind a timeout, each command has a deadline of its own.
+        if self._mixed.paused_commands > 0 or self._backlog.timeouts or session.watched.states:
+            return False
+        taken = self._taken[len(self._taken) - taken_count :]
+        units = self._mixed.plan(session.clerk, chain(taken, self._commands), plain_count)
+        if units:
+            self._commands.extendleft(reversed(taken))
+            self._run, self._taken = None, []
+            self._mixed_count = sum(unit.command_count for unit in units)
+            self._set_deadline(NO_GROUPS)
+            self._spawn(self._run_mixed(session.clerk, units))
+        return bool(units)
 
     def _start_task(self, work: Work | None) -> None:
         session, command = self._session, self._commands.popleft()
@@ -429,6 +468,8 @@ class Connection(asyncio.Protocol):
 
     def _start_on_keys(self, clerk: ProxyClerk) -> None:  # Hot path: runs per command.
         steps, next_work = self._take_steps(clerk)
+        if len(steps) <= 1 and self._commands and self._start_mixed(1, len(steps)):
+            return
         if not steps:
             self._start_task(next_work)
         elif len(steps) > 1 or steps[0][1] in clerk.contended:
@@ -476,11 +517,13 @@ class Connection(asyncio.Protocol):
         self._task.add_done_callback(self._task_ended)
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
-        self._task = None
+        self._task, self._reserved_bytes = None, 0
         if task.cancelled() and self._stage is Stage.INTERRUPTING and self._session.clerk is not None:
-            for _ in self._run.steps if self._run is not None else [task]:
+            for _ in range(len(self._run.steps) if self._run is not None else max(1, self._mixed_count)):
                 self._reply(OutcomeUnknown(INTERRUPTED))
-            self._run, self._taken = None, []
+            for _ in range(self._mixed_count):
+                self._commands.popleft()
+            self._run, self._taken, self._mixed_count = None, [], 0
             self._advance()
         elif task.cancelled():
             self.abort()
@@ -492,7 +535,7 @@ class Connection(asyncio.Protocol):
 
     async def _do(self, command: Command, work: Work | None) -> None:
         session, began_at, queue = self._session, self._loop.time(), self._session.queue
-        Deadline.current.set(Deadline(self._deadline, lambda: self._has_given_up))
+        Deadline.current.set(Deadline(self._deadline, lambda: self._has_given_up, self._reserve_replies))
         try:
             reply = await session.do(command, work)
         except (CommandError, ShardKVError) as error:
@@ -507,9 +550,19 @@ class Connection(asyncio.Protocol):
         if self._rejection is not None and session.queue is not None:
             session.queue.fail()  # This was a MULTI, whose other commands may arrive after the rejection ends.
         if isinstance(reply, list) and command[0].upper() == b"MGET":
-            self._statistics.misses += reply.count(None)
-            self._statistics.hits += len(reply) - reply.count(None)
+            self._count_hits(reply)
         self._reply(reply)
+
+    async def _run_mixed(self, clerk: ProxyClerk, units: list[Unit]) -> None:
+        Deadline.current.set(Deadline(self._deadline, lambda: self._has_given_up, self._reserve_replies))
+        outcomes, error = await self._mixed.run(clerk, units)
+        self._mixed_count = 0
+        if error is not None and self._is_timeout(error):
+            self._on_timeout(clerk.groups_of(key for unit in units for key in unit.footprint.keys))
+        for unit, outcome in zip(units, outcomes, strict=False):  # Hot path: runs per command.
+            for each in unit.outcomes(outcome):
+                self._commands.popleft()
+                self._reply_to(unit.work, each)
 
     async def _continue(self, run: Run) -> None:
         Deadline.current.set(Deadline(self._deadline))
@@ -580,11 +633,18 @@ class Connection(asyncio.Protocol):
 
     # ---- Replies
 
-    def _reply_to(self, step: Step, outcome: Outcome) -> None:  # Hot path: runs per command.
-        if step[4] is value_or_nil:
-            self._statistics.hits += type(outcome) is bytes
-            self._statistics.misses += outcome is None
+    def _reply_to(self, work: TransactionalWork, outcome: Outcome) -> None:  # Hot path: runs per command.
+        if type(work) is tuple:
+            if work[4] is value_or_nil:
+                self._statistics.hits += type(outcome) is bytes
+                self._statistics.misses += outcome is None
+        elif type(work) is MultiKeyWork and isinstance(outcome, list):
+            self._count_hits(outcome)
         self._reply(outcome)
+
+    def _count_hits(self, values: list[Reply]) -> None:
+        self._statistics.misses += values.count(None)
+        self._statistics.hits += len(values) - values.count(None)
 
     def _reply(self, outcome: Outcome) -> None:  # Hot path: runs per command.
         if isinstance(outcome, CommandError):
@@ -597,4 +657,5 @@ class Connection(asyncio.Protocol):
                 self._session.on_denied(str(outcome))
             outcome = error_reply(outcome, self._session.has_login)
         self._statistics.commands += 1
+        self._mixed.paused_commands -= 1
         self._replies.append(encode(outcome, self._session.version))

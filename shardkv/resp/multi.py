@@ -13,7 +13,7 @@ A second key has a digest of the commands, so that another transaction with the 
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Awaitable, Callable, Container
 from hashlib import blake2b
 
 from shardkv.client.errors import CounterOverflow, NotANumber, ShardKVError, ValueTooLarge
@@ -34,8 +34,8 @@ from shardkv.resp.replies import (
     encode,
     error_reply,
 )
-from shardkv.resp.transaction import Expected, footprint_of
-from shardkv.resp.work import MultiKeyWork, ReadModifyWrite, TransactionalWork, TransactionContext, put
+from shardkv.resp.transaction import Expected, Footprint, footprint_of
+from shardkv.resp.work import MultiKeyWork, ReadModifyWrite, TransactionalWork, TransactionContext, get, put
 from shardkv.wire.util.text import format_mib
 
 MAX_QUEUE_BYTES = 64 << 20
@@ -47,6 +47,7 @@ KEPT_WORK_BYTES = 8 << 10  # Only the commands within this size keep their works
 TIMESTAMP_WORDS = frozenset((b"EXAT", b"PXAT", b"EXPIREAT", b"PEXPIREAT"))
 IDEMPOTENCY_PREFIX = b"once:"
 IDEMPOTENCY_TTL_MS = 600_000  # The replies are stored for this long. Clients retry for at most a minute.
+ABORTING_ERRORS = (CommandError, NotANumber, CounterOverflow, ValueTooLarge)  # They make EXEC reply EXECABORT.
 DIGEST_SUFFIX = b"\0digest"  # As a suffix, it keeps the digest in the shard of the replies.
 REUSED_ID = "ERR this once: id belongs to a transaction with other commands: give each one its own id"
 # The position at which the options of a command begin. Their case does not matter.
@@ -101,13 +102,13 @@ class MultiQueue:
     def _work_of(self, command: Command, prefix: bytes) -> TransactionalWork:
         match command[0].upper(), command[1:]:
             case b"PING", []:
-                return _constant_reply(PONG)
+                return constant_reply(PONG)
             case ((b"PING" | b"ECHO"), [text]):
                 if text.startswith(IDEMPOTENCY_PREFIX):
                     self._idempotency_key = prefix + INTERNAL_PREFIX + text
-                return _constant_reply(text)
+                return constant_reply(text)
             case b"UNWATCH", []:
-                return _constant_reply(OK)
+                return constant_reply(OK)
             case b"TIME", []:
                 return MultiKeyWork((), lambda replies: current_time())
             case ((b"PING" | b"ECHO" | b"UNWATCH" | b"TIME"), _):
@@ -135,12 +136,26 @@ class MultiQueue:
             replies = await clerk.atomically(
                 [self._deduplicated(works, version)] if self._idempotency_key else works, watched
             )
-        except (CommandError, NotANumber, CounterOverflow, ValueTooLarge) as error:
-            reason = error.reply if isinstance(error, CommandError) else error_reply(error, True)
-            raise CommandError(f"EXECABORT nothing was done: {reason.text.removeprefix('ERR ')}") from None
+        except ABORTING_ERRORS as error:
+            raise _aborted(error) from None
         if replies is None:
             return await self._reply_after_change(clerk, version)
         return replies[0] if self._idempotency_key else replies
+
+    def as_work(self, version: int) -> ReadModifyWrite:
+        """The work of EXEC without watched keys, for a transaction that has further commands."""
+        works = self._works()
+        if self._idempotency_key:
+            works = [self._deduplicated(works, version)]
+
+        async def run(tx: TransactionContext) -> Reply:
+            try:
+                replies = [await tx.do_work(work) for work in works]
+            except ABORTING_ERRORS as error:
+                raise _aborted(error) from None
+            return replies[0] if self._idempotency_key else replies
+
+        return _wrapping(footprint_of(works), run)
 
     async def _reply_after_change(self, clerk: ProxyClerk, version: int) -> Reply:
         """The reply if a watched key has changed. An earlier attempt of this transaction may have done that."""
@@ -179,14 +194,24 @@ class MultiQueue:
             await tx.do(put(digest_key, self._digest(), IDEMPOTENCY_TTL_MS))
             return replies
 
-        keys, reads, updated = footprint_of(works)
-        return ReadModifyWrite(
-            [idempotency_key, *reads],
-            run,
-            reads_ttls=any(reads.values()),
-            overwrites=[digest_key, *sorted(keys - reads.keys())],
-            only_reads=reads.keys() - updated,
-        )
+        own_steps = get(idempotency_key), put(idempotency_key, b""), put(digest_key, b"")
+        return _wrapping(footprint_of([*own_steps, *works]), run)
+
+
+def _wrapping(footprint: Footprint, run: Callable[[TransactionContext], Awaitable[Reply]]) -> ReadModifyWrite:
+    """A work that executes other works, which have this footprint."""
+    return ReadModifyWrite(
+        list(footprint.reads),
+        run,
+        reads_ttls=any(footprint.reads.values()),
+        overwrites=sorted(footprint.keys - footprint.reads.keys()),
+        only_reads=footprint.keys - footprint.written,
+    )
+
+
+def _aborted(error: CommandError | ShardKVError) -> CommandError:
+    reason = error.reply if isinstance(error, CommandError) else error_reply(error, True)
+    return CommandError(f"EXECABORT nothing was done: {reason.text.removeprefix('ERR ')}")
 
 
 def _stored_replies(stored: bytes, version: int) -> Encoded:
@@ -196,5 +221,5 @@ def _stored_replies(stored: bytes, version: int) -> Encoded:
     return Encoded(stored[1:])
 
 
-def _constant_reply(reply: Reply) -> MultiKeyWork:
+def constant_reply(reply: Reply) -> MultiKeyWork:
     return MultiKeyWork((), lambda replies: reply)

@@ -19,6 +19,7 @@ from itertools import takewhile
 
 from shardkv.client.errors import DeadlineExceeded, ShardKVError, Unavailable
 from shardkv.client.operations import READ_TRAFFIC
+from shardkv.resp.blocked_keys import KeysBlocked
 from shardkv.resp.clerk import ProxyClerk
 from shardkv.resp.read_budget import Read, ReadBudget
 from shardkv.resp.replies import Reply
@@ -47,10 +48,21 @@ class Run:
         self._clerk = clerk
         self._on_read = on_read
         self.steps = steps
+        self._batch: list[Step] = []
+        self._has_only_gets = False  # Whether a second pass can validate the batch.
         self._is_optimistic = True  # It is cleared once a batch has failed, so that no work is wasted again.
         # The errors of the last `advance`, each with the keys of the request that has failed. A read is listed
         # even if its outcome was discarded.
         self.failures: list[tuple[Exception, list[bytes]]] = []
+
+    def plan(self) -> int:
+        """Choose the steps of the next `advance`, and return their number, or the maximum if they are large."""
+        if self.steps[0][3] == READ_TRAFFIC:
+            self._batch = self._next_reads()
+            return len(self._batch)
+        self._batch = self._next_writes() if self._is_optimistic else []
+        size = sum(len(step[1]) + len(step[2]) for step in self.steps[: len(self._batch) + 1])
+        return MAX_STEPS if size > MAX_WRITE_BYTES else len(self._batch)
 
     async def advance(self) -> list[Outcome]:
         """Do one or more of the first steps, and return the outcome of each."""
@@ -65,7 +77,7 @@ class Run:
     # ---- Writes
 
     async def _write(self) -> list[Outcome]:
-        batch = self._next_writes() if self._is_optimistic else []
+        batch = self._batch
         if len(batch) > 1:
             try:
                 absent = [(step[1], None) for step in batch if _kind_of(step) == CAS_OP]
@@ -74,6 +86,8 @@ class Run:
                 )
                 if replies is not None:
                     return [*replies]
+            except KeysBlocked:
+                pass  # Only the write to that key needs to wait.
             except (DeadlineExceeded, Unavailable) as error:
                 # The batch may have been done, and retrying each write could take one timeout for each.
                 self.failures.append((error, [step[1] for step in batch]))
@@ -115,16 +129,19 @@ class Run:
 
     # ---- Reads
 
-    async def _read(self) -> list[Outcome]:
-        clerk = self._clerk
+    def _next_reads(self) -> list[Step]:
         gets = list(takewhile(lambda step: step[0] == GET, self.steps)) if self._is_optimistic else []
-        batch = gets if len(gets) == len(self.steps) else max(gets, self._next_in_one_shard(), key=len)
+        self._has_only_gets = len(gets) == len(self.steps) or len(gets) >= len(self._next_in_one_shard())
+        return gets if self._has_only_gets else self._next_in_one_shard()
+
+    async def _read(self) -> list[Outcome]:
+        clerk, batch = self._clerk, self._batch
         with ReadBudget(MAX_READ_BYTES):
             reads = await clerk.read_batch([step[:3] for step in batch])
         self.failures = [(read.result, [read.key]) for read in reads if isinstance(read.result, Exception)]
         count = _count_ordered(reads)
         if count < len(reads):
-            if batch is gets and await clerk.validate_reads(_expectations(reads)):
+            if self._has_only_gets and await clerk.validate_reads(_expectations(reads)):
                 count = len(reads)
             else:
                 self._is_optimistic = False

@@ -6,16 +6,24 @@ keys it has, not on how many commands. A key is read only if a reply depends on 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import NamedTuple, assert_never
 
-from shardkv.client.errors import TransactionTooLarge, ValueTooLarge, error_for_status
+from shardkv.client.entries import Entry
+from shardkv.client.errors import (
+    CounterOverflow,
+    KeyTooLarge,
+    NotANumber,
+    TransactionTooLarge,
+    ValueTooLarge,
+    error_for_status,
+)
 from shardkv.client.requests import check_key
 from shardkv.client.txn.api import AsyncTransaction
 from shardkv.client.txn.atomic import MAX_SIZE_IN_VALUES
 from shardkv.client.txn.buffer import add_write, put_keeping_ttl
-from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError, Reply
+from shardkv.resp.replies import MAX_REPLY_BYTES, REPLY_TOO_LARGE, CommandError, Encoded, Reply
 from shardkv.resp.work import (
     ABSENT,
     NO_TTL,
@@ -48,6 +56,10 @@ from shardkv.wire.kv.ttl import NO_EXPIRY, pack_ttl, unpack_with_ttl
 from shardkv.wire.kv.versions import expected_position, fingerprint_of_version
 
 MAX_OPERATIONS = MAX_PARTS * MAX_PART_KEYS  # The reads and writes that the servers accept in one transaction.
+# A transaction of many commands takes no further one once it writes this much, or has such large replies.
+MAX_WRITTEN_BYTES, MAX_SHARED_REPLY_BYTES = 4 << 20, 32 << 20
+# The errors that a command's own arguments, or the values that it finds, can cause.
+OWN_ERRORS = (CommandError, CounterOverflow, KeyTooLarge, NotANumber, ValueTooLarge)
 
 Expected = Sequence[tuple[bytes, bytes | None]]
 """Keys with the fingerprints that they must have. None means that the key must be absent."""
@@ -55,6 +67,15 @@ Expected = Sequence[tuple[bytes, bytes | None]]
 
 class ProxyTransaction(AsyncTransaction):
     """A transaction with the proxy's limits."""
+
+    commit_deadline: float | None = (
+        None  # If set, it replaces the deadline of `end_by` for a commit that writes.
+    )
+    check_commit: Callable[[], None] | None = None  # It runs after a wait for a turn to commit, and may raise.
+
+    def take_no_turns(self) -> None:
+        """Do not queue at contended keys, nor make other transactions queue there."""
+        self._may_queue = False
 
     transient_keys: Sequence[bytes] = ()
     """The keys that it has put and then deleted. Their groups must see both, or WATCH would miss them."""
@@ -65,8 +86,22 @@ class ProxyTransaction(AsyncTransaction):
 
     @property
     def may_commit(self) -> bool:
-        """False once it is certain that this attempt has applied nothing, and never will."""
-        return self._committed is not False
+        """Whether the commit was passed to the clerk, and may have been applied or still may be."""
+        return self._may_have_committed and self._committed is not False
+
+    async def _commit(self) -> None:
+        deadline = self._turn_deadline = self._final_deadline
+        if self.commit_deadline is not None and self._buffer.has_writes:
+            self._final_deadline = self.commit_deadline
+        try:
+            await super()._commit()
+        finally:
+            self._final_deadline = deadline
+
+    async def _wait_to_commit(self, body: Body, deadline: float) -> None:
+        await super()._wait_to_commit(body, min(deadline, self._turn_deadline))
+        if self.check_commit is not None:
+            self.check_commit()
 
     def _checked_body(self) -> Body:
         """Allow twice the native number of operations, because a Redis write may also have to read its key."""
@@ -104,12 +139,14 @@ class Footprint(NamedTuple):
     keys: set[bytes]
     reads: dict[bytes, bool]  # See `plan_reads`.
     updated: list[bytes]  # The keys that it reads and may write. Two commands that share one have a conflict.
+    written: set[bytes]  # All keys that it may write.
 
 
 def footprint_of(works: Sequence[TransactionalWork]) -> Footprint:  # Hot path: runs per transaction.
     keys: set[bytes] = set()
     reads: dict[bytes, bool] = {}
     updated: dict[bytes, None] = {}
+    written: set[bytes] = set()
     for work in works:
         for key, kind in _accesses(work):
             is_overwritten = key in keys and key not in reads
@@ -117,9 +154,20 @@ def footprint_of(works: Sequence[TransactionalWork]) -> Footprint:  # Hot path: 
             if kind != PUT and not is_overwritten:
                 reads[key] = reads.get(key, False) or kind == TTL
             may_write = kind not in (GET, TTL) or (type(work) is ReadModifyWrite and key not in work.only_reads)
-            if key in reads and may_write:
-                updated[key] = None
-    return Footprint(keys, reads, list(updated))
+            if may_write:
+                written.add(key)
+                if key in reads:
+                    updated[key] = None
+    return Footprint(keys, reads, list(updated), written)
+
+
+def merge_reads(footprints: Iterable[Footprint]) -> dict[bytes, bool]:
+    """The reads of several commands. They include a key that an earlier one overwrites, which may fail."""
+    reads: dict[bytes, bool] = {}
+    for footprint in footprints:
+        for key, needs_ttl in footprint.reads.items():
+            reads[key] = needs_ttl or reads.get(key, False)
+    return reads
 
 
 def _accesses(work: TransactionalWork) -> list[tuple[bytes, int]]:
@@ -158,17 +206,39 @@ class BufferedExecutor:
         # What the cluster has. The transaction remembers it too, but a call of it costs more than a command.
         self._stored_values: dict[bytes, bytes | None] = {}
         self._stored_left_ms: dict[bytes, int] = {}
-        self._reply_bytes = self.written_bytes = 0
+        # The earlier write of each key that the current command has written, or None if there was none.
+        self._undo: dict[bytes, BufferedWrite | None] = {}
+        self.read_bytes = self.written_bytes = self.reply_bytes = self.command_count = 0
+        self._earlier_reply_bytes = 0  # The part of `reply_bytes` that belongs to earlier commands.
+
+    @property
+    def fullness(self) -> float:
+        """The used share of what a transaction of many commands may write or reply."""
+        return max(self.written_bytes / MAX_WRITTEN_BYTES, self.reply_bytes / MAX_SHARED_REPLY_BYTES)
+
+    def read_keys(self) -> Collection[bytes]:
+        return self._stored_values.keys()
+
+    def read_bytes_at(self, keys: Iterable[bytes]) -> int:
+        return sum(len(self._stored_values.get(key) or b"") for key in keys)
 
     async def prefetch(self, reads: dict[bytes, bool]) -> None:
         """Read the keys from `plan_reads` in few round trips. Raises CommandError for oversized values."""
-        await self._tx.get_entries([key for key, needs_ttl in reads.items() if needs_ttl])
-        self._stored_values |= await self._tx.get_many(reads)
+        with_ttls = [key for key, needs_ttl in reads.items() if needs_ttl and key not in self._stored_left_ms]
+        if with_ttls:
+            entries = await self._tx.get_entries(with_ttls)
+            self._stored_left_ms |= {key: _left_ms_of(entry) for key, entry in entries.items()}
+        if unread := [key for key in reads if key not in self._stored_values]:
+            self._stored_values |= await self._tx.get_many(unread)
+            self.read_bytes += self.read_bytes_at(unread)
 
     async def get(self, key: bytes) -> bytes | None:
         write = self._writes.get(key)
         if write is not None:
             return write.value
+        return await self._stored_value(key)
+
+    async def _stored_value(self, key: bytes) -> bytes | None:
         return self._stored_values[key] if key in self._stored_values else await self._tx.get(key)
 
     async def left_ms(self, key: bytes) -> int:
@@ -176,14 +246,8 @@ class BufferedExecutor:
         if write is not None and write.ttl_ms is not None:
             return ABSENT if write.value is None else write.ttl_ms or NO_TTL
         if key not in self._stored_left_ms:
-            self._stored_left_ms[key] = await self._read_left_ms(key)
+            self._stored_left_ms[key] = _left_ms_of(await self._tx.get_entry(key))
         return self._stored_left_ms[key]
-
-    async def _read_left_ms(self, key: bytes) -> int:
-        entry = await self._tx.get_entry(key)
-        if entry is None:
-            return ABSENT
-        return NO_TTL if entry.ttl is None else round(entry.ttl * 1000)
 
     async def replace_value(self, key: bytes, value: bytes) -> None:
         await self._apply(PUT_KEEP_TTL, key, value)
@@ -205,9 +269,9 @@ class BufferedExecutor:
         if kind != EXPIRE:
             self._write(key, value, ttl_ms)
         elif value is not None:
-            self._writes[key] = BufferedWrite(
-                value, ttl_ms, key in self._writes and self._writes[key].changes_value
-            )
+            previous = self._writes.get(key)
+            self._undo.setdefault(key, previous)
+            self._writes[key] = BufferedWrite(value, ttl_ms, previous is not None and previous.changes_value)
         return result
 
     def _write(self, key: bytes, value: bytes | None, ttl_ms: int | None) -> None:
@@ -215,6 +279,7 @@ class BufferedExecutor:
         self.check_value_size(size)
         self.written_bytes += size - len((previous and previous.value) or b"")
         _check_size(self.written_bytes)
+        self._undo.setdefault(key, previous)
         if previous is None:
             self._writes[key] = BufferedWrite(value, ttl_ms)
         else:
@@ -258,29 +323,50 @@ class BufferedExecutor:
             case _:
                 assert_never(work)
 
-    async def do_or_undo(self, works: Sequence[TransactionalWork]) -> list[Reply]:
-        """Execute the works of one command. If they raise an error, the buffer is left as it was before."""
-        savepoint = dict(self._writes), self.written_bytes
-        self._reply_bytes = 0  # Each command has its own limit.
+    async def do_or_undo(
+        self, works: Sequence[TransactionalWork], reserve_replies: Callable[[int], None] | None = None
+    ) -> list[Reply]:
+        """Execute the works of one command. If they raise an error, the buffer is left as it was before.
+
+        `reserve_replies` gets the size of their replies, and may raise an error too.
+        """
+        written_bytes, self._earlier_reply_bytes = self.written_bytes, self.reply_bytes
+        self._undo.clear()
+        self.command_count += 1
         try:
-            return [await self.do_work(work) for work in works]
+            replies = [await self.do_work(work) for work in works]
+            if reserve_replies is not None:
+                reserve_replies(self.reply_bytes - self._earlier_reply_bytes)
+            return replies
         except Exception:
-            self._writes, self.written_bytes = savepoint
+            for key, write in self._undo.items():
+                if write is None:
+                    del self._writes[key]
+                else:
+                    self._writes[key] = write
+            self.written_bytes, self.reply_bytes = written_bytes, self._earlier_reply_bytes
             raise
 
     def _counted(self, reply: Reply) -> Reply:
-        if isinstance(reply, bytes):
-            self._reply_bytes += len(reply)
-            _check_size(self._reply_bytes)
+        if isinstance(reply, bytes | Encoded):
+            self.reply_bytes += len(reply if isinstance(reply, bytes) else reply.data)
+            _check_size(self.reply_bytes - self._earlier_reply_bytes)
         return reply
+
+    @property
+    def has_writes(self) -> bool:
+        return any(self._is_needed(key, write) for key, write in self._writes.items())
+
+    def _is_needed(self, key: bytes, write: BufferedWrite) -> bool:
+        """The deletion of an absent key is left out, because its group might count it as a touch."""
+        return write.value is not None or write.follows_put or self._stored_values.get(key, b"") is not None
 
     async def flush(self) -> None:
         """Pass the buffered writes to the transaction."""
         self._tx.transient_keys = [key for key, write in self._writes.items() if write.follows_put]
         for key, write in self._writes.items():
             if write.value is None:
-                # The deletion of an absent key is left out, because its group might count it as a touch.
-                if write.follows_put or self._stored_values.get(key, b"") is not None:
+                if self._is_needed(key, write):
                     self._tx.delete(key)
             elif write.ttl_ms is None:
                 await self._put_keeping_deadline(key, write.value)
@@ -294,7 +380,7 @@ class BufferedExecutor:
         This prefers an increment or an append, which need no read of the TTL and work on groups of every
         version.
         """
-        before = await self._tx.get(key) or b""
+        before = await self._stored_value(key) or b""
         old, new = parse_number(before), parse_number(value)
         if old is not None and new is not None and MIN_COUNTER <= new - old <= MAX_COUNTER:
             self._tx.add(key, new - old)
@@ -303,6 +389,12 @@ class BufferedExecutor:
         else:
             await self._tx.get_entry(key)
             put_keeping_ttl(self._tx, key, value)
+
+
+def _left_ms_of(entry: Entry | None) -> int:
+    if entry is None:
+        return ABSENT
+    return NO_TTL if entry.ttl is None else round(entry.ttl * 1000)
 
 
 def _check_size(size: int) -> None:

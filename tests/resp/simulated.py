@@ -67,6 +67,19 @@ def record_commits(proxy):
     return bodies
 
 
+def count_bytes_read(proxy):
+    """Returns a list that gets the size of each value that a transaction of the proxy reads."""
+    sizes, submit_many = [], proxy.clerk.submit_many
+
+    async def count(*arguments):
+        results = await submit_many(*arguments)
+        sizes.extend(len(value) for _, value in results)
+        return results
+
+    proxy.clerk.submit_many = count
+    return sizes
+
+
 class MemoryOnlyAcceptor(Untracked):
     """An acceptor whose only limit is that of the buffers."""
 

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from shardkv.client.errors import OutcomeUnknown, OutOfSpace
-from shardkv.resp import _key_queues
+from shardkv.resp import _key_queues, transaction
 from shardkv.resp.commands import scripts
 from shardkv.resp.dispatch import work_of
 from shardkv.resp.multi import KEPT_WORK_BYTES
@@ -229,7 +229,7 @@ def test_an_error_undoes_only_its_own_command(commands, kind):
 
 
 def test_a_transaction_takes_no_further_command_once_it_is_large(monkeypatch):
-    monkeypatch.setattr(_key_queues, "MAX_WRITTEN_BYTES", 201)
+    monkeypatch.setattr(transaction, "MAX_WRITTEN_BYTES", 201)
 
     @in_world(**ONE_GROUP, replicas=1)
     async def scenario(world):

@@ -1,0 +1,54 @@
+"""Finds the keys that cannot be written at present, so that only their own commands wait for them.
+
+A transaction that waits for a failed group keeps its keys locked, even those that it has only read. A commit
+that needs such a key would hold up every later write of the clerk to its *other* keys. So the proxy withdraws
+that commit, and *probes* its keys one by one, with writes that can never be applied. A probe ends as soon as
+its key could be written.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+
+from shardkv.client.errors import DeadlineExceeded, ShardKVError
+from shardkv.wire.kv.frames import DELETE
+from shardkv.wire.kv.transactions import Body
+
+
+class KeysBlocked(DeadlineExceeded):
+    """A commit was not applied, because one of its keys stays locked, or has an unfinished write."""
+
+    def __init__(self, keys: Collection[bytes]) -> None:
+        super().__init__("another transaction holds one of its keys, and may be waiting for a failed group")
+        self.keys = keys  # The keys that may be the cause.
+
+
+class BlockedKeys:
+    """The running probes of one clerk. All commands that wait for a key share its probe."""
+
+    def __init__(self, commit: Callable[[Body], Awaitable[object]]) -> None:
+        self._commit = commit
+        self.probes: dict[bytes, asyncio.Task[None]] = {}
+
+    async def find(self, keys: Iterable[bytes], timeout: float) -> set[bytes]:
+        """Wait until these keys can be written. Returns those for which the timeout has not sufficed."""
+        probes = {key: self._probe_of(key) for key in sorted(keys)}
+        if probes:
+            await asyncio.wait(probes.values(), timeout=timeout)
+        return {key for key, probe in probes.items() if not probe.done()}
+
+    def _probe_of(self, key: bytes) -> asyncio.Task[None]:
+        if key not in self.probes:
+            self.probes[key] = asyncio.create_task(self._probe(key))
+        return self.probes[key]
+
+    async def _probe(self, key: bytes) -> None:
+        # The two expectations contradict each other. A server checks the key's locks before them.
+        body = Body(expected=((key, None), (key, b"")), writes=((DELETE, key, b""),))
+        try:
+            with suppress(ShardKVError):  # If the error concerns a command too, its own commit reports it.
+                await self._commit(body)
+        finally:
+            del self.probes[key]

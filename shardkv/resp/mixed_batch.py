@@ -1,0 +1,174 @@
+"""Runs consecutive commands of one pipeline as one optimistic transaction, whatever their kinds and groups.
+
+`pipeline.py` needs a round trip at each switch between reading and writing, and for each command that reads
+before it writes. A *mixed batch* reads all its keys at once, executes the commands on a write buffer, and
+commits them together. They take effect at one instant and in their order, and each has its own reply or error.
+
+It is only an optimization. If it has a conflict, is rejected, or cannot read its keys promptly, it does
+nothing, and its commands run as if it had never been tried. Only an unknown outcome reaches the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import NamedTuple
+
+from shardkv.client.errors import OutcomeUnknown, ShardKVError
+from shardkv.resp._deadlines import SHORT_WAIT_SHARE, Deadline
+from shardkv.resp.clerk import ProxyClerk
+from shardkv.resp.commands.keyspace import RangeWork
+from shardkv.resp.dispatch import COMMANDS, work_of
+from shardkv.resp.multi import MultiQueue, constant_reply
+from shardkv.resp.parser import Command
+from shardkv.resp.pipeline import MAX_READ_BYTES, Outcome
+from shardkv.resp.read_window import ReadWindow
+from shardkv.resp.replies import OK, PONG, QUEUED, CommandError
+from shardkv.resp.session import AFTER_MULTI, SESSION_COMMANDS, Session
+from shardkv.resp.transaction import OWN_ERRORS, BufferedExecutor, Footprint, ProxyTransaction, footprint_of
+from shardkv.resp.work import TransactionalWork
+
+# A batch needs about three round trips, and can have conflicts, which plain reads and writes cannot. So it must
+# have at least this many units, and over `MIN_GAIN` times as many as the next plain round trip would take.
+MIN_UNITS, MIN_GAIN = 8, 4
+MAX_COMMANDS, MAX_KEYS = 1024, 1024  # Executing a batch blocks the event loop for some 20 ms.
+# While the batches of a login have this many commands together, further ones are small. Otherwise hundreds of
+# connections would keep the proxy's core busy for longer than a timeout.
+BUSY_COMMANDS, SMALL_BATCH_COMMANDS = 4096, 32
+# A batch with this many units is worth a turn at contended keys, in which no other write can spoil it.
+MIN_UNITS_FOR_TURN, ATTEMPTS_WITH_TURNS = 64, 4
+# After a failure, at least this many commands run without a mixed batch, so that little work is wasted.
+PAUSE_COMMANDS = 256
+# That also follows a batch that has read this much per unit. Plain commands such as DEL read no values.
+LARGE_READ_BYTES = 64 << 10
+NOT_VALIDATED = "UNAVAILABLE nothing was done: the outcome of other commands in this pipeline is unknown"
+
+
+class Unit(NamedTuple):
+    """A command, or all those from MULTI to EXEC. An error undoes its own unit."""
+
+    work: TransactionalWork
+    footprint: Footprint
+    command_count: int
+
+    def outcomes(self, outcome: Outcome) -> list[Outcome]:
+        """The outcome of each command, given that of the work."""
+        return [outcome] if self.command_count == 1 else [OK, *[QUEUED] * (self.command_count - 2), outcome]
+
+
+class MixedBatches:
+    """The mixed batches of one connection, which run one at a time."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._window = ReadWindow(MAX_READ_BYTES)
+        self.paused_commands = 0  # No batch is tried until so many more commands have had their replies.
+
+    def plan(self, clerk: ProxyClerk, commands: Iterable[Command], plain_count: int) -> list[Unit]:
+        """The first commands as a batch, or nothing if a plain round trip for `plain_count` is preferable."""
+        max_commands = min(MAX_COMMANDS, max(SMALL_BATCH_COMMANDS, BUSY_COMMANDS - clerk.batched_commands))
+        spans = list(_spans(islice(commands, max_commands)))
+        min_units = max(MIN_UNITS, MIN_GAIN * plain_count + 1)
+        units, keys, overwritten = list[Unit](), set[bytes](), set[bytes]()
+        for span in spans if len(spans) >= min_units else ():
+            if (unit := self._unit_of(span)) is None:
+                break
+            keys |= unit.footprint.keys
+            if len(keys) > MAX_KEYS:
+                break
+            # The value that a plain SET has buffered needs no read, and so causes no conflict.
+            for key in unit.footprint.reads.keys() & overwritten:
+                del unit.footprint.reads[key]
+            if type(unit.work) is tuple and not unit.footprint.reads:
+                overwritten |= unit.footprint.keys
+            units.append(unit)
+        return units if len(units) >= min_units else []
+
+    def _unit_of(self, span: list[Command]) -> Unit | None:  # Hot path: runs per command.
+        """Returns None for commands that cannot be part of a transaction. The session reports their errors."""
+        session, command = self._session, span[0]
+        try:
+            if len(span) > 1:
+                queue = MultiQueue(SESSION_COMMANDS)
+                for queued in span[1:-1]:
+                    queue.add(queued, session.prefix)
+                work: TransactionalWork | RangeWork = queue.as_work(session.version)
+            elif len(command) <= 2 and command[0].upper() == b"PING":
+                work = constant_reply(command[1] if len(command) > 1 else PONG)
+            else:
+                work = work_of(command, session.prefix)
+        except (CommandError, ShardKVError):
+            return None
+        return None if isinstance(work, RangeWork) else Unit(work, footprint_of([work]), len(span))
+
+    async def run(self, clerk: ProxyClerk, units: list[Unit]) -> tuple[list[Outcome], Exception | None]:
+        """Do any number of the first units. Returns the outcome of each, and the error of the transaction."""
+        deadline, loop = Deadline.current.get(), asyncio.get_running_loop()
+        seconds = SHORT_WAIT_SHARE * clerk.timeout
+        commit_deadline, deadline.at = deadline.at, min(deadline.at, loop.time() + seconds)
+        footprints, outcomes, has_writes = [unit.footprint for unit in units], list[Outcome](), False
+        may_take_turns = len(units) >= MIN_UNITS_FOR_TURN
+
+        async def attempt(tx: ProxyTransaction, executor: BufferedExecutor) -> None:
+            nonlocal has_writes
+
+            async def execute(window: slice) -> None:
+                for unit in units[window]:  # Hot path: runs per command.
+                    if executor.fullness >= 1:
+                        return
+                    try:
+                        outcomes.extend(await executor.do_or_undo([unit.work]))
+                    except OWN_ERRORS as error:
+                        outcomes.append(error)
+
+            outcomes.clear()
+            tx.commit_deadline = commit_deadline
+            if not may_take_turns:
+                tx.take_no_turns()
+            await self._window.execute(footprints, executor, execute, until=deadline.at - seconds / 2)
+            deadline.reserve_replies(executor.reply_bytes)
+            if executor.read_bytes > LARGE_READ_BYTES * len(outcomes):
+                self.paused_commands = len(outcomes) + PAUSE_COMMANDS
+            has_writes = executor.has_writes
+            await clerk.check_unread_groups(executor.written_keys(), executor.read_keys())
+            await executor.flush()
+
+        command_count = sum(unit.command_count for unit in units)
+        clerk.batched_commands += command_count
+        try:
+            await clerk.run_attempts(attempt, (), ATTEMPTS_WITH_TURNS if may_take_turns else 1)
+        except (CommandError, ShardKVError) as error:
+            self._window.reset()
+            self.paused_commands = max(command_count, PAUSE_COMMANDS)
+            if isinstance(error, OutcomeUnknown) and has_writes:
+                return [_unknown(*pair, error) for pair in zip(units, outcomes, strict=False)], error
+            return [], error
+        finally:
+            clerk.batched_commands -= command_count
+        return outcomes, None
+
+
+def _spans(commands: Iterable[Command]) -> Iterator[list[Command]]:
+    """Group the first commands into those of units, as far as their names allow."""
+    transaction: list[Command] = []
+    for command in commands:  # Hot path: runs per command.
+        name = command[0].upper()
+        if not transaction and (name in COMMANDS or name == b"PING"):
+            yield [command]
+        elif not transaction and name == b"MULTI" and len(command) == 1:
+            transaction = [command]
+        elif transaction and name not in AFTER_MULTI:
+            transaction.append(command)
+        elif transaction and name == b"EXEC" and len(command) == 1:
+            yield [*transaction, command]
+            transaction = []
+        else:
+            return
+
+
+def _unknown(unit: Unit, outcome: Outcome, error: OutcomeUnknown) -> Outcome:
+    """The outcome of a unit whose transaction may have committed. If it has not, its reads were not valid."""
+    if not unit.footprint.keys:
+        return outcome
+    return error if unit.footprint.written else CommandError(NOT_VALIDATED)
