@@ -107,7 +107,7 @@ def test_a_command_that_writes_a_key_which_is_locked_for_reading_fails_no_other(
         await spread(world)
         proxy = await start_proxy(world)
         await lock_for_reading(world, ["b"])
-        requests = [multi(ADD, ["INCR", f"own{number}"]) for number in range(20)]
+        requests = [multi(ADD, ["INCR", f"d{number}"]) for number in range(20)]
         requests.insert(position, blocked)
         kinds = list(map(kind_of, await at_once(proxy, requests)))
         assert kinds.pop(position) == "-UNAVAILABLE" and kinds == ["OK"] * 20
