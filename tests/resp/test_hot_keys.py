@@ -358,14 +358,14 @@ async def test_commands_with_two_keys_stay_together_while_their_group_restarts(w
 
 
 @in_world(**ONE_GROUP, replicas=1)
-async def test_a_command_of_a_watching_connection_runs_alone(world):
+async def test_a_shared_write_of_a_watching_connection_aborts_its_transaction(world):
     proxy = await start_proxy(world)
     watcher = proxy.connect()
     await watcher("WATCH", "a")
     commits = record_commits(proxy)
     await asyncio.gather(at_once(proxy, [ADD] * 3), watcher.pipeline(ADD))
     assert (await watcher.pipeline(multi(["GET", "a"])))[-1] == "*-1"
-    assert await watcher("GET", "a") == b"4" and len(commits) >= 3
+    assert await watcher("GET", "a") == b"4" and len(commits) == 2
 
 
 # ---- Unknown outcomes and deadlines

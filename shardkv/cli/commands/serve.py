@@ -363,17 +363,14 @@ def redis(
 ) -> None:
     """Run the Redis proxy, so that Redis clients can use the cluster.
 
-    The proxy sends up to 256 consecutive single-key reads, or writes, as one batch. A pipeline needs another
-    round trip at each switch between reading and writing. Commands other than GET and SET also need one when
-    the next key is in another group. Reads other than GET, such as TTL, need one when the next key is in
-    another shard.
+    Consecutive commands of a pipeline share round trips. At SIGTERM, the proxy replies to the commands that
+    have arrived, and then exits, which takes at most 8 seconds.
 
     In a transaction, each key counts as at most one read and one write. So a transaction can set 16,000 keys
     across two groups, or increment 8,192 keys in one group.
 
-    DEL can have any size, and so can a transaction without WATCH that only deletes. They are atomic up to 8,192
-    keys, or fewer if the keys are very long. If the keys are very many or change very often, the proxy counts
-    them before it deletes them, so the count in the reply can be out of date.
+    DEL can have any size. It is atomic up to about 8,000 keys with 64 MiB of values, and its count is always
+    exact.
 
     \b
     Example, beside an application:

@@ -29,6 +29,7 @@ LIMITS = {
     ("shardkv.resp._key_queues", "MAX_COMMANDS"): (2, 3),
     ("shardkv.resp.commands.keyspace", "SCAN_PAGE_KEYS"): (2, 5),
     ("shardkv.resp.clerk", "SNAPSHOT_READ_KEYS"): (1, 2),
+    ("shardkv.resp.read_window", "FIRST_COMMANDS"): (1, 2),
     ("shardkv.resp.pipeline", "MAX_STEPS"): (2, 3),
     ("shardkv.server.reads.budget", "REPLY_PAIRS"): (3, 8),
     ("shardkv.server.reads.operations", "MIN_MULTI_GET_KEYS"): (1,),

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from fnmatch import fnmatchcase
 from math import inf
 
+from shardkv.resp.mixed_batch import MIN_UNITS
 from tests.resp.raw_client import encode_commands
 from tests.sim.shared import redis_commands
 from tests.sim.shared.access import User
@@ -162,7 +163,7 @@ class RedisDoor(Door):
 
     async def pipeline(self) -> None:
         keys, names = self.draws.keys(3), self.rng.choice(PIPELINES)
-        length = self.rng.choice([1, 1, 2, 5] if names is ALL_COMMANDS else [2, 4])
+        length = self.rng.choice([1, 1, 2, 5, MIN_UNITS] if names is ALL_COMMANDS else [2, 4])
         commands = [self._draw(names, keys) for _ in range(length)]
         await self._run_commands(commands, may_lose=length == 1)
 
@@ -209,13 +210,13 @@ class RedisDoor(Door):
         replies = await self.send([command.words for command in commands], may_lose)
         for number, (command, call, reply) in enumerate(zip(commands, calls, replies, strict=True)):
             # redis.md: "Consecutive writes of a pipeline share a transaction."
-            call.may_share_commit = len(commands) > 1 and call.is_write
+            call.may_share_commit = len(commands) > 1 and (call.is_write or len(commands) >= MIN_UNITS)
             # redis.md: after `UNKNOWN`, "later commands can overtake it".
             call.after = [earlier for earlier in calls[:number] if earlier.outcome is DONE]
             if isinstance(reply, str) and reply.startswith(NOT_A_COUNTER):
                 command.operations[0].result, reply = IMPOSSIBLE, None
                 # caveats.md: "`INCRBYFLOAT` can reject the stored value before it is denied."
-                call.has_only_read = call.name == "INCRBYFLOAT"
+                call.has_only_read = call.name == "INCRBYFLOAT" or len(commands) >= MIN_UNITS
             elif outcome_of(reply) is DONE:
                 command.record(reply, call)
             self.end(call, outcome_of(reply))
