@@ -10,6 +10,7 @@ keys that this package writes. A task passes these files in order:
     inbox.py            passes it to the worker's event loop
     dispatcher.py       holds it until the pool can start it at once
     starts.py           makes the writes that must precede the start; `attempts.py` counts the attempts
+    start_records.py    keeps a record of a running task that has no job, so that it cannot vanish
     backend.py          stores the result, for which the caller waits in `waiting.py`
     settlements.py      finishes or retries the task's job, in the batches of `outbox.py`
 
@@ -21,8 +22,8 @@ keys that this package writes. A task passes these files in order:
     temporary_queues.py lets the bindings of unused temporary queues expire
     replies.py          receives the results of the backend `rpc://`
     revocations.py      revocations that outlast the workers
-    burials.py          fails the tasks that have no attempts left
-    strategies.py       counts the attempts of tasks that have their own `Strategy`
+    burials.py          fails the tasks that have no attempts left, or whose worker is gone
+    strategies.py       records the starts of tasks that have their own `Strategy`
 
 `outages.py` repeats calls while the cluster is down, and `options.py` has the settings. `internals.py` has all
 uses of Celery's and kombu's internals.

@@ -28,7 +28,7 @@ from celery.result import GroupResult, result_from_tuple
 from shardkv import ValueTooLarge
 from shardkv.celery import internals
 from shardkv.celery.chords import Chord, CompleteChord
-from shardkv.celery.errors import TooLarge, too_large
+from shardkv.celery.errors import TaskBuried, TooLarge, is_provisional, too_large
 from shardkv.celery.masking import without_token
 from shardkv.celery.options import TUNING, reject_backend_options
 from shardkv.celery.outages import OUTAGE_ERRORS, outlast_outage, outlast_outage_in_task
@@ -131,8 +131,16 @@ class Backend(KeyValueStoreBackend):
         stored = None
         while not self._clerk.cas(key, stored, value, ttl=self.expires or None):
             stored = self._clerk.get(key)
-            if stored is not None and self.decode(stored)["status"] == states.SUCCESS:
+            if stored is not None and not self._may_replace(self.decode(stored)["status"], value):
                 return
+
+    def _may_replace(self, stored_state: str, value: bytes | str) -> bool:
+        if stored_state == states.SUCCESS:
+            return False
+        # A worker that was taken for dead may have stored the task's own failure just before the burial.
+        return stored_state not in states.READY_STATES or not isinstance(
+            self.decode_result(value)["result"], TaskBuried
+        )
 
     # ---- Waiting for results
 
@@ -210,6 +218,9 @@ class Backend(KeyValueStoreBackend):
         if not request.group or not request.id:
             return
         chord = self._chord(request.group)
+        if is_provisional(result):
+            self._fail_provisionally(chord, request, result)
+            return
         try:
             is_complete = self._record_member(chord, request, state, result)
         except ValueTooLarge as error:
@@ -223,6 +234,17 @@ class Backend(KeyValueStoreBackend):
             # The state is deleted last. If this worker dies before that, a redelivery sends the callback again.
             self._send_callback(maybe_signature(request.chord, app=self.app), complete)
             outlast_outage(chord.finish, self.max_retries)
+
+    def _fail_provisionally(self, chord: Chord, request: Any, error: Exception) -> None:
+        """Fail the callback, but keep the chord's state, so that the member's real result can complete it."""
+        is_waiting = partial(chord.is_waiting_for, str(request.id), request.group_index)
+        if not outlast_outage(is_waiting, self.max_retries):
+            return
+        cause = error.__cause__ if isinstance(error, exceptions.ChordError) else error
+        try:
+            raise exceptions.ChordError(f"Dependency {request.id} raised {error!r}") from cause
+        except exceptions.ChordError as failure:  # Celery takes the traceback from the current exception.
+            self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), failure)
 
     def _record_member(self, chord: Chord, request: Any, state: str, result: Any) -> bool:
         """Record the outcome of one member, and return whether the chord is complete."""

@@ -57,8 +57,7 @@ class Chord:
 
     def record(self, task_id: str, index: int | None, outcome: bytes | str) -> bool:
         """Record a member's outcome unless it has one, and return whether the chord is complete."""
-        position = "last" if index is None else f"{index:012}"  # The members' keys sort in the header's order.
-        key = self._key("members", position, task_id)
+        key = self._member_key(task_id, index)
         count_key = self._key("count")
         size_key = self._key("size")
         atomic = self._clerk.atomic().expect_absent(key).expect_absent(self._key("done"))
@@ -75,6 +74,13 @@ class Chord:
             count = int(values[count_key] or 0)
             size = int(values[size_key] or 0)
         return size > 0 and count == size
+
+    def is_waiting_for(self, task_id: str, index: int | None) -> bool:
+        """Whether the member has yet to record its outcome, or some member has yet to send the callback."""
+        keys = [self._member_key(task_id, index), self._key("count"), self._key("size"), self._key("done")]
+        values = self._clerk.read_atomic(keys)
+        outcome, count, size, done = (values[key] for key in keys)
+        return done is None and (outcome is None or count == size)
 
     def elect_sender(self, task_id: str) -> bool:
         """Return whether this member is the one that sends the callback of the complete chord.
@@ -111,6 +117,10 @@ class Chord:
         # "0" is the character after "/", so the two ranges hold all keys of the chord except `done`.
         self._clerk.delete_range(self._key(""), done)
         self._clerk.delete_range(done + "\0", self._key() + "0")
+
+    def _member_key(self, task_id: str, index: int | None) -> str:
+        position = "last" if index is None else f"{index:012}"  # The members' keys sort in the header's order.
+        return self._key("members", position, task_id)
 
     def _key(self, *parts: str) -> str:
         return self._store.key("chords", self._group_id, *parts)

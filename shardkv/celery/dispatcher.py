@@ -9,6 +9,8 @@ only those that it can start at once:
 2. The writes that precede its start are committed in the background (`starts.py`), if there are any.
 3. The pool gets the request.
 
+A task without `acks_late` has a start record from step 2 until it ends (`start_records.py`).
+
 A request whose claim is no longer valid is dropped, and its job is released. If no other worker has taken the
 job, it is then delivered again.
 
@@ -79,8 +81,8 @@ class Dispatcher:
     def stop(self) -> None:
         """Give back all tasks that neither a thread nor a child process has received.
 
-        Their jobs may be deleted already. The channel closes only after the longest running task, and a worker
-        that was killed meanwhile would lose them.
+        Their jobs may be replaced by start records already. The channel closes only after the longest running
+        task, and they would be buried if the worker was killed meanwhile.
         """
         if not hasattr(self, "_tasks"):  # The worker has never connected.
             return
@@ -88,7 +90,7 @@ class Dispatcher:
         self._tasks.stop_claiming()
         for request in list(self._admitted):
             run = self._runs.get(request)
-            if run is None or self._pool.withdraw(run):
+            if run is None or self._withdraw(run):
                 self._give_back(request)
             else:
                 self._pool.keep_tracking(run)
@@ -197,7 +199,9 @@ class Dispatcher:
     def _prepare(self, request: Request) -> None:
         tasks = self._tasks
         held = tasks.held(request.message.delivery_tag)
-        if held is None:  # A broadcast has no job.
+        if (
+            held is None or held.is_finished
+        ):  # A broadcast has no job, and a strategy's task may have its record.
             self._run(request)
             return
         if not held.job.held:
@@ -205,6 +209,7 @@ class Dispatcher:
             return
         acks_late = bool(request.task.acks_late)
         if acks_late and held.attempts is None and not self._must_flush:
+            tasks.delete_ended_records()  # In the pool `solo`, the next call lasts as long as the task.
             self._run(request)
             return
 
@@ -239,17 +244,22 @@ class Dispatcher:
         tag = request.message.delivery_tag
         held = self._tasks.held(tag)
         is_counted = held is not None and held.attempts is not None
-
-        def on_start() -> None:
-            if held is not None:
-                held.has_started = True
+        record = None
+        if held is not None:
+            record = held.record
+            held.is_in_pool = True
 
         def on_end() -> None:
+            # An interrupted task has no result. Its record stays, and is buried once this worker is gone.
+            if record is not None and not run.is_interrupted:
+                self._tasks.records.end(record)
+                if is_stopping():  # The inbox is no longer served.
+                    self._tasks.delete_ended_records()
             # Celery acknowledges in the next iteration of its loop. The second pass through the inbox lets that
             # acknowledgement precede the next task's start.
             self._tasks.call_soon(partial(self._tasks.call_soon, partial(self._on_ended, request, is_counted)))
 
-        run = self._runs[request] = Run(request, on_start, on_end)
+        run = self._runs[request] = Run(request, on_end)
         try:
             self._pool.execute(run)
         except TaskRevokedError:
@@ -263,8 +273,18 @@ class Dispatcher:
         self._must_flush |= is_counted
         self._free_slot(request)
         self._admit_waiting()
+        self._tasks.delete_ended_records()  # This comes last, so that a successor's start can share the commit.
 
     # ---- Leaving without a start
+
+    def _withdraw(self, run: Run) -> bool:
+        """Take a request back from the pool, and return True, unless it may have started."""
+        if not self._pool.withdraw(run):
+            return False
+        held = self._tasks.held(run.request.message.delivery_tag)
+        if held is not None:
+            held.is_in_pool = False
+        return True
 
     def _on_unreceived(self) -> None:
         if self._is_stopped:  # No other child will take the request, and `audit` no longer runs.
@@ -275,13 +295,13 @@ class Dispatcher:
         for request, run in reversed(list(self._runs.items())):
             if len(self._admitted) <= self._pool.slots():
                 return
-            if not self._pool.withdraw(run):
+            if not self._withdraw(run):
                 continue
             held = self._tasks.held(request.message.delivery_tag)
             if held is None or not held.is_finished:
                 self._free_slot(request)
                 self._waiting.appendleft(request)
-            else:  # The job is deleted, so the task would die with this worker.
+            else:  # The job is replaced, so this worker's death would bury the task.
                 self._withdrawn.append(request.id)
                 self._give_back(request)
 

@@ -34,8 +34,23 @@ class RetriesEnded(BaseException):
     """
 
 
+class WorkerUnreachable(Exception):
+    """The cause of a TaskBuried whose worker has stopped its heartbeats. It is dead, paused or partitioned."""
+
+
 class TaskBuried(Exception):
-    """The result of a task that has used up its attempts. Its job stays until it is put back or discarded."""
+    """The result of a task that has used up its attempts, or that had no `acks_late` and has lost its worker.
+
+    Its job stays until it is put back or discarded.
+    """
+
+
+def is_provisional(error: object) -> bool:
+    """Whether this error, or its cause, has failed a task whose worker may yet return with the real result."""
+    errors = error, getattr(error, "__cause__", None)
+    return any(
+        isinstance(each, TaskBuried) and isinstance(each.__cause__, WorkerUnreachable) for each in errors
+    )
 
 
 def too_large(what: str, cause: ValueTooLarge) -> TooLarge:

@@ -29,7 +29,7 @@ from billiard.pool import ApplyResult
 from celery import _state as task_state
 from celery.app import utils as app_utils
 from celery.backends import asynchronous, rpc
-from celery.backends.base import KeyValueStoreBackend
+from celery.backends.base import DisabledBackend, KeyValueStoreBackend
 from celery.concurrency import asynpool, prefork
 from celery.exceptions import ImproperlyConfigured
 from celery.result import AsyncResult
@@ -54,7 +54,7 @@ REQUIRED_NAMES = {
     task_state: "get_current_worker_task",
     strategy: "proto1_to_proto2",
     Mingle: "compatible_transports",
-    CeleryRequest: "execute_using_pool on_accepted on_failure on_success",
+    CeleryRequest: "_already_cancelled _context execute_using_pool on_failure on_success",
     celery.Task: "Strategy",
     virtual.Channel: "_inplace_augment_message _lookup _purge _put _size",
 }
@@ -195,6 +195,26 @@ def fail_task(consumer: Any, message: Any, error: Exception) -> None:
     Assumes that `on_failure` stores the failure, passes it on to the task's chain, chord and error callbacks,
     and sends the signal and the event.
     """
+    _request_of(consumer, message).on_failure(_with_traceback(error))
+
+
+def context_of(consumer: Any, message: Any) -> Any:
+    """Return the message's request as a result backend gets it. Assumes that `_context` is that."""
+    return _request_of(consumer, message)._context
+
+
+def task_name(app: Any, message: Any) -> str:
+    """Assumes that version 1 of Celery's protocol has the name in the body. Decoding may raise any error."""
+    message.accept = prepare_accept_content(app.conf.accept_content)
+    return str(message.headers["task"] if "task" in message.headers else message.payload["task"])
+
+
+def is_readable(backend: Any) -> bool:
+    """Assumes that a worker can read results from every backend but these."""
+    return not isinstance(backend, DisabledBackend | rpc.RPCBackend)
+
+
+def _request_of(consumer: Any, message: Any) -> Request:
     app = consumer.app
     message.accept = prepare_accept_content(app.conf.accept_content)
     converted = {}
@@ -202,8 +222,7 @@ def fail_task(consumer: Any, message: Any, error: Exception) -> None:
         body, headers, decoded, utc = strategy.proto1_to_proto2(message, message.payload)
         converted = {"body": body, "headers": headers, "decoded": decoded, "utc": utc}
     eventer = consumer.event_dispatcher
-    request = CeleryRequest(message, app=app, hostname=consumer.hostname, eventer=eventer, **converted)
-    request.on_failure(_with_traceback(error))
+    return CeleryRequest(message, app=app, hostname=consumer.hostname, eventer=eventer, **converted)
 
 
 def _with_traceback(error: Exception) -> ExceptionInfo:
@@ -219,42 +238,61 @@ def _with_traceback(error: Exception) -> ExceptionInfo:
 class Run:
     """A request on its way through a pool. `on_end` is called at least once when it has left its slot."""
 
-    def __init__(self, request: Request, on_start: Callable[[], None], on_end: Callable[[], None]) -> None:
+    def __init__(self, request: Request, on_end: Callable[[], None]) -> None:
         self.request = request
         self.result: Any = None  # The pool's object for the request, if it has one.
         self.has_reported_end = False
-        self._on_start = on_start
+        self._has_succeeded = self._was_killed = False
         self._on_end = on_end
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether a shutdown has ended the request, so that it may have no result. Ask this in `on_end`.
+
+        Assumes that a cold shutdown cancels the running requests, and then records no failures.
+        """
+        was_cancelled = self._was_killed or self.request._already_cancelled or is_terminating()
+        return was_cancelled and not self._has_succeeded
 
     def begin(self, pool: Any, after_task: Callable[[], None]) -> None:
         """Pass the request to the pool. The call may raise, and in `solo` it lasts as long as the task.
 
-        Celery has no signals for a task's start and end in the main process. So this assumes that
-        `execute_using_pool` reads three callbacks from the request, and returns the pool's result.
+        Celery has no signal for a task's end in the main process. So this assumes that `execute_using_pool`
+        reads two callbacks from the request, and returns the pool's result.
         """
         request = self.request
+
+        report_return = request.on_success
+
+        def on_return(outcome: Any, **kwargs: Any) -> Any:
+            has_failed, _, runtime = outcome
+            # Assumes that only a killed greenlet has this outcome. Celery would acknowledge it as a success.
+            if has_failed is False and runtime is None and request.id not in worker_state.revoked:
+                self._was_killed = True
+                return None
+            self._has_succeeded = not has_failed
+            return report_return(outcome, **kwargs)
 
         def on_end(*_: Any) -> None:
             after_task()
             self.end()
 
-        request.on_accepted = _followed_by(request.on_accepted, self._on_start)
-        request.on_success = _followed_by(request.on_success, on_end)
+        def on_future_done(future: Any) -> None:
+            if not future.cancelled():  # Otherwise, the request was withdrawn before its start.
+                on_end()
+
+        request.on_success = _followed_by(on_return, on_end)
         request.on_failure = _followed_by(request.on_failure, on_end)
         _passed_to_pools[request.name] += 1
         try:
             result = request.execute_using_pool(pool)
         finally:
-            del (
-                request.on_accepted,
-                request.on_success,
-                request.on_failure,
-            )  # They would form a cycle.
+            del request.on_success, request.on_failure  # They would form a cycle.
         if not self.has_reported_end:
             self.result = result
         # A thread or a greenlet ends without a callback after a time limit, or after an error in Celery itself.
         if hasattr(result, "f"):
-            result.f.add_done_callback(on_end)
+            result.f.add_done_callback(on_future_done)
         elif hasattr(result, "link"):
             result.link(on_end)
 
@@ -311,8 +349,8 @@ class Pool:
         run.begin(self._outer, after_task=lambda: None)
 
     def withdraw(self, run: Run) -> bool:
-        """If the request waits in the pool for a child process, remove it, and return True."""
-        return False
+        """If the request waits in the pool for a thread or a child process, remove it, and return True."""
+        return hasattr(run.result, "f") and bool(run.result.f.cancel())
 
     def keep_tracking(self, run: Run) -> None:
         """Let a stopping pool still report the start and the end of a request that cannot be withdrawn."""
@@ -406,11 +444,8 @@ def adapt_pool(consumer: Any, on_child_up: Callable[[], None], on_unreceived: Ca
     pool = consumer.pool
     autoscaler = getattr(consumer.controller, "autoscaler", None)
     if isinstance(pool, prefork.TaskPool) and consumer.hub is not None:
-        try:
-            _require(pool, "_pool")
-            return PreforkPool(pool, autoscaler, on_child_up, on_unreceived)
-        except ImproperlyConfigured as error:
-            log.error("this worker cannot see its children, so a shutdown can lose or repeat tasks: %s", error)
+        _require(pool, "_pool")
+        return PreforkPool(pool, autoscaler, on_child_up, on_unreceived)
     _require(pool, "_pool.size" if pool.is_green else "num_processes")
     return Pool(pool, autoscaler)
 

@@ -66,6 +66,14 @@ class Tuning:
     batch_pause_seconds: float = 0.025
     # The most tasks that one transaction claims.
     max_batch: int = 64
+    # The most tasks that one transaction starts, and the most ended ones whose records it deletes. A start has
+    # five keys and an end has two, and a transaction with up to 256 keys needs no two-phase commit.
+    max_start_batch: int = 32
+    # Nor does one with up to 1 MiB. Only a single payload may exceed this size.
+    max_start_bytes: int = 512 << 10
+    # A worker's running tasks are buried once its heartbeat has been missing for this long. When a partition
+    # heals, the workers thus have time to reconnect before the first of them takes the others for dead.
+    reconnect_seconds: float = 10.0
     # While a worker has a backlog, it claims further tasks only this often, or in full batches.
     gather_seconds: float = 0.5
     # Once an empty queue has tasks, a worker claims only those that it can start, for this long. Meanwhile the

@@ -40,6 +40,7 @@ from shardkv.celery.outbox import Outbox
 from shardkv.celery.prefetch import Prefetch
 from shardkv.celery.revocations import Revocations
 from shardkv.celery.settlements import HeldJob, Outcome, Settlement, send_settlements
+from shardkv.celery.start_records import StartRecord, StartRecords
 from shardkv.celery.starts import Start, put_again, send_starts
 from shardkv.celery.store import Store
 
@@ -71,8 +72,10 @@ class TaskQueues:
         self._outbox: Outbox[Settlement | Start] = Outbox(self._send)
         self._consumers: set[threading.Event] = set()  # The events that stop the running consumers.
         self._counts_starts = False
-        # This hook sees a delivery whose attempt is not counted yet, and may take it over (`strategies.py`).
-        self.defer: Callable[[Envelope, bool, Callable[[], None]], bool] = lambda *_: False
+        self._is_closed = False
+        # This hook sees each delivery, and may put it off until its start is committed (`strategies.py`).
+        self.defer: Callable[[Envelope, HeldJob, Callable[[], None]], bool] = lambda *_: False
+        self.records = StartRecords(store)  # A worker's step replaces them with its own.
         self._queue_options = options
 
     def queue(self, name: str) -> Queue[bytes]:
@@ -157,20 +160,33 @@ class TaskQueues:
         held = self._held.pop(delivery_tag, None)
         if held is None:
             return
-        if held.is_finished and outcome is not Outcome.FINISH and not held.has_started:
+        if held.record is None:
+            self._outbox.add(Settlement(held, outcome))
+        elif held.is_in_pool:
+            pass  # Celery acknowledges the task at its start, but the record stays until its end.
+        elif held.is_finished and outcome is Outcome.FINISH:
+            self.records.end(held.record)
+            self.delete_ended_records()
+        elif self._is_closed:
+            self._send([Settlement(held, outcome)])
+        else:
             self._outbox.add(Settlement(held, outcome))
             return  # The slot stays used until the job is back, so that the next claim finds that job first.
-        if not held.is_finished:
-            self._outbox.add(Settlement(held, outcome))
         self._prefetch.release(1)
 
     def close(self) -> None:
-        """Send the remaining acknowledgements, and give all other jobs back."""
+        """Send the remaining acknowledgements, and give back the jobs whose tasks may start again."""
+        self._is_closed = True
         self._outbox.close()
-        unsettled, self._held = self._held, {}
-        # Closing a queue releases its jobs, but knows nothing of the writes that precede a start.
-        prepared = [held for held in list(unsettled.values()) if held.is_finished or held.attempts is not None]
-        self._send([Settlement(held, Outcome.RELEASE) for held in prepared])
+        prepared: list[Settlement | Start] = []
+        for tag, held in self._held.copy().items():
+            if held.record is not None and _may_start(held):
+                continue
+            self._held.pop(tag, None)
+            # Closing a queue releases its jobs, but knows nothing of the writes that precede a start.
+            if held.record is not None or held.attempts is not None:
+                prepared.append(Settlement(held, Outcome.RELEASE))
+        self._send(prepared)
         for name, queue in self._queues.items():
             try:
                 queue.close()
@@ -217,8 +233,15 @@ class TaskQueues:
 
         `batch_size` is the number of starts that could share the commit.
         """
+        if not start.acks_late:
+            start.held.record = self.records.new_record(start.held.queue_name, start.held.job.id)
         self._outbox.add(start)
         self._outbox.hurry(batch_size)
+
+    def delete_ended_records(self) -> None:
+        """Delete the records of ended tasks in the background. Any thread may call this."""
+        if self.records.has_ended:
+            self._outbox.add()
 
     def call_soon(self, function: Callable[[], None]) -> None:
         """Call the function on the connection's thread."""
@@ -319,13 +342,12 @@ class TaskQueues:
     def _deliver(self, consumer: Consumer, envelope: Envelope, revoked: set[str]) -> None:
         tag = envelope["properties"]["delivery_tag"]
         held = self._held.get(tag)
-        if consumer.stopped.is_set() or held is None or not held.job.held:
+        if consumer.stopped.is_set() or held is None or not (held.job.held or held.is_finished):
             self.settle(tag, Outcome.RELEASE)
             return
-        if held.attempts is not None and not held.attempts.is_counted:
-            deliver_later = partial(self._deliver, consumer, envelope, revoked)
-            if self.defer(envelope, held.attempts.is_last_of_several, deliver_later):
-                return
+        if self.defer(envelope, held, partial(self._deliver, consumer, envelope, revoked)):
+            return
+        held.ends_with_ack = held.is_finished
         task_id = messages.task_id(envelope)
         if task_id is not None and task_id in revoked:
             internals.mark_revoked(task_id)
@@ -335,6 +357,7 @@ class TaskQueues:
             consumer.callback(envelope)
         except Exception:
             # The error ends the worker. Unless the attempt counts, this message would end every worker in turn.
+            held.is_in_pool = held.is_finished  # A start record has no count, so it stays, and is buried.
             self.settle(tag, Outcome.RETRY)
             raise
 
@@ -342,17 +365,30 @@ class TaskQueues:
 
     def _send(self, items: list[Settlement | Start]) -> list[Settlement | Start]:
         """Send the outcomes first, because a task that starts may block this process or kill it."""
-        settlements, starts = [], []
-        for item in items:
-            if isinstance(item, Start):
-                starts.append(item)
-            elif not item.held.is_finished:
-                settlements.append(item)
-            else:
-                if not item.held.has_started:
-                    put_again(self._store.clerk, item.held)
-                self._prefetch.release(1)
-        return [*send_settlements(self._store, settlements), *send_starts(self._store.clerk, starts)]
+        starts = [item for item in items if isinstance(item, Start)]
+        settlements = [item for item in items if isinstance(item, Settlement)]
+        unsent = send_settlements(self._store, [each for each in settlements if not each.held.is_finished])
+        # A start whose outcome is unknown cannot commit after the job's settlement, so this finds its record.
+        for settlement in settlements:
+            if settlement.held.record is not None and settlement not in unsent:
+                self._settle_record(settlement.held, settlement.held.record, settlement.outcome)
+        if all(start.acks_late for start in starts):  # Any other start deletes them in its own commit.
+            self.records.delete_ended()
+        return [*unsent, *send_starts(self._store, self.records, starts)]
+
+    def _settle_record(self, held: HeldJob, record: StartRecord, outcome: Outcome) -> None:
+        if outcome is Outcome.FINISH:
+            self.records.end(record)
+        else:
+            put_again(self._store, held)
+        self._prefetch.release(1)
+
+
+def _may_start(held: HeldJob) -> bool:
+    """Whether a task may have started, or may still start, although its channel closes."""
+    # A warm shutdown has waited for the pool, so a strategy has acknowledged all tasks that it has started.
+    is_warm_shutdown = internals.is_stopping() and not internals.is_terminating()
+    return held.is_in_pool or (held.ends_with_ack and not is_warm_shutdown)
 
 
 def _result_ttl() -> float | None:

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from shardkv import ClaimLost, Job, Queue, ShardKVError
 from shardkv.celery.attempts import Attempts
 from shardkv.celery.options import BrokerOptions
+from shardkv.celery.start_records import StartRecord
 from shardkv.celery.store import Store
 from shardkv.wire.util.loggers import logger_of
 
@@ -29,8 +30,12 @@ class HeldJob:
     queue: Queue[bytes]
     job: Job[bytes]
     attempts: Attempts | None = None  # It is None if only the queue counts this delivery.
-    is_finished: bool = False  # Whether the job was deleted before its task's start (`starts.py`).
-    has_started: bool = False  # Whether a worker's pool has begun to run the task.
+    record: StartRecord | None = None  # A task without `acks_late` gets it before the commit of its start.
+    is_finished: bool = False  # Whether that record is known to have replaced the job (`starts.py`).
+    is_in_pool: bool = (
+        False  # Whether the dispatcher has passed the task to the pool, so that it may have started.
+    )
+    ends_with_ack: bool = False  # Whether a task's own `Strategy` has it, so that only its settlement is seen.
 
 
 @dataclass(frozen=True, slots=True)

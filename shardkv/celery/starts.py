@@ -1,23 +1,23 @@
 """The writes that precede a task's start. This runs on the thread of an outbox (`outbox.py`).
 
-Without `acks_late`, a task runs at most once. So its job is finished first, and only the worker whose commit
-has deleted the job may run it. With `acks_late`, a repeated attempt is counted first (`attempts.py`).
+Without `acks_late`, a task starts at most once. So its job is replaced by a start record first
+(`start_records.py`), and only the worker whose commit has done that may run it. With `acks_late`, a repeated
+attempt is counted first (`attempts.py`).
 """
 
 from __future__ import annotations
 
 import logging
-import time
 from collections import defaultdict
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from shardkv import ClaimLost, ClerkClosed, OutcomeUnknown, Queue, SessionExpired, ShardClerk, ShardKVError
-from shardkv.celery.internals import is_terminating
+from shardkv import ClaimLost, Queue, ShardKVError
 from shardkv.celery.options import TUNING
 from shardkv.celery.outages import outlast_outage
 from shardkv.celery.settlements import HeldJob
+from shardkv.celery.start_records import StartRecord, StartRecords
+from shardkv.celery.store import Store
 
 log = logging.getLogger(__name__)
 
@@ -30,27 +30,25 @@ class Start:
     acks_late: bool
     is_alone: bool
     on_done: Callable[[], None]
-    may_be_finished: bool = False  # Whether the outcome of a commit could not be resolved.
 
     @property
     def is_allowed(self) -> bool:
         return self.held.job.held if self.acks_late else self.held.is_finished
 
 
-def send_starts(clerk: ShardClerk, starts: list[Start]) -> list[Start]:
+def send_starts(store: Store, records: StartRecords, starts: list[Start]) -> list[Start]:
     """Send the writes in as few transactions as possible, and return the starts that must be sent again."""
     groups: defaultdict[tuple[Queue[bytes], bool], list[Start]] = defaultdict(list)
     for start in starts:
         groups[start.held.queue, start.acks_late].append(start)
     unsent = []
     for (queue, acks_late), group in groups.items():
-        for first in range(0, len(group), TUNING.max_batch):
-            batch = group[first : first + TUNING.max_batch]
+        for batch in _batches(group):
             try:
                 if acks_late:
                     _count(batch)
                 else:
-                    _finish(clerk, queue, batch)
+                    _replace_jobs(store, records, queue, [start.held for start in batch])
             except ShardKVError as error:
                 log.warning("cannot start tasks, and will try again: %s", error)
                 unsent += batch
@@ -60,22 +58,40 @@ def send_starts(clerk: ShardClerk, starts: list[Start]) -> list[Start]:
     return unsent
 
 
-def put_again(clerk: ShardClerk, held: HeldJob) -> None:
-    """Return a task to its old place, because its job was finished for a start that has not followed."""
+def put_again(store: Store, held: HeldJob) -> None:
+    """Return a task that has not started to its old place, if it has a start record.
+
+    The transaction expects the record and deletes it, so it is safe to repeat.
+    """
+    key = _record_of(held).key(store)
 
     def put() -> None:
-        atomic = clerk.atomic()
+        entry = store.clerk.get_entry(key)
+        if entry is None:  # The job is back already, was never replaced, or has been buried.
+            return
+        atomic = store.clerk.atomic().expect_version(key, entry.version).delete(key)
         held.queue.reinstate(held.job, within=atomic)
-        try:
-            atomic.commit()
-        except OutcomeUnknown as unknown:
-            if not _has_committed(clerk, unknown):
-                raise
+        atomic.commit()
 
     try:
         outlast_outage(put)
     except ShardKVError as error:
-        log.error("job %s may be lost, because it cannot be returned to its queue: %s", held.job.id, error)
+        log.error(
+            "job %s cannot return to its queue, so it is buried when this worker ends: %s", held.job.id, error
+        )
+
+
+def _batches(starts: list[Start]) -> Iterator[list[Start]]:
+    batch: list[Start] = []
+    size = 0
+    for start in starts:
+        payload_bytes = len(start.held.job.payload)
+        if batch and (len(batch) == TUNING.max_start_batch or size + payload_bytes > TUNING.max_start_bytes):
+            yield batch
+            batch, size = [], 0
+        batch.append(start)
+        size += payload_bytes
+    yield batch
 
 
 def _count(batch: list[Start]) -> None:
@@ -84,49 +100,34 @@ def _count(batch: list[Start]) -> None:
             start.held.attempts.count_start(start.is_alone)
 
 
-def _finish(clerk: ShardClerk, queue: Queue[bytes], batch: list[Start]) -> None:
-    """Finish those of the jobs that this worker still has, and set their `is_finished`."""
+def _replace_jobs(store: Store, records: StartRecords, queue: Queue[bytes], batch: list[HeldJob]) -> None:
+    """Replace those of the jobs that this worker still has by start records, and set their `is_finished`.
+
+    This is safe to repeat after any error. If an earlier commit was applied, it has ended the claims itself.
+    Nobody else writes this worker's records, so a record shows that the commit was this worker's.
+    """
     while batch:
         try:
-            _finish_all(clerk, queue, batch)
+            with records.deleting_ended(batch[0].queue_name) as atomic:
+                for held in batch:
+                    atomic.put(_record_of(held).key(store), held.job.payload)
+                queue.finish(*[held.job for held in batch], atomic=atomic)
             break
         except ClaimLost as error:
-            lost = [start for start in batch if start.held.job in error.jobs]
-        for start in lost:
-            # If this worker's own commit may have ended the claim, a second run is better than none.
-            start.held.is_finished = start.may_be_finished
-        batch = [start for start in batch if start not in lost]
-    for start in batch:
-        start.held.is_finished = True
+            lost = [held for held in batch if held.job in error.jobs]
+        for held in lost:
+            held.is_finished = _exists(store, _record_of(held))
+        batch = [held for held in batch if held not in lost]
+    for held in batch:
+        held.is_finished = True
 
 
-def _finish_all(clerk: ShardClerk, queue: Queue[bytes], batch: list[Start]) -> None:
-    """Finish all of the jobs or none."""
-    jobs = [start.held.job for start in batch]
-    try:
-        queue.finish(*jobs, atomic=clerk.atomic())
-    except OutcomeUnknown as unknown:
-        has_committed = _has_committed(clerk, unknown)
-        if has_committed is None:
-            log.error(
-                "cannot learn whether these jobs were acknowledged: %s", ", ".join(job.id for job in jobs)
-            )
-            for start in batch:
-                start.may_be_finished = True
-        if not has_committed:
-            raise
-        with suppress(ShardKVError):
-            queue.release(*jobs)  # The jobs are gone, so this only ends the renewals.
+def _exists(store: Store, record: StartRecord) -> bool:
+    """Whether the record is stored. Another worker may have buried it during an outage."""
+    values = store.clerk.read_atomic([record.key(store), record.buried_key(store)])
+    return any(value is not None for value in values.values())
 
 
-def _has_committed(clerk: ShardClerk, unknown: OutcomeUnknown) -> bool | None:
-    """Wait for a transaction's outcome. Return None if the servers have forgotten it, or in a cold shutdown."""
-    while unknown.claim is not None and not is_terminating():
-        try:
-            return clerk.settle(unknown)
-        except (SessionExpired, ClerkClosed):
-            break
-        except ShardKVError as error:
-            log.warning("cannot learn the outcome of a write, and will try again: %s", error)
-        time.sleep(TUNING.retry_seconds)
-    return None
+def _record_of(held: HeldJob) -> StartRecord:
+    assert held.record is not None, "a start without acks_late has a record"
+    return held.record

@@ -4,6 +4,8 @@ The URL is that of `ShardClerk.from_url`, with the further option `prefix`. With
 `ShardClerk.from_env`. These keys lie below the prefix:
 
     queues/QUEUE/…                  a `clerk.queue` of messages
+    queues/QUEUE/in-progress/…      the start records of the running tasks without `acks_late`
+    workers/WORKER                  the heartbeat of a worker, with a TTL
     bindings/EXCHANGE/QUEUE/KEY     a route, until it is unbound; that of a temporary queue has a TTL
     temporary/QUEUE/BINDING         that TTL in seconds, for the consumers that have not declared the queue
     exchanges/EXCHANGE              the type of a topic or fanout exchange, until the exchange is deleted

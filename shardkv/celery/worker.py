@@ -12,6 +12,7 @@ from celery.exceptions import ImproperlyConfigured
 from shardkv.celery import internals
 from shardkv.celery.burials import Burials
 from shardkv.celery.dispatcher import Dispatcher
+from shardkv.celery.start_records import StartRecords
 from shardkv.celery.strategies import OwnStrategies
 from shardkv.celery.transport import Transport
 
@@ -41,7 +42,7 @@ def check_step(sender: Any, **_: Any) -> None:
 
 
 class WorkerStep(bootsteps.StartStopStep):
-    """Installs the dispatcher, fails buried tasks, and hides the token from `inspect stats`.
+    """Installs the dispatcher, sends heartbeats, fails buried tasks, and hides the token from `inspect stats`.
 
     Each method gets the worker's consumer.
     """
@@ -60,13 +61,17 @@ class WorkerStep(bootsteps.StartStopStep):
             )
         self._dispatcher = Dispatcher(consumer)
         self._dispatch_check: Any = None
+        self._records: StartRecords | None = None
+        self._has_shut_down = threading.Event()
         internals.route_requests(consumer, self._dispatcher.submit)
 
     def start(self, consumer: Any) -> None:
         self._stopped = threading.Event()  # The thread of an earlier start keeps the old event.
+        transport = consumer.connection.transport
         tasks = consumer.task_consumer.channel.task_queues
+        tasks.records = self._records = self._records or self._begin_heartbeats(transport)
         self._dispatcher.connect(tasks)
-        strategies = OwnStrategies(tasks, consumer.app.tasks)
+        strategies = OwnStrategies(consumer.task_consumer.channel, consumer.app)
         tasks.defer = strategies.defer
 
         def check_waiting_tasks() -> None:
@@ -74,13 +79,21 @@ class WorkerStep(bootsteps.StartStopStep):
             strategies.wake()
 
         self._dispatch_check = consumer.timer.call_repeatedly(DISPATCH_CHECK_SECONDS, check_waiting_tasks)
-        transport = consumer.connection.transport
         burials = Burials(transport.store, transport.options, consumer, consumer.task_consumer.channel)
         interval = transport.options.claim_ttl * BURIAL_CHECK_SHARE
         arguments = burials, consumer.task_consumer, interval, self._stopped
         threading.Thread(
             target=_check_queues, args=arguments, name="shardkv-celery-burials", daemon=True
         ).start()
+
+    def _begin_heartbeats(self, transport: Transport) -> StartRecords:
+        """They go on after `stop`, because tasks still run during a reconnection or a warm shutdown."""
+        records = StartRecords(transport.store)
+        arguments = transport.options.claim_ttl, self._has_shut_down
+        threading.Thread(
+            target=records.send_heartbeats, args=arguments, name="shardkv-celery-heartbeat", daemon=True
+        ).start()
+        return records
 
     def stop(self, consumer: Any) -> None:
         self._stopped.set()
@@ -90,6 +103,7 @@ class WorkerStep(bootsteps.StartStopStep):
 
     def shutdown(self, consumer: Any) -> None:
         self.stop(consumer)
+        self._has_shut_down.set()
 
     def info(self, consumer: Any) -> dict[str, Any]:
         """Replace the entry of Celery's connection step, whose host name is the whole URL."""
@@ -102,7 +116,8 @@ class WorkerStep(bootsteps.StartStopStep):
 def _check_queues(burials: Burials, task_consumer: Any, interval: float, stopped: threading.Event) -> None:
     while not stopped.wait(interval):
         for queue in task_consumer.queues:
-            try:
-                burials.fail_buried_tasks(queue.name)
-            except Exception as error:  # The next check tries again.
-                log.warning("cannot check queue %r for buried tasks: %r", queue.name, error)
+            for check in (burials.bury_tasks_of_lost_workers, burials.fail_buried_tasks):
+                try:
+                    check(queue.name)
+                except Exception as error:  # The next check tries again.
+                    log.warning("cannot check queue %r for buried tasks: %r", queue.name, error)

@@ -44,10 +44,15 @@ class ShardKV(ExitStack):
         self._cluster = cluster
         self._clerk = self.enter_context(cluster.clerk(WAIT))
         self._queue = self._clerk.queue(f"{prefix}queues/{QUEUE}")
+        self._records = f"{prefix}queues/{QUEUE}/in-progress/"
 
     def waiting_and_held(self):
         stats = self._queue.stats()
         return stats.waiting, stats.running
+
+    def has_unfinished_tasks(self):
+        """Whether tasks wait, are held, or have started without `acks_late` and have no outcome yet."""
+        return any(self.waiting_and_held()) or self._clerk.count(prefix=self._records) > 0
 
     def stalled(self):
         return self._cluster.pause_leader()
@@ -88,6 +93,9 @@ class Redis(ExitStack):
 
     def waiting_and_held(self):
         return tuple(self._client.pipeline().llen(QUEUE).hlen("unacked").execute())
+
+    def has_unfinished_tasks(self):
+        return any(self.waiting_and_held())
 
     def stalled(self):
         return paused(self._client.info()["process_id"])

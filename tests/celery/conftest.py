@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from shardkv.celery import broadcasts, outages, outbox, publications, queues, starts
+from shardkv.celery import broadcasts, outages, outbox, publications, queues
 from shardkv.celery.options import TUNING
 from shardkv.client._sync import driver
 from shardkv.state import commands
@@ -23,7 +23,7 @@ def group(monkeypatch):
     group = OneGroup()
     group._log(commands.raise_level(LEVEL))  # Claims need versions.
     monkeypatch.setattr(driver, "TcpDialer", lambda **_: group)
-    for module in (broadcasts, outages, outbox, publications, queues, starts):
+    for module in (broadcasts, outages, outbox, publications, queues):
         monkeypatch.setattr(module, "TUNING", dataclasses.replace(TUNING, retry_seconds=0.01))
     return group
 

@@ -48,6 +48,11 @@ def keys(clerk, prefix: str = "") -> list[str]:
     return [key.decode() for key in clerk.scan(prefix=f"celery/{prefix}", keys_only=True)]
 
 
+def records(clerk) -> list[str]:
+    """Return the keys of the start records."""
+    return keys(clerk, "queues/celery/in-progress/")
+
+
 @contextmanager
 def inside_task(app, **request):
     """Make this thread look as if a worker ran a task on it."""

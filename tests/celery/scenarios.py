@@ -122,10 +122,10 @@ class Run:
         """Run every task that will ever run, and return the report."""
         self.open_gates()
         self._drain_and_stop_workers()
-        if any(self.broker.waiting_and_held()):
+        if self.broker.has_unfinished_tasks():
             self.broker.return_held_tasks()
             self.start_worker("last")
-            until(lambda: not any(self.broker.waiting_and_held()), poll_seconds=0.1)
+            until(lambda: not self.broker.has_unfinished_tasks(), poll_seconds=0.1)
             self._drain_and_stop_workers()
         starts = {tag: self.site.runs(tag) for tag in self.results}
         fates = {tag: Fate(len(starts[tag]), result.state) for tag, result in self.results.items()}
@@ -196,6 +196,16 @@ def worker_is_paused(run):
         run.start_worker("rival")
         run.let_rival_take_over()
         run.open_gates()  # The busy worker has free slots as soon as it resumes.
+
+
+def worker_is_paused_until_its_task_is_buried(run):
+    busy = run.start_busy_worker()
+    with paused(-busy.popen.pid):
+        run.start_worker("rival")
+        run.let_rival_take_over()
+        if not isinstance(run.broker, Redis):
+            until(lambda: run.site.stats(QUEUE).buried, poll_seconds=0.1)
+        run.open_gates()
 
 
 def lone_worker_is_paused(run):

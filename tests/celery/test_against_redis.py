@@ -1,6 +1,6 @@
 """A differential test: after each fault, no task has started more often than on Redis, or ended worse.
 
-No task is lost that Redis keeps, and healthy tasks wait about as long as on Redis.
+No task is lost, and healthy tasks wait about as long as on Redis.
 
 The exceptions are limits that `docs/celery.md` names. A row's first pool runs in the slow tier if the row says
 so. `make celery-faults` runs all cases.
@@ -26,12 +26,11 @@ from tests.helpers.waiting import until
 
 ONCE = Fate(1, "SUCCESS")
 TWICE = Fate(2, "SUCCESS")
-LOST = Fate(1, "PENDING")
 FAILED = Fate(1, "FAILURE")
 PAUSE_LIMIT = "Its worker is paused"
 GIL_LIMIT = "**A C call keeps the GIL**"
 PREFORK = ("prefork",)
-LONG_TASK_IS_LOST = {"running-early": LOST}  # SIGKILL hits it while it runs, on any broker.
+LONG_TASK_FAILS = {"running-early": FAILED}  # SIGKILL hits it while it runs. On Redis, it stays PENDING.
 
 # A healthy task may wait this much longer than on Redis. That is far more than the noise of a busy machine, and
 # far less than a stall, which lasts for `scenarios.BLOCKED_SECONDS` or a row's `claim_ttl`.
@@ -57,19 +56,20 @@ TABLE = [
     Row(scenarios.tasks_end_during_a_stall),
     Row(scenarios.tasks_end_during_an_outage),
     Row(scenarios.worker_is_paused, {"running-late": TWICE}, PAUSE_LIMIT, is_in_slow_tier=True),
+    Row(scenarios.worker_is_paused_until_its_task_is_buried, {"running-late": TWICE}, PAUSE_LIMIT),
     Row(scenarios.lone_worker_is_paused),
-    Row(scenarios.worker_is_killed, {"running-early": LOST, "running-late": TWICE}, is_in_slow_tier=True),
+    Row(scenarios.worker_is_killed, {"running-early": FAILED, "running-late": TWICE}, is_in_slow_tier=True),
     Row(scenarios.pool_processes_are_killed, dict.fromkeys(scenarios.RUNNING, FAILED), pools=PREFORK),
     Row(scenarios.early_task_keeps_the_gil, pools=("solo", "prefork", "threads", "gevent")),
     Row(scenarios.late_task_keeps_the_gil, pools=PREFORK),
     Row(scenarios.late_task_keeps_the_gil, {"running-late": TWICE}, GIL_LIMIT, ("solo", "threads", "gevent")),
     Row(scenarios.deploy_ends_in_time),
-    Row(scenarios.deploy_kills_running_tasks, {"running-early": LOST, "running-late": TWICE}),
-    Row(scenarios.deploy_while_children_are_recycled, LONG_TASK_IS_LOST, pools=PREFORK),
-    Row(scenarios.deploy_while_children_start, LONG_TASK_IS_LOST, pools=PREFORK, is_in_slow_tier=True),
-    Row(scenarios.deploy_ends_before_children_start, LONG_TASK_IS_LOST, pools=PREFORK),
+    Row(scenarios.deploy_kills_running_tasks, {"running-early": FAILED, "running-late": TWICE}),
+    Row(scenarios.deploy_while_children_are_recycled, LONG_TASK_FAILS, pools=PREFORK),
+    Row(scenarios.deploy_while_children_start, LONG_TASK_FAILS, pools=PREFORK, is_in_slow_tier=True),
+    Row(scenarios.deploy_ends_before_children_start, LONG_TASK_FAILS, pools=PREFORK),
     Row(scenarios.deploys_during_a_backlog),
-    Row(scenarios.worker_is_killed_while_children_start, LONG_TASK_IS_LOST, pools=PREFORK),
+    Row(scenarios.worker_is_killed_while_children_start, LONG_TASK_FAILS, pools=PREFORK),
     Row(scenarios.children_are_recycled, pools=PREFORK),
     Row(scenarios.children_start_slowly, pools=PREFORK),
     Row(scenarios.one_task_keeps_killing_its_child, pools=PREFORK, claim_ttl=15),
@@ -99,8 +99,9 @@ def report_on(broker, scenario, pool, directory):
 
 
 def is_worse(ours, theirs):
-    # If Redis has lost a task, one start is not too many.
-    return ours.starts > max(theirs.starts, 1) or ours.state not in ("SUCCESS", theirs.state)
+    # If Redis has lost a task, one start is not too many, and a failure is better than no outcome.
+    has_worse_state = theirs.state != "PENDING" and ours.state not in ("SUCCESS", theirs.state)
+    return ours.starts > max(theirs.starts, 1) or has_worse_state
 
 
 @pytest.mark.timeout(300)
@@ -112,7 +113,7 @@ def test_no_task_fares_worse_than_on_redis(row, pool, cluster, tmp_path):
         theirs = on_redis.result()
     print(f"{row.scenario.__name__}, {pool}, on shardkv: {ours}")
     print(f"{row.scenario.__name__}, {pool}, on Redis: {theirs}")
-    assert ours.lost <= theirs.lost
+    assert not ours.lost
     assert ours.fates == dict.fromkeys(ours.fates, ONCE) | row.fates
     worse = {tag for tag, fate in ours.fates.items() if is_worse(fate, theirs.fates[tag])}
     assert worse == (set(row.fates) if row.limit else set())

@@ -13,12 +13,12 @@ from celery.concurrency.thread import ApplyResult
 from celery.worker import state as worker_state
 from celery.worker.request import Request
 
-from shardkv import Job, OutcomeUnknown, Queue, SessionExpired, ShardClerk, Unavailable
+from shardkv import Atomic, Job, OutcomeUnknown, Queue, SessionExpired, Unavailable
 from shardkv.celery import internals, queues
 from shardkv.celery.attempts import Attempts
 from shardkv.celery.dispatcher import Dispatcher
 from shardkv.celery.options import TUNING
-from tests.celery.helpers import keys, stats
+from tests.celery.helpers import keys, records, stats
 from tests.celery.site import WAIT
 from tests.helpers.waiting import until
 
@@ -212,52 +212,157 @@ def test_a_task_whose_claim_has_merely_expired_is_delivered_again(app, new_worke
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize("error", [OutcomeUnknown, SessionExpired])
 @pytest.mark.parametrize(
-    ("finisher", "answer", "started"),
-    [
-        ("this worker", True, "a"),
-        ("nobody", False, "a"),
-        ("another worker", False, "b"),
-        ("this worker", SessionExpired("forgotten"), "a"),
-        ("this worker", None, "a"),  # The error has no claim, so nobody can be asked.
-    ],
+    ("finisher", "started"), [("this worker", "a"), ("nobody", "a"), ("another worker", "b"), ("burial", "a")]
 )
-def test_an_unknown_acknowledgement_is_resolved(app, new_worker, monkeypatch, finisher, answer, started):
+def test_a_start_with_an_unknown_outcome_is_resolved(
+    app, new_worker, clerk, monkeypatch, error, finisher, started
+):
     finish = Queue.finish
 
     def lose_reply(queue, *jobs, atomic):
         monkeypatch.setattr(Queue, "finish", finish)
-        if finisher != "nobody":
+        if finisher == "another worker":
             finish(queue, *jobs)
-        unknown = OutcomeUnknown("no reply")
-        unknown.claim = None if answer is None else Mock()
-        raise unknown
+        elif finisher != "nobody":
+            finish(queue, *jobs, atomic=atomic)
+        if finisher == "burial":
+            (key,) = records(clerk)
+            clerk.put(f"celery/queues/celery/dead/{key[-36:]}", clerk.pop(key))
+        atomic.close()
+        raise error("no reply")
 
-    settle = Mock(side_effect=[Unavailable("down"), answer])
     monkeypatch.setattr(Queue, "finish", lose_reply)
-    monkeypatch.setattr(ShardClerk, "settle", settle)
     send(app, EARLY, "ab")
     worker = new_worker()
     waiting = "b" if started == "a" else ""
     worker.expect(started, waiting)
     assert worker.stored_at_start[started] == len(waiting)
-    assert settle.called == (answer is not None)
 
 
-def test_a_shutdown_returns_an_acknowledged_task_unless_it_has_started(app, new_worker, monkeypatch, fail):
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_a_shutdown_returns_a_task_whose_start_is_in_doubt_once(
+    app, new_worker, clerk, monkeypatch, is_applied
+):
+    commit, doubts = Atomic.commit, []
+
+    def lose_reply(atomic, timeout=None):
+        if is_applied and not doubts:
+            commit(atomic)
+        atomic.close()
+        doubts.append(atomic)
+        raise OutcomeUnknown("no reply")
+
+    send(app, EARLY, "a")
+    with monkeypatch.context() as patch:
+        patch.setattr(Atomic, "commit", lose_reply)
+        worker = new_worker()
+        worker.run_until(lambda: doubts)
+        worker.tasks._outbox.close()
+    worker.connection.close()
+    assert stats(app).waiting == 1 and not records(clerk) and not worker.started
+
+
+def test_a_task_has_a_record_from_its_start_to_its_end(app, new_worker, clerk):
+    send(app, EARLY, "ab")
+    worker = new_worker()
+    worker.expect("a", waiting="b")
+    worker.accept("a")
+    (first,) = records(clerk)
+    worker.end("a")
+    worker.expect("ab")
+    (second,) = records(clerk)
+    assert first != second
+    worker.end("b")
+    worker.run_until(lambda: not keys(clerk, "queues/"))
+
+
+def test_the_record_of_an_ended_task_is_deleted_after_an_outage(app, new_worker, clerk, fail):
+    send(app, EARLY, "a")
+    worker = new_worker()
+    worker.expect("a")
+    failures = fail(Atomic, "commit", Unavailable("down"))
+    worker.end("a")
+    worker.run_until(lambda: failures)
+    worker.connection.close()
+    assert not records(clerk)
+
+
+@pytest.mark.costly
+def test_large_tasks_start_although_one_transaction_cannot_hold_them(app, new_worker, clerk):
+    for task_id in "abcdefghijkl":
+        app.tasks[EARLY].apply_async(["x" * 700_000], task_id=task_id)
+    worker = new_worker(slots=0)
+    worker.expect("", waiting="abcdefghijkl")
+    worker.num_processes = 12
+    worker.expect("abcdefghijkl")
+    assert len(records(clerk)) == 12
+
+
+def test_a_closing_channel_returns_no_task_that_the_pool_has_got(app, new_worker, clerk):
+    """The pool may start the task before the worker learns of that."""
     send(app, EARLY, "abc")
     worker = new_worker(slots=2)
     worker.expect("ab", waiting="c")
-    worker.requests["a"].acknowledge = Mock()  # Celery's loop ends before it passes this on.
     worker.accept("a")
-    with monkeypatch.context() as patch:
-        patch.setattr(worker_state, "should_stop", 0)
-        worker.num_processes = 3
-        worker.expect("ab", waiting="c")
-        fail(Queue, "put", Unavailable("down"))
+    worker.connection.close()
+    assert len(records(clerk)) == 2
+    new_worker(slots=3).expect("c")
+
+
+@pytest.mark.parametrize("is_reconnection", [False, True])
+def test_a_task_that_no_thread_has_begun_returns_once(app, new_worker, clerk, monkeypatch, is_reconnection):
+    commit = Atomic.commit
+
+    def lose_reply(atomic):
+        monkeypatch.setattr(Atomic, "commit", commit)
+        commit(atomic)
+        raise SessionExpired("forgotten")
+
+    send(app, EARLY, "a")
+    worker = new_worker()
+    worker.result = ApplyResult(Future())
+    worker.expect("a")
+    if is_reconnection:  # Celery closes the old connection before it stops its steps.
         worker.connection.close()
-    assert stats(app).waiting == 2
-    new_worker(slots=3).expect("bc")
+    monkeypatch.setattr(Atomic, "commit", lose_reply)
+    worker.dispatcher.stop()
+    worker.connection.close()
+    assert worker.result.f.cancelled() and stats(app).waiting == 1 and not records(clerk)
+
+
+@pytest.mark.parametrize("name", [EARLY, LATE])
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_a_killed_greenlet_ends_its_task_only_if_that_is_revoked(app, new_worker, clerk, name, is_revoked):
+    send(app, name, "a")
+    worker = new_worker()
+    worker.expect("a")
+    worker.accept("a")
+    if is_revoked:
+        worker_state.revoked.add("a")
+    worker.callbacks["a"]["callback"]((False, None, None))
+    worker.connection.close()
+    stored = len(records(clerk)) if name == EARLY else stats(app).waiting
+    assert stored == (not is_revoked)
+
+
+@pytest.mark.parametrize("end", ["success", "cancellation", "failure"])
+def test_a_cold_shutdown_keeps_the_record_of_an_interrupted_task(app, new_worker, clerk, monkeypatch, end):
+    send(app, EARLY, "a")
+    worker = new_worker()
+    greenlet = worker.result = Mock(["link", "ready"])
+    worker.expect("a")
+    worker.accept("a")
+    if end == "cancellation":  # Celery cancels the tasks before it sets its flag.
+        worker.requests["a"]._announce_cancelled()
+    else:
+        monkeypatch.setattr(worker_state, "should_terminate", True)
+    if end == "success":
+        worker.end("a")
+    greenlet.link.call_args.args[0](greenlet)
+    worker.connection.close()
+    assert len(records(clerk)) == (end != "success") and stats(app).waiting == 0
 
 
 @pytest.mark.costly

@@ -26,9 +26,13 @@ def site(cluster, tmp_path):
         yield site
 
 
-def start_worker(site, planted, *options):
+def launch_worker(site, planted, *options):
     arguments = "-A", "tests.celery.planted_app", "worker", "-Qmain", "-linfo", "--without-mingle", *options
-    return site.start("planted", *arguments, PLANTED=planted).ready()
+    return site.start("planted", *arguments, PLANTED=planted)
+
+
+def start_worker(site, planted, *options):
+    return launch_worker(site, planted, *options).ready()
 
 
 def stored(site):
@@ -100,10 +104,11 @@ def test_a_worker_notices_that_tasks_bypass_its_dispatcher(site):
     until(lambda: "Celery has started task add without a check of its claim" in worker.log)
 
 
-def test_a_worker_reports_a_changed_pool_and_still_runs_tasks(site):
-    worker = start_worker(site, "renamed_in_pool", "-c1")
-    assert site.task("add", 1, 2).delay().get(WAIT) == 3
-    assert "shardkv needs the attribute _renamed" in worker.log
+def test_a_worker_with_a_changed_pool_exits_without_taking_a_task(site):
+    site.task("add", 1, 2).delay()
+    worker = launch_worker(site, "renamed_in_pool", "-c1")
+    assert worker.popen.wait(WAIT) != 0
+    assert "shardkv needs the attribute _renamed" in worker.log and site.stats("main").waiting == 1
 
 
 def test_a_rate_limit_holds_and_a_warm_shutdown_returns_the_tasks_that_wait_for_it(site):

@@ -256,13 +256,13 @@ def test_a_task_waits_until_it_knows_the_outcome(app, group, interrupt_commit, f
 
 
 @pytest.mark.parametrize("call", ["commit", "settle"])
-def test_a_task_publishes_again_once_its_session_has_expired(app, interrupt_commit, fail, caplog, call):
+def test_a_task_does_not_publish_again_once_its_session_has_expired(app, interrupt_commit, fail, call):
     if call == "settle":
-        interrupt_commit(LOST)
+        interrupt_commit(MUTE)
     fail(Atomic if call == "commit" else ShardClerk, call, SessionExpired("forgotten"))
-    with inside_task(app):
+    with inside_task(app), pytest.raises(OperationalError, match=r"no longer knows .* may run"):
         send(app)
-    assert stats(app).waiting == 1 and "may run twice" in caplog.text
+    assert stats(app).waiting == (call == "settle")
 
 
 def test_a_cold_shutdown_ends_the_wait_without_a_second_job(app, interrupt_commit, monkeypatch):

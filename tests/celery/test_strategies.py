@@ -7,15 +7,16 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from celery.worker import state as worker_state
 
 from shardkv.celery import starts
 from shardkv.celery.worker import WorkerStep
-from tests.celery.helpers import keys, stats
+from tests.celery.helpers import keys, records, stats
 from tests.helpers.waiting import until
 
 pytestmark = pytest.mark.versions
 
-BATCHED, ORDINARY = "gated", "note"
+BATCHED, BATCHED_EARLY, ORDINARY = "gated", "gated_with_early_ack", "note"
 
 
 class Worker:
@@ -58,7 +59,7 @@ class Worker:
         assert "".join(self.messages) == task_ids
 
     def close(self):
-        self.step.stop(self.consumer)
+        self.step.shutdown(self.consumer)
         self.connection.close()
 
     def die(self):
@@ -78,7 +79,7 @@ def new_worker(app):
         stack.callback(worker.close)
         return worker
 
-    app.tasks[BATCHED].Strategy = Mock()
+    app.tasks[BATCHED].Strategy = app.tasks[BATCHED_EARLY].Strategy = Mock()
     with ExitStack() as stack:
         yield make
 
@@ -143,6 +144,31 @@ def test_a_last_attempt_does_not_wait_for_itself_if_its_count_was_skipped(app, n
     assert worker.counts_at_delivery["a"] == 1
 
 
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_task_without_acks_late_reaches_a_strategy_once(app, new_worker, clerk, protocol):
+    app.conf.task_protocol = protocol
+    send(app, BATCHED_EARLY, "a")
+    crash(new_worker, 5, "a")
+    send(app, BATCHED_EARLY, "b")
+    worker = new_worker(5)
+    worker.expect("b")
+    assert len(records(clerk)) == 2
+    worker.messages["b"].ack()
+    until(lambda: len(keys(clerk, "queues/")) == 1)
+
+
+def test_a_warm_shutdown_returns_the_tasks_that_a_strategy_has_not_begun(app, new_worker, clerk, monkeypatch):
+    send(app, BATCHED_EARLY, "ab")
+    worker = new_worker(5)
+    worker.expect("ab")
+    worker.messages["a"].ack()
+    with monkeypatch.context() as patch:
+        patch.setattr(worker_state, "should_stop", 0)
+        worker.close()
+    assert not records(clerk)
+    new_worker(5).expect("b")
+
+
 def test_the_timer_audits_the_dispatcher_too(new_worker):
     worker = new_worker(2)
     worker.step._dispatcher.audit = Mock()
@@ -154,8 +180,6 @@ def test_the_timer_audits_the_dispatcher_too(new_worker):
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_the_delivery_of_an_ordinary_task_does_not_count(app, new_worker, clerk, protocol):
     app.conf.task_protocol = protocol
-    if protocol == 1:
-        del app.tasks[BATCHED].Strategy
     send(app, ORDINARY, "ab")
     for _ in range(2):
         crash(new_worker, 2, "ab")

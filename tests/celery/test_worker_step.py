@@ -12,13 +12,16 @@ from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.result import AsyncResult
 from celery.worker import state as worker_state
 from celery.worker.consumer.mingle import Mingle
+from celery.worker.request import Request
 
 from shardkv import ShardClerk, Unavailable
-from shardkv.celery import TaskBuried, internals, worker
+from shardkv.celery import TaskBuried, internals, start_records, worker
 from shardkv.celery.burials import Burials
+from shardkv.celery.options import TUNING
+from shardkv.celery.starts import Start
 from shardkv.celery.worker import WorkerStep
 from tests.celery.application import runs
-from tests.celery.helpers import Receiver, keys, stats
+from tests.celery.helpers import Receiver, keys, records, stats
 from tests.celery.site import WAIT
 from tests.helpers.waiting import until
 
@@ -97,7 +100,7 @@ def test_a_worker_only_reports_a_missing_name_that_it_may_not_need(consumer, mon
     step = WorkerStep(consumer)
     step.start(consumer)
     step._dispatcher.audit()
-    step.stop(consumer)
+    step.shutdown(consumer)
     assert f"shardkv needs the attribute {name} of" in caplog.text
 
 
@@ -205,3 +208,149 @@ def test_the_step_checks_through_failures_until_it_ends(app, consumer, fail, mon
     getattr(step, end)(consumer)
     step._dispatcher.stop.assert_called_once()
     until(lambda: "shardkv-celery-burials" not in [thread.name for thread in threading.enumerate()])
+    step.shutdown(consumer)
+
+
+@pytest.mark.costly
+def test_the_heartbeat_outlasts_a_stop_and_a_lapse_but_not_the_shutdown(consumer, clerk, fail, monkeypatch):
+    monkeypatch.setattr(start_records, "HEARTBEATS_PER_TTL", 100)
+    step = WorkerStep(consumer)
+    for _ in range(2):
+        step.start(consumer)
+        step.stop(consumer)
+    (key,) = until(lambda: keys(clerk, "workers/"))
+    failures = fail(ShardClerk, "expire", Unavailable("down"))
+    clerk.delete(key)
+    until(lambda: failures and keys(clerk, "workers/") == [key])
+    assert clerk.ttl(key) <= 2
+    step.shutdown(consumer)
+    until(lambda: "shardkv-celery-heartbeat" not in [thread.name for thread in threading.enumerate()])
+
+
+# ---- The running tasks of a lost worker
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The time that the checks for burials see."""
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr("shardkv.celery.burials.time", clock)
+    return clock
+
+
+@pytest.fixture
+def check_after(burials, clock):
+    def check(*pauses):
+        for seconds in pauses:
+            clock.now += seconds
+            burials.bury_tasks_of_lost_workers("celery")
+            burials.fail_buried_tasks("celery")
+
+    return check
+
+
+class SilentWorker:
+    """A worker without heartbeats, which has committed the start of the queue's next task."""
+
+    def __init__(self, consumer):
+        receiver = Receiver(consumer.connection, "celery", prefetch=1)
+        self._tasks = receiver.channel.task_queues
+        message = receiver.next()
+        receiver.consumer.cancel()
+        self._held = self._tasks.held(message.delivery_tag)
+        self._tasks.start(Start(self._held, acks_late=False, is_alone=False, on_done=Mock()))
+        until(lambda: self._held.is_finished)
+        self._held.is_in_pool = True
+        self._message, self._app = message, consumer.app
+        self.heartbeat = f"celery/workers/{self._held.record.worker_id}"
+
+    def run_task(self):
+        Request(self._message, app=self._app).execute()
+
+    def report_end(self):
+        self._tasks.records.end(self._held.record)
+        self._tasks.records.delete_ended()
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_the_task_of_a_lost_worker_fails_once_and_can_be_put_back(
+    app, consumer, clerk, check_after, tmp_path, protocol
+):
+    app.conf.task_protocol = protocol
+    result = app.tasks["add"].s(1, 2).on_error(app.tasks["on_error"].s()).delay()
+    queue = clerk.queue("celery/queues/celery")
+    for count in (1, 2):
+        SilentWorker(consumer)
+        check_after(0, TUNING.reconnect_seconds - 1)
+        assert stats(app).buried == 0
+        check_after(1, 1)
+        (job,) = queue.buried()
+        with pytest.raises(TaskBuried, match=f"task {result.id} has lost its worker.* --put-back {job.id}`"):
+            result.get(0)
+        assert len(runs(tmp_path / "journal", f"errback-{result.id}")) == count and not records(clerk)
+        queue.put_back(job)
+
+
+@pytest.mark.parametrize("interruption", ["heartbeat", "outage"])
+def test_a_worker_has_time_to_reconnect(app, consumer, clerk, check_after, fail, interruption):
+    result = app.tasks["add"].delay(1, 2)
+    silent = SilentWorker(consumer)
+    check_after(0)
+    if interruption == "heartbeat":
+        clerk.put(silent.heartbeat, "")
+        check_after(100, 100)
+        clerk.delete(silent.heartbeat)
+    else:
+        fail(ShardClerk, "scan", Unavailable("down"))
+        with pytest.raises(Unavailable):
+            check_after(100)
+    check_after(100, TUNING.reconnect_seconds - 1)
+    assert result.state == "PENDING" and len(records(clerk)) == 1
+
+
+@pytest.mark.parametrize("is_before_burial", [False, True])
+@pytest.mark.parametrize(("second", "real"), [(2, int), ("a", TypeError)])
+def test_the_task_of_a_silent_worker_ends_with_its_real_result(
+    app, consumer, clerk, check_after, is_before_burial, second, real
+):
+    result = app.tasks["add"].delay(1, second)
+    silent = SilentWorker(consumer)
+    if is_before_burial:
+        silent.run_task()
+    check_after(0, TUNING.reconnect_seconds)
+    assert stats(app).buried == consumer.event_dispatcher.send.call_count == (not is_before_burial)
+    if not is_before_burial:
+        silent.run_task()
+        silent.report_end()
+    app.backend.mark_as_failure(result.id, TaskBuried("This burial has raced with the result."))
+    check_after(1)
+    assert isinstance(result.get(0, propagate=False), real)
+    assert not keys(clerk, "queues/") + keys(clerk, "reported/")
+
+
+@pytest.mark.parametrize("is_chained", [False, True])
+def test_a_late_result_completes_the_chain_and_the_chord_that_have_failed(
+    app, consumer, check_after, is_chained
+):
+    echo = app.tasks["echo"]
+    result = chord([echo.s(1) | echo.s() if is_chained else echo.s(1)], echo.s(), app=app)()
+    silent = SilentWorker(consumer)
+    check_after(0, TUNING.reconnect_seconds)
+    assert isinstance(app.AsyncResult(result.id).get(0, propagate=False), ChordError)
+    silent.run_task()
+    for _ in range(1 + is_chained):
+        SilentWorker(consumer).run_task()
+    assert app.AsyncResult(result.id).get(0) == [1]
+
+
+@pytest.mark.parametrize("has_told_chord", [False, True])
+def test_a_chord_fails_only_if_a_lost_member_has_not_told_it(app, consumer, check_after, has_told_chord):
+    echo = app.tasks["echo"]
+    result = chord([echo.s(1), echo.s(2)], echo.s(), app=app)()
+    silent = SilentWorker(consumer)
+    if has_told_chord:
+        silent.run_task()
+    else:
+        app.backend.mark_as_done(result.parent.results[0].id, 1)
+    check_after(0, TUNING.reconnect_seconds)
+    assert result.state == ("PENDING" if has_told_chord else "FAILURE") and stats(app).buried == 0

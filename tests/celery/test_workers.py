@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -165,15 +166,17 @@ def test_each_pool_runs_tasks_and_a_warm_shutdown_loses_and_repeats_none(site, p
     assert "Traceback" not in worker.log and "compatible with shardkv" not in worker.log
 
 
-def test_a_cold_shutdown_releases_the_running_and_the_prefetched_tasks(site):
-    worker = site.worker("cold", "-c1", "--without-mingle").ready()
-    results = [site.task("gated", "cold", queue="cold").delay() for _ in range(3)]
-    until(lambda: site.runs("cold") and site.stats("cold").running == 3)
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_a_cold_shutdown_releases_the_running_and_the_prefetched_tasks(site, pool):
+    name = f"cold-{pool}"
+    worker = site.worker(name, f"--pool={pool}", "-c1", "--without-mingle").ready()
+    results = [site.task("gated", name, queue=name).delay() for _ in range(3)]
+    until(lambda: site.runs(name) and site.stats(name).running == 3)
     worker.stop(signal.SIGQUIT)
-    assert site.stats("cold").waiting == 3, worker.log
-    site.open_gate("cold")
-    site.app.control.add_consumer("cold", destination=["main@test"])
-    assert [result.get(WAIT) for result in results] == ["cold"] * 3
+    assert site.stats(name).waiting == 3, worker.log
+    site.open_gate(name)
+    site.app.control.add_consumer(name, destination=["main@test"])
+    assert [result.get(WAIT) for result in results] == [name] * 3
 
 
 def test_the_tasks_of_a_killed_worker_return_within_one_and_a_half_ttls(site):
@@ -189,6 +192,40 @@ def test_the_tasks_of_a_killed_worker_return_within_one_and_a_half_ttls(site):
     _, again = site.runs("killed")
     (first,) = site.runs("prefetched")
     assert max(again, first) - killed_at < 1.5 * CLAIM_TTL
+
+
+def test_tasks_without_acks_late_start_once_and_end_visibly_whatever_happens_to_their_workers(site):
+    """The faults share one test, because each burial takes a while."""
+    faults = {
+        "crashed": ("prefork", signal.SIGKILL),
+        "cancelled": ("prefork", signal.SIGQUIT),
+        "greenlet": ("gevent", signal.SIGQUIT),
+        "paused": ("prefork", signal.SIGSTOP),
+        "draining": ("prefork", signal.SIGTERM),
+    }
+    workers = {
+        tag: site.worker(tag, f"--pool={pool}", "-c1", "--without-mingle") for tag, (pool, _) in faults.items()
+    }
+    ids = {tag: site.task("gated_with_early_ack", tag, queue=tag).delay().id for tag in faults}
+    until(lambda: all(map(site.runs, faults)))
+    for tag, (_, number) in faults.items():
+        send = os.killpg if number in (signal.SIGKILL, signal.SIGSTOP) else os.kill
+        send(workers[tag].popen.pid, number)
+        site.app.control.add_consumer(tag, destination=["main@test"])
+    for tag in faults.keys() - {"draining"}:
+        with pytest.raises(TaskBuried, match="has lost its worker"):
+            site.app.AsyncResult(ids[tag]).get(WAIT)
+        until(lambda tag=tag: site.stats(tag).buried == 1)
+    assert site.app.AsyncResult(ids["draining"]).state == "PENDING"
+
+    os.killpg(workers["paused"].popen.pid, signal.SIGCONT)
+    for tag in ("paused", "draining"):
+        site.open_gate(tag)
+        until(lambda tag=tag: site.app.AsyncResult(ids[tag]).result == tag and site.is_empty(tag))
+    assert workers["draining"].popen.wait(WAIT) == 0
+    store = site.app.connection().transport.store
+    assert store.clerk.count(prefix=store.folder("queues", "draining")) == 0
+    assert [len(site.runs(tag)) for tag in faults] == [1] * len(faults)
 
 
 RPC_CALLERS = """
