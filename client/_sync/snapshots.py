@@ -366,10 +366,9 @@ def take_snapshot(
     clerk: Snapshots,
     ranges: KeyRanges | None,
     timeout: float | None,
-    is_optional: bool = False,
 ) -> Snapshot:
     """See `Snapshots._take_snapshot`."""
-    return clerk._take_snapshot(ranges, timeout, is_optional)
+    return clerk._take_snapshot(ranges, timeout)
 
 
 def export_entries(snapshot: Snapshot) -> Iterator[tuple[bytes, WireEntry]]:

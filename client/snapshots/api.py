@@ -374,10 +374,9 @@ async def take_snapshot(
     clerk: AsyncSnapshots,
     ranges: KeyRanges | None,
     timeout: float | None,
-    is_optional: bool = False,
 ) -> AsyncSnapshot:
     """See `AsyncSnapshots._take_snapshot`."""
-    return await clerk._take_snapshot(ranges, timeout, is_optional)
+    return await clerk._take_snapshot(ranges, timeout)
 
 
 async def export_entries(snapshot: AsyncSnapshot) -> AsyncIterator[tuple[bytes, WireEntry]]:

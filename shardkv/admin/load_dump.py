@@ -1,9 +1,9 @@
 """Bulk import and export of keys. The file formats are in `shardkv.interchange`.
 
-A load validates each file before it writes anything, and then writes the records in batches. It prepares and
-starts each batch while the previous one is in flight. A batch counts as loaded only once all earlier ones are.
-So after a failure, all records up to a known line are loaded, and the error says how to resume. A dump reads a
-snapshot if it can get one, and otherwise scans the live keys.
+A load validates each file, or a copy of each pipe, before it writes anything, and then writes the records in
+batches. It prepares and starts each batch while the previous one is in flight. A batch counts as loaded only
+once all earlier ones are. So after a failure, all records up to a known line are loaded, and the error says how
+to resume. A dump reads a snapshot, unless it is told to scan the live keys.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
-from io import UnsupportedOperation
+from io import BufferedRandom, UnsupportedOperation
 from math import inf
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
@@ -39,6 +39,7 @@ from shardkv.client._sync.snapshots import export_entries, take_snapshot
 from shardkv.client.internal import StartedBatch, start_batch
 from shardkv.client.limits import HIGHEST_LIMITS
 from shardkv.client.requests import check_key, check_value, key_range, with_ttl
+from shardkv.interchange.distinct_keys import DistinctKeys
 from shardkv.interchange.records import BadRecord, Record, Report, dumped_ttl
 from shardkv.interchange.row_keys import RowKeys
 from shardkv.interchange.spool import Extent, Spool
@@ -85,7 +86,7 @@ class Importer:
         self._notify = notify
 
     def load_files(self, inputs: Sequence[LoadInput], after: int, needs_unique_keys: bool) -> int:
-        """Load all inputs, and return the number of keys. The first is skipped up to the line `after`."""
+        """Load all inputs, and count their different keys. The first is skipped up to the line `after`."""
         keys = RowKeys() if needs_unique_keys else None
         with closing(Spool()) as spool:
             for source in inputs:
@@ -93,7 +94,7 @@ class Importer:
             return self._load_checked(inputs, after)
 
     def _load_checked(self, inputs: Sequence[LoadInput], after: int) -> int:
-        loaded = 0
+        loaded = DistinctKeys()
         with self._open_clerk() as clerk:
             limits = clerk.limits()
             for source in inputs:
@@ -106,9 +107,9 @@ class Importer:
                 else:
                     remaining = [each.argument for each in inputs[position:]]
                     batches = BatchLoader(source.name, records, after=0, files=remaining)
-                count = batches.load(clerk, self._progress("loaded", fraction=source.fraction_read))
-                loaded += count
-                if position == 0 and after and not count:
+                batches.load(clerk, self._progress("loaded", fraction=source.fraction_read))
+                loaded.merge(batches.keys)
+                if position == 0 and after and not batches.keys.count_records():
                     self.report.note(
                         f"warning: nothing of {source.name} was loaded, because `--after {after}` skips all of "
                         "it. Unless the earlier load was complete, check the number and the file"
@@ -116,7 +117,11 @@ class Importer:
                 # The notes are shown now, because a later file may fail.
                 for note in self.report.take_notes(source.name):
                     self._notify(note)
-        return loaded
+        count = loaded.count()
+        if repeated := loaded.count_records() - count:
+            records_have = plural(repeated, "record has", "records have")
+            self.report.note(f"warning: {records_have} the same key as an earlier one, and the last one wins")
+        return count
 
     def copy_from_redis(self, url: str, under: bytes) -> tuple[int, int]:
         """Copy the string keys of a Redis database. Returns the count of keys, and the database's number."""
@@ -130,7 +135,8 @@ class Importer:
             redis = RedisSource(url, self.report)
         with closing(redis), self._open_clerk() as clerk:
             batches = BatchLoader(redis.name, records(clerk.limits()), after=None)
-            return batches.load(clerk, self._progress("loaded")), redis.database
+            batches.load(clerk, self._progress("loaded"))
+            return batches.keys.count(), redis.database
 
     def _check(
         self, source: LoadInput, limits: Limits, keys: RowKeys | None = None, spool: Spool | None = None
@@ -148,7 +154,7 @@ class _Spooled(NamedTuple):
 
 
 class LoadInput:
-    """A file or a pipe to load."""
+    """A file to load, or the copy of a pipe."""
 
     def __init__(
         self, name: str, stream: BinaryIO, read: Callable[..., Iterator[Record]], under: bytes
@@ -180,8 +186,7 @@ class LoadInput:
 
     def records(self, limits: Limits, report: Report, keys: RowKeys | None = None) -> Iterator[Record]:
         """Yield the records from the start, checked against `limits`. Raises Failed, which names the line."""
-        if self._size:
-            self._stream.seek(0)
+        self._stream.seek(0)
         try:
             records = self._read(self._stream, self.name, report=report)
             if keys is not None:
@@ -201,12 +206,10 @@ class LoadInput:
     def check(
         self, limits: Limits, progress: Progress, keys: RowKeys | None = None, spool: Spool | None = None
     ) -> None:
-        """Validate a whole file. A pipe can be read only once, so it is not checked. Raises Failed.
+        """Validate the whole file. Raises Failed.
 
         With `keys`, each record must have a key that no earlier record has had.
         """
-        if not self._size:
-            return
         report = Report()
         records = self.records(limits, report, keys)
         spooled = None if spool is None else _Spooled(spool, [], report)
@@ -231,8 +234,8 @@ class LoadInput:
 class _Position(NamedTuple):
     """How far a load has come."""
 
-    keys: int
-    line: int  # The line of the last of these keys.
+    records: int
+    line: int  # The line of the last of these records.
 
 
 class BatchLoader:
@@ -248,10 +251,12 @@ class BatchLoader:
         self._name, self._records, self._after, self._files = name, records, after, files
         self._done = _Position(0, after or 0)  # All records up to here are loaded.
         self._sent = self._done  # No later record is loaded. Those between the two positions may be.
-        self._in_flight = deque[tuple[StartedBatch, _Position]]()  # Each has its end. The oldest is first.
+        # Each batch in flight has its end and its keys. The oldest is first.
+        self._in_flight = deque[tuple[StartedBatch, _Position, list[bytes]]]()
+        self.keys = DistinctKeys()  # Those that are loaded.
 
-    def load(self, clerk: ShardClerk, progress: Progress) -> int:
-        """Load all records, and return their number. Raises Failed, which says how to resume."""
+    def load(self, clerk: ShardClerk, progress: Progress) -> None:
+        """Load all records. Raises Failed, which says how to resume."""
         try:
             with progress as count:
                 self._send_all(clerk, count)
@@ -263,14 +268,13 @@ class BatchLoader:
             message, status = explain_error(error) or (str(error), 1)
             summary = self._describe_progress(is_denied=isinstance(error, PermissionDenied))
             raise Failed(f"{message}; {summary}", status, type(error).__name__) from None
-        return self._done.keys
 
     def _send_all(self, clerk: ShardClerk, count: Callable[[int, bytes], None]) -> None:
         try:
             while batch := self._read_batch():
                 self._start(clerk, batch)
                 self._wait(max_in_flight=MAX_BATCHES_IN_FLIGHT - 1)
-                count(self._done.keys, b"")
+                count(self._done.records, b"")
             self._wait(max_in_flight=0)
         except KeyboardInterrupt:
             with suppress(ShardKVError):
@@ -289,8 +293,8 @@ class BatchLoader:
         for record in batch:
             kind, argument = with_ttl(PUT, record.value, record.ttl)
             writes.append((kind, record.key, argument))
-        self._sent = _Position(self._sent.keys + len(batch), batch[-1].line)
-        self._in_flight.append((start_batch(clerk, writes), self._sent))
+        self._sent = _Position(self._sent.records + len(batch), batch[-1].line)
+        self._in_flight.append((start_batch(clerk, writes), self._sent, [record.key for record in batch]))
 
     def _wait(self, max_in_flight: int, seconds: float = inf) -> None:
         """Wait for the oldest batches, for up to `seconds` each. Raises ShardKVError.
@@ -298,18 +302,19 @@ class BatchLoader:
         A batch that has failed stays the oldest, so `_done` never passes it.
         """
         while len(self._in_flight) > max_in_flight:
-            batch, end = self._in_flight[0]
+            batch, end, keys = self._in_flight[0]
             if not batch.ended.block(seconds):
                 return
             error = batch.result()
             if error is not None:
                 raise error
+            self.keys.add(keys)
             self._done = end
             self._in_flight.popleft()
 
     def _describe_progress(self, is_denied: bool = False) -> str:
         """Describe what has been loaded, and how to resume."""
-        keys, line = self._done
+        keys, line = self.keys.count(), self._done.line
         is_sending = self._sent != self._done
         if keys:
             more = ", and perhaps some more" if is_sending else ""
@@ -350,27 +355,36 @@ def _size_of(stream: BinaryIO) -> int:
 
 
 @contextmanager
-def rereadable(stream: BinaryIO) -> Iterator[BinaryIO]:
+def _rereadable(stream: BinaryIO, name: str) -> Iterator[BinaryIO]:
     """Yield a file as it is, or a temporary copy of a pipe, which can be checked before it is loaded."""
     if _size_of(stream):
         yield stream
         return
-    with tempfile.TemporaryFile() as copy:
-        shutil.copyfileobj(stream, copy)
+    with ExitStack() as stack:
+        try:
+            # Only the raw file is closed, because closing the buffer would fail again on a full disk.
+            raw = stack.enter_context(tempfile.TemporaryFile(buffering=0))
+            copy = BufferedRandom(raw)
+            shutil.copyfileobj(stream, copy)
+            copy.flush()
+        except OSError as error:
+            raise Failed(
+                f"nothing was loaded, because {name} cannot be copied to a temporary file ({error}): "
+                "set TMPDIR to a directory with enough space, or load a file instead"
+            ) from None
         yield copy
 
 
 @contextmanager
 def open_inputs(
-    names: Sequence[str], read: Callable[..., Iterator[Record]], under: bytes, copies_pipes: bool
+    names: Sequence[str], read: Callable[..., Iterator[Record]], under: bytes
 ) -> Iterator[list[LoadInput]]:
-    """Open the files to load, where "-" means standard input. With `copies_pipes`, pipes can be checked too."""
+    """Open the files to load, where "-" means standard input."""
     with ExitStack() as stack:
         inputs = []
         for name in names:
             stream = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
-            if copies_pipes:
-                stream = stack.enter_context(rereadable(stream))
+            stream = stack.enter_context(_rereadable(stream, "standard input" if name == "-" else name))
             inputs.append(LoadInput(name, stream, read, under))
         yield inputs
 
@@ -393,42 +407,37 @@ def open_output(file: Path | None) -> Iterator[BinaryIO]:
         stream.flush()
 
 
-def _wait_for_snapshot(
-    clerk: ShardClerk, prefix: bytes, is_optional: bool, notify: Callable[[str], None]
-) -> Snapshot:
+def _wait_for_snapshot(clerk: ShardClerk, prefix: bytes, notify: Callable[[str], None]) -> Snapshot:
     # An empty prefix stands for every key, and not only for those that the user may read: a dump must not be
     # incomplete without an error.
     ranges = KeyRanges.of([key_range(None, None, prefix)])
     try:
-        return take_snapshot(clerk, ranges, None, is_optional)
+        return take_snapshot(clerk, ranges, None)
     except Busy as error:
         notify(f"waiting up to {SNAPSHOT_WAIT_SECONDS:g} s for a snapshot: {error}")
-    return take_snapshot(clerk, ranges, SNAPSHOT_WAIT_SECONDS, is_optional)
+    return take_snapshot(clerk, ranges, SNAPSHOT_WAIT_SECONDS)
 
 
 @contextmanager
 def entries_to_dump(
-    clerk: ShardClerk, prefix: bytes, wants_snapshot: bool | None, notify: Callable[[str], None]
-) -> Iterator[tuple[Iterator[tuple[bytes, Entry | WireEntry]], bool]]:
-    """Yield the entries with `prefix`, and whether they come from a snapshot.
+    clerk: ShardClerk, prefix: bytes, wants_snapshot: bool, notify: Callable[[str], None]
+) -> Iterator[Iterator[tuple[bytes, Entry | WireEntry]]]:
+    """Yield the entries with `prefix`. Raises Failed if a snapshot is wanted, but cannot be taken.
 
-    If `wants_snapshot` is None, the live keys are scanned when the cluster cannot take a snapshot. A snapshot
-    stays open until the block ends, however slowly the entries are consumed.
+    A snapshot stays open until the block ends, however slowly the entries are consumed.
     """
-    snapshot = None
-    if wants_snapshot is not False:
-        try:
-            snapshot = _wait_for_snapshot(clerk, prefix, wants_snapshot is None, notify)
-        except (BadRequest, Busy, DeadlineExceeded, OutOfSpace) as error:
-            if wants_snapshot:
-                raise
-            notify(f"warning: this dump is not a consistent snapshot: {error}")
-    if snapshot is None:
-        yield clerk.scan_entries(prefix=prefix), False
+    if not wants_snapshot:
+        yield clerk.scan_entries(prefix=prefix)
         return
+    try:
+        snapshot = _wait_for_snapshot(clerk, prefix, notify)
+    except (BadRequest, Busy, DeadlineExceeded, OutOfSpace) as error:
+        message, status = explain_error(error) or (str(error), 1)
+        advice = "With --no-snapshot, the dump scans the live keys, and may show part of a transaction"
+        raise Failed(f"the dump got no snapshot: {message}. {advice}", status, type(error).__name__) from None
     with snapshot:
         try:
-            yield export_entries(snapshot), True
+            yield export_entries(snapshot)
         except SnapshotExpired as error:
             # On a nearly full disk, a snapshot may hold no space, so a repeated dump would fail again.
             raise SnapshotExpired(f"{error}, or scan the live keys with --no-snapshot") from None

@@ -1,9 +1,11 @@
-"""Reads the names in a CSV header, and skips the comment above it.
+"""Finds the header of a CSV table.
+
+After a leading comment, the header is the first row that names the wanted columns. The rows above it are a
+title. If another row names them too before the data begins, either could be the header, so the file is
+rejected, and the user must give the header's line. Once the data has begun, no row is taken for the header.
 
 CSV has no syntax for comments. By custom they begin with `#`, but so do some headers, such as `#,id,name` and
-`#CHROM,POS,ID`. A comment may also list the columns. The first line below it shows which is the case.
-
-These rules are frozen, as are the others that find the header. `csv_rows.py` gives the reason.
+`#CHROM,POS,ID`. So such a line is a comment unless it names the wanted columns.
 """
 
 from __future__ import annotations
@@ -11,15 +13,49 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterator
-from itertools import chain
+from dataclasses import dataclass
+from itertools import chain, dropwhile
+
+from shardkv.interchange.records import ROW_KEY_HINT, BadRecord, Columns
 
 # The header must be among this many lines, not counting a comment at the top of the file.
 MAX_TITLE_LINES = 100
-MAX_COMMENT_LINES = 10_000  # They are kept in memory, because they may turn out to be a header and its rows.
+# Names with line breaks may extend a header by this many lines.
+MAX_HEADER_LINES = 200
 COMMENT_MARK = re.compile(r' *"?#')  # A spreadsheet quotes a comment that has a separator.
-COMMENT_TEXT = re.compile(r" *#+(\s|$)")  # Data such as `#fff` has no space after the mark.
+COMMENT_TEXT = re.compile(r' *"?#+(\s|$)')  # Data such as `#fff` has no space after the mark.
+DUMP_NAMES = ["key", "value", "ttl", "encoding"]  # The header that `dump` writes.
+CHOOSE_COLUMNS_HINT = "choose the columns with --key-column and --value-column"
 
 Lines = Iterator[tuple[int, str]]
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    first_line: int
+    last_line: int  # A quoted name may span lines.
+    text: str
+    separator: str
+    cells: list[str]
+
+    @property
+    def names(self) -> list[str]:
+        return column_names(self.cells)
+
+    @property
+    def width(self) -> int:
+        """The number of columns up to the last named one. A spreadsheet may add empty ones after it."""
+        return 1 + max(at for at, name in enumerate(self.names) if name)
+
+    @property
+    def is_padded(self) -> bool:
+        """Whether spaces follow each separator, and belong to no cell."""
+        unpadded = next(csv.reader([self.text], delimiter=self.separator), [])
+        return self.separator != "\t" and self.cells != unpadded
+
+    def position_of(self, name: str) -> int:
+        """The position of a wanted column. Only an unnamed first column is wanted without being named."""
+        return self.names.index(name) if name in self.names else 0
 
 
 def split_line(line: str, separator: str) -> list[str]:
@@ -41,62 +77,166 @@ def positional_name(at: int) -> str:
     return f"column {at + 1}"
 
 
-def skip_comment(lines: Lines, wanted: set[str], separators: str) -> Lines:
-    """The lines from the first one that is no comment. The header is a line with all `wanted` names.
+def two_headers(first: int, second: int) -> str:
+    return (
+        f"both line {first} and line {second} could be the header: "
+        f"give --header-line {first} or --header-line {second}"
+    )
 
-    A file that has only a comment is returned whole, so that the caller can report the missing header.
+
+def find_header(lines: Lines, columns: Columns, separators: str, number: int | None) -> tuple[Header, Lines]:
+    """Return the header, and the lines below it. `number` is its line, if the user has given that.
+
+    `lines` begins with one that is not blank. Raises BadRecord.
     """
-    head: list[tuple[int, str]] = []
-    marked: list[int] = []  # The positions in `head` of the lines that begin with `#`.
-    below = ""
-    for at, (number, line) in enumerate(lines):
-        head.append((number, line))
-        is_marked = COMMENT_MARK.match(line)
-        if at == MAX_COMMENT_LINES or (line.strip() and not is_marked):
-            below = line
-            break
-        if is_marked:
-            marked.append(at)
-    header = _find_marked_header([head[at][1] for at in marked], below, wanted, separators)
-    if header is not None:
-        return chain(head[marked[header] :], lines)
-    return chain(head[-1:], lines) if below else iter(head)
+    if number is None:
+        head = _Head(_skip_comment(lines, columns.wanted, separators), separators)
+    else:
+        head = _Head(dropwhile(lambda line: line[0] < number, lines), separators)
+    if number is not None and (head.line(0) is None or head.number(0) != number):
+        raise BadRecord(number, "this line is blank or does not exist: check --header-line")
+    places = range(MAX_TITLE_LINES if number is None else 1)
+    header = next(filter(None, (head.header_at(at, columns.wanted) for at in places)), None)
+    if header is None and columns.is_whole_row and columns.key == positional_name(0):
+        header = head.header_with_unnamed_first_column()
+    if header is None:
+        raise BadRecord(head.number(0), _explain_missing_header(head.line(0) or "", columns, number))
+    try:
+        next(csv.reader([header.text], delimiter=header.separator, skipinitialspace=True, strict=True))
+    except csv.Error as error:
+        raise BadRecord(header.first_line, f"a quotation mark in the header is wrong ({error})") from None
+    if number is None:
+        _check_row_above(head, header, columns)
+        _check_rows_before_data(head, header, columns)
+    return header, head.lines_after(header.last_line)
 
 
-def _find_marked_header(marked: list[str], below: str, wanted: set[str], separators: str) -> int | None:
-    """The position of the first line that may be the header although it begins with `#`, if there is one."""
-    if not marked:
-        return None
-    last = len(marked) - 1
-    last_spans_lines = any(_ends_inside_quotes(marked[last], separator) for separator in separators)
-    if last_spans_lines:
-        below = ""  # That line may be the rest of a quoted cell, so it shows nothing.
-    is_header_below = any(_has_names(below, wanted, separator) for separator in separators)
-    for at, line in enumerate(marked):
-        if is_header_below and at != last and COMMENT_TEXT.match(line):
-            continue
-        for separator in separators:
-            if _has_names(line, wanted, separator) and not _is_prose(line, below, separator, is_header_below):
-                return at
-    return last if last_spans_lines else None
+class _Head:
+    """The first lines of a file, by their positions from 0. They are read only as needed, and then kept."""
+
+    def __init__(self, lines: Lines, separators: str) -> None:
+        self._unread = lines
+        self._separators = separators
+        self._lines: list[tuple[int, str]] = []
+
+    def line(self, at: int) -> str | None:
+        while len(self._lines) <= at and (line := next(self._unread, None)):
+            self._lines.append(line)
+        return self._lines[at][1] if 0 <= at < len(self._lines) else None
+
+    def number(self, at: int) -> int:
+        return self._lines[0][0] + at
+
+    def position(self, number: int) -> int:
+        return number - self.number(0)
+
+    def lines_after(self, number: int) -> Lines:
+        return chain(self._lines[self.position(number) + 1 :], self._unread)
+
+    def row_at(self, at: int, separator: str) -> Header:
+        """The row that begins in this line. It has no cells at the end of the file."""
+        texts: list[str] = []
+
+        def read_lines() -> Iterator[str]:
+            while len(texts) < MAX_HEADER_LINES and (text := self.line(at + len(texts))) is not None:
+                texts.append(text)
+                yield text
+
+        cells = next(csv.reader(read_lines(), delimiter=separator, skipinitialspace=True), [])
+        return Header(self.number(at), self.number(at + len(texts) - 1), "".join(texts), separator, cells)
+
+    def header_at(self, at: int, wanted: set[str]) -> Header | None:
+        """The row that begins in this line, if any separator gives it the wanted names."""
+        rows = (self.row_at(at, separator) for separator in self._separators)
+        return next((row for row in rows if wanted.issubset(row.names)), None)
+
+    def header_with_unnamed_first_column(self) -> Header | None:
+        """It must be the first line, because any later one could be a row whose first cell is empty."""
+        rows = (self.row_at(0, separator) for separator in self._separators)
+        return next((row for row in rows if any(row.names) and not row.names[0]), None)
 
 
-def _has_names(line: str, wanted: set[str], separator: str) -> bool:
-    return wanted.issubset(column_names(split_line(line, separator)))
+def _skip_comment(lines: Lines, wanted: set[str], separators: str) -> Lines:
+    """The lines from the first one that is no comment. A file that has only a comment keeps its last line."""
+    filled = (each for each in lines if each[1].strip())
+    current = next(filled)
+    while COMMENT_MARK.match(current[1]) and (below := next(filled, None)):
+        if _may_begin_header(current[1], below[1], wanted, separators):
+            blank_lines = [(number, "\n") for number in range(current[0] + 1, below[0])]
+            return chain([current], blank_lines, [below], lines)
+        current = below
+    return chain([current], lines)
 
 
-def _ends_inside_quotes(line: str, separator: str) -> bool:
-    return split_line(line, separator)[-1].endswith("\n")
+def _may_begin_header(line: str, below: str, wanted: set[str], separators: str) -> bool:
+    """Whether a line that begins with `#` may be the header. `below` is the next line that is not blank."""
+    if COMMENT_TEXT.match(below):
+        return False
+    is_text = COMMENT_TEXT.match(line) is not None
+    if not is_text and line.count('"') % 2:  # A quoted name continues below.
+        return True
+    for separator in separators:
+        cells = split_line(line, separator)
+        # A sentence may mention the columns, but it does not have the shape of the row below it.
+        has_same_spacing = (f"{separator} " in line) == (f"{separator} " in below)
+        has_same_shape = has_same_spacing and len(cells) == len(split_line(below, separator))
+        if wanted.issubset(column_names(cells)) and (has_same_shape or not is_text):
+            return True
+    return False
 
 
-def _is_prose(line: str, below: str, separator: str, is_header_below: bool) -> bool:
-    """Whether a line with the wanted names only mentions them, because the line `below` does not fit it."""
-    if not below or _ends_inside_quotes(below, separator):
-        return is_header_below
-    cells = split_line(line, separator)
-    width_below = len(split_line(below, separator))
-    has_other_spacing = f"{separator} " in line and f"{separator} " not in below
-    if is_header_below:
-        return has_other_spacing or len(cells) != width_below
-    named = [cell for cell in cells if cell.strip()]
-    return has_other_spacing and len(named) > width_below
+def _check_row_above(head: _Head, header: Header, columns: Columns) -> None:
+    """Raise BadRecord if skipping the title would lose a row, as after a file was sorted with its header."""
+    line = head.line(head.position(header.first_line) - 1) or ""
+    cells = split_line(line, header.separator)
+    is_prose = f"{header.separator} " in line and not header.is_padded
+    is_complete = len(cells) >= header.width or not columns.is_whole_row
+    has_wanted_cells = all(_cell(cells, header.position_of(name)) for name in columns.wanted)
+    if is_complete and has_wanted_cells and _count_filled(cells) > 1 and not is_prose:
+        advice = f"move it down, or give --header-line {header.first_line} if it is a title"
+        raise BadRecord(header.first_line - 1, f"this row is above the header: {advice}")
+
+
+def _check_rows_before_data(head: _Head, header: Header, columns: Columns) -> None:
+    """Raise BadRecord if a different header follows before the first row of data."""
+    if header.names == DUMP_NAMES:  # A dump may begin with the key "key" and the value "value".
+        return
+    key = header.position_of(columns.key)
+    at = head.position(header.last_line) + 1
+    while at < MAX_TITLE_LINES and head.line(at) is not None:
+        other = head.header_at(at, columns.wanted)
+        if other is not None and other.names != header.names:
+            raise BadRecord(other.first_line, two_headers(header.first_line, other.first_line))
+        row = head.row_at(at, header.separator)
+        # A row with only one cell may be a further line of a title, and shows nothing.
+        is_data = _cell(row.cells, key) and _count_filled(row.cells) > 1 and not COMMENT_TEXT.match(row.text)
+        if is_data and other is None:
+            return
+        at = head.position(row.last_line) + 1
+
+
+def _cell(cells: list[str], at: int) -> str:
+    return cells[at].strip() if at < len(cells) else ""
+
+
+def _count_filled(cells: list[str]) -> int:
+    return sum(bool(cell.strip()) for cell in cells)
+
+
+def _explain_missing_header(first_line: str, columns: Columns, number: int | None) -> str:
+    shown = repr(first_line.strip()[:80])
+    if number is not None:
+        names = " and ".join(map(repr, sorted(columns.wanted)))
+        return f"--header-line gives the line {shown}, which does not name {names}"
+    if columns.is_whole_row:
+        return (
+            f"no header with the column {columns.key!r} is in the first {MAX_TITLE_LINES} lines, which begin "
+            f"with {shown}: check --row-key and the separator, add a header, or give --header-line. "
+            f"A `#` before a name is part of it, and an unnamed first column is {positional_name(0)!r}"
+        )
+    hint = f"If they have other names, {CHOOSE_COLUMNS_HINT}. If there is no such line, give --no-header"
+    if columns.are_chosen:
+        hint = "Check --key-column and --value-column against the header"
+    example = f"{columns.key},{columns.value}"
+    reason = f"expected JSON objects, or a line with the names of the columns, like {example}"
+    return f"{reason}. {hint}. {ROW_KEY_HINT}"

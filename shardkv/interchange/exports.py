@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from shardkv.interchange.exact_json import Number, Object, fields_of, serialize
-from shardkv.interchange.json_envelope import JQ_WARNING
 from shardkv.interchange.records import BadRecord, Record, Report, from_base64
 
 ETCD_FIELDS = {"header", "kvs", "more", "count"}
@@ -150,7 +149,7 @@ def warn_of_base64(items: list[Any], report: Report) -> None:
     if is_likely:
         report.note(
             "warning: all values look like base64, and were stored as they are. If this is a file for "
-            f"`consul kv import`, load the output of `jq -c 'map(.flags = 0)'` to decode them. {JQ_WARNING}"
+            '`consul kv import`, add "flags": 0 to one of its entries, and load it again to decode them'
         )
 
 

@@ -6,6 +6,7 @@ wrote uncompressed JSON Lines under any name that did not end in .csv.
 
 from __future__ import annotations
 
+import csv
 import gzip
 import io
 import re
@@ -16,11 +17,13 @@ from itertools import chain
 from pathlib import PurePath
 from typing import BinaryIO, cast
 
-from shardkv.interchange.csv_records import SEPARATORS, as_csv, csv_header, read_csv, read_headerless_csv
-from shardkv.interchange.csv_rows import read_csv_rows
+from shardkv.interchange.csv_header import Lines, find_header
+from shardkv.interchange.csv_records import PairTable, as_csv, csv_header, read_headerless_csv
+from shardkv.interchange.csv_rows import RowTable
+from shardkv.interchange.csv_table import SEPARATORS, read_table
 from shardkv.interchange.json_records import as_json, read_json, read_map
 from shardkv.interchange.records import BadRecord, Columns, Record, Report, warn_of_spaces
-from shardkv.wire.util.text_files import UnreadableText, lines_of
+from shardkv.wire.util.text_files import MAX_BYTES, UnreadableText, lines_of
 
 FORMATS = ("jsonl", "csv", "tsv")
 INPUT_FORMATS = (*FORMATS, "map")
@@ -77,19 +80,22 @@ def read_records(
     report: Report | None = None,
     dialect: str | None = None,
     has_header: bool = True,
+    header_line: int | None = None,
 ) -> Iterator[Record]:
-    """Yield a file's records. Without `file_format`, the format is detected.
+    """Yield a file's records. Without `file_format` or `header_line`, the format is detected.
 
     Raises BadRecord, UnreadableText.
     """
     columns, report = columns or Columns(), report or Report()
+    csv.field_size_limit(MAX_BYTES)
     try:
         lines = enumerate(lines_of(_decompressed(stream, name), name, encoding), 1)
         first = next((each for each in lines if each[1].strip()), None)
         if first is None:
             return
         separators = "\t" if file_format == "tsv" else SEPARATORS
-        is_json = file_format == "jsonl" or (file_format is None and first[1].lstrip().startswith(("{", "[")))
+        is_detected = file_format is None and header_line is None
+        is_json = file_format == "jsonl" or (is_detected and first[1].lstrip().startswith(("{", "[")))
         if file_format == "map":
             records = warn_of_spaces(read_map(first, lines), report)
         elif not has_header:
@@ -100,10 +106,8 @@ def read_records(
             records = read_json(first, lines, columns, report)
             if columns.are_chosen:  # Otherwise the file may be a dump, whose keys come from a cluster.
                 records = warn_of_spaces(records, report)
-        elif columns.is_whole_row:
-            records = read_csv_rows(chain([first], lines), columns.key, report, separators, dialect)
         else:
-            records = read_csv(chain([first], lines), columns, report, separators, dialect)
+            records = _read_csv(chain([first], lines), columns, report, separators, dialect, header_line)
         try:
             yield from records
         except BadRecord as error:
@@ -114,6 +118,22 @@ def read_records(
             raise
     except (EOFError, zlib.error, gzip.BadGzipFile) as error:
         raise UnreadableText(f"{name} is a truncated or corrupt gzip file: {error}") from None
+
+
+def _read_csv(
+    lines: Lines,
+    columns: Columns,
+    report: Report,
+    separators: str,
+    dialect: str | None,
+    header_line: int | None,
+) -> Iterator[Record]:
+    header, rows = find_header(lines, columns, separators, header_line)
+    table_type = RowTable if columns.is_whole_row else PairTable
+    table = table_type(header, columns, is_header_certain=header_line is not None)
+    records = read_table(rows, table, report, dialect)
+    # The keys of a dump come from a cluster, so their spaces are no typing errors.
+    yield from records if table.is_dump else warn_of_spaces(records, report)
 
 
 def _decompressed(stream: BinaryIO, name: str) -> BinaryIO:

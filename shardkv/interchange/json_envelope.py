@@ -7,17 +7,11 @@ An array holds rows if one of its elements is an object with the key's field.
 
 from __future__ import annotations
 
-import json
-import shlex
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from shardkv.interchange.exact_json import Object
 from shardkv.wire.util.bounded_json import MAX_DEPTH
-from shardkv.wire.util.text import plural
-
-# Every message that advises jq has this sentence, because rounded ids would be loaded as other keys.
-JQ_WARNING = "That needs jq 1.7 or later if numbers have more than 15 digits, because older versions round them"
 
 
 class RowArray(NamedTuple):
@@ -30,28 +24,6 @@ class RowArray(NamedTuple):
     def name(self) -> str:
         """The path, for messages."""
         return repr(".".join(self.path)[:80])
-
-    @property
-    def selector(self) -> str:
-        """The path as a filter of jq."""
-        return "".join(f".{json.dumps(name)}" for name in self.path)
-
-
-def jq_command(program: str) -> str:
-    """A shell command for a message.
-
-    The program must fail on no row. jq would leave that row out and may still exit with 0, so that the rest
-    is loaded without an error. Instead, it passes on what it cannot convert, which `load` then rejects.
-    """
-    return f"`jq -c {shlex.quote(program)}`"
-
-
-def extraction_advice(arrays: list[RowArray], has_more_lines: bool = False) -> str:
-    """The command that extracts the rows of the first array, and how many other arrays have rows."""
-    first, *others = arrays
-    rows = f"(({first.selector})? // [.])" if has_more_lines else first.selector
-    more = f", and likewise from {plural(len(others), 'other array')}" if others else ""
-    return jq_command(f"{rows}[]") + more
 
 
 def is_row(item: Any, key: str) -> bool:
@@ -67,11 +39,6 @@ def row_arrays(document: Any, key: str) -> list[RowArray]:
     if arrays and [value for _, value in document.members] == [[]]:
         return arrays  # The object has nothing but an empty array.
     return [array for array in arrays if any(is_row(item, key) for item in array.rows)]
-
-
-def empty_arrays(document: Any, key: str) -> list[RowArray]:
-    """The empty arrays in the places where `row_arrays` looks."""
-    return [array for array in _all_arrays(document, key) if not array.rows]
 
 
 def _all_arrays(document: Any, key: str) -> list[RowArray]:

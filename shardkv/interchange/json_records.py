@@ -6,7 +6,7 @@
 {"base64": "…"}. A value that is not a string is stored as JSON, with every number as it was written.
 
 All records of a file have one format: this one, or that of another store (`exports.py`). In an array, any entry
-can identify the store. In JSON Lines the first one must, because a pipe is loaded while it is read.
+can identify the store. In JSON Lines the first one must, because a file is not kept in memory.
 
 With `Columns.whole_row`, each object is a table's row: one field is the key, and the object is the value.
 """
@@ -24,16 +24,7 @@ from typing import Any
 
 from shardkv.interchange import exports
 from shardkv.interchange.exact_json import Number, Object, fields_of, parse, quote, serialize
-from shardkv.interchange.json_envelope import (
-    JQ_WARNING,
-    RowArray,
-    empty_arrays,
-    extraction_advice,
-    fields_outside,
-    is_row,
-    jq_command,
-    row_arrays,
-)
+from shardkv.interchange.json_envelope import RowArray, fields_outside, is_row, row_arrays
 from shardkv.interchange.records import (
     ROW_KEY_HINT,
     BadRecord,
@@ -49,21 +40,15 @@ from shardkv.wire.util.bounded_json import MAX_BYTES
 from shardkv.wire.util.text import format_mib
 
 MIXED_HINT = "give all records the same fields, or put each format in a file of its own"
-MAP_HINT = "If the names in this object are the keys, give --format map"
-MAP_OF_ROWS_HINT = f"If this is a map of rows, convert it with `jq -c '.[]'`. {JQ_WARNING}"
+SHAPES = (
+    "JSON must have one object on each line, or one array of objects, which may be inside an object. "
+    "With --format map, it is one object whose names are the keys"
+)
+DUMPED_TTL = "the records that are in the format of `dump` have kept their `ttl`, so those keys expire"
 # MongoDB's Extended JSON wraps these types of id around a string, which is the key.
 MONGODB_IDS = ("$oid", "$numberInt", "$numberLong")
-# These are programs for `jq_command`.
-SPLIT_ARRAYS = 'if type == "array" then .[] else . end'
-NAME_CELLS = '.[0] as $names | .[1:][] | arrays |= with_entries(.key |= ($names[.] // "column \\(. + 1)"))'
-COMPOUND_KEYS = 'iterables | select(keys != ["base64"])'
-JOIN_PARTS = '[.. | scalars] | join("/")'
 
 Lines = Iterator[tuple[int, str]]
-
-
-class _CompoundKey(ValueError):
-    """A key is an object or an array."""
 
 
 def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Report) -> Iterator[Record]:
@@ -73,11 +58,7 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
     """
     number, line = first
     if line.lstrip().startswith("["):
-        items = _document(first, lines)
-        if items and _is_header(items[0], columns.key):
-            reason = f"the rows are arrays below a header: convert them with {jq_command(NAME_CELLS)}"
-            raise BadRecord(1, f"{reason}. {JQ_WARNING}", "record")
-        yield from _array_records(RowArray((), items), columns, report)
+        yield from _array_records(RowArray((), _document(first, lines)), columns, report)
         return
     head, spans_lines = _first_object(first, lines)
     later_objects = ((at, _parse_line(at, text)) for at, text in lines if text.strip())
@@ -92,10 +73,13 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
         report.ignore(fields_outside(head, array))
         yield from _array_records(array, columns, report)
         return
-    if columns.is_whole_row and not is_row(head, columns.key) and (empty := empty_arrays(head, columns.key)):
-        raise BadRecord(number, _explain_empty_array(empty[0], columns.key, _has_more(lines)))
     if spans_lines:
-        raise BadRecord(number, _explain_long_object(head, arrays, columns.key))
+        reason = "this is not one JSON object on one line"
+        if arrays:
+            reason = f"both the object and the rows in {arrays[0].name} have the field {columns.key!r}"
+        elif not is_row(head, columns.key):
+            reason += f", and no array in it has objects with the field {columns.key!r}"
+        raise BadRecord(number, f"{reason}. {SHAPES}")
     count = 0
     try:
         for record in _records(objects, "line", _find_store([head], columns), columns, report):
@@ -104,13 +88,12 @@ def read_json(first: tuple[int, str], lines: Lines, columns: Columns, report: Re
     except BadRecord as error:
         is_record = is_row(head, columns.key) and (columns.are_chosen or is_row(head, columns.value))
         if not count and not is_record and not _has_more(lines):
-            error.args = (f"{error}. {MAP_HINT}",)
+            error.args = (f"{error}. {SHAPES}",)
         raise
     if arrays and count == 1 and columns.is_whole_row:
         report.note(
             f"warning: the whole file was loaded as one row, because it has the field {columns.key!r}. "
-            f"To load the rows in {arrays[0].name} instead, extract them with {extraction_advice(arrays)}. "
-            f"{JQ_WARNING}"
+            f"To load the rows in {arrays[0].name} instead, save that array alone"
         )
 
 
@@ -136,57 +119,23 @@ def _has_more(lines: Lines) -> bool:
     return any(text.strip() for _, text in lines)
 
 
-def _is_header(item: Any, key: str) -> bool:
-    """Whether the item is an array of different names, one of which is `key`."""
-    if not isinstance(item, list):
-        return False
-    names = {name.strip().lower() for name in item if isinstance(name, str)}
-    return key in names and len(names) == len(item)
-
-
 def _array_records(array: RowArray, columns: Columns, report: Report) -> Iterator[Record]:
     store = _find_store(array.rows, columns)
     if store is None and not array.path and columns.have_default_names:
         exports.warn_of_base64(array.rows, report)
-    rows = f"{array.selector or '.'}[]"
-    return _records(enumerate(array.rows, 1), "record", store, columns, report, rows)
+    return _records(enumerate(array.rows, 1), "record", store, columns, report)
 
 
 def _only_array(number: int, arrays: list[RowArray], lines: Lines, key: str) -> RowArray:
     """The array with all rows of the file. Raises BadRecord if there may be rows elsewhere."""
     array, *others = arrays
     if _has_more(lines):
-        advice = f"if each line is a page of rows, extract them with {extraction_advice(arrays, True)}"
-        raise BadRecord(number, f"it has no field {key!r}: {advice}. {JQ_WARNING}")
-    if others:
-        advice = f"extract them with {extraction_advice(arrays)}"
-        raise BadRecord(number, f"both {array.name} and {others[0].name} have rows: {advice}. {JQ_WARNING}")
-    return array
-
-
-def _explain_empty_array(array: RowArray, key: str, has_more_lines: bool) -> str:
-    """Such an object may be an empty table, but also an API's error, or a row that lacks its key."""
-    return (
-        f"it has no field {key!r}, and its array {array.name} is empty. If the rows belong there, it has none "
-        f"to load: to accept that, extract them with {extraction_advice([array], has_more_lines)}. "
-        f"{JQ_WARNING}. If they do not belong there, check --row-key and the file"
-    )
-
-
-def _explain_long_object(document: Any, arrays: list[RowArray], key: str) -> str:
-    """Why an object that spans several lines cannot be loaded, and what to do."""
-    if arrays:
-        return (
-            f"both the object and the rows in {arrays[0].name} have the field {key!r}: "
-            f"extract the rows with {extraction_advice(arrays)}, or make the object one row with `jq -c .`. "
-            f"{JQ_WARNING}"
+        raise BadRecord(
+            number, f"it has no field {key!r}, and further lines follow its array of rows. {SHAPES}"
         )
-    reason = "this is not one JSON object on one line"
-    join = "join the lines of a record with `jq -c .`"
-    if is_row(document, key):
-        return f"{reason}: {join}. {JQ_WARNING}. {MAP_HINT}"
-    no_rows = f"No array in it has objects with the field {key!r}"
-    return f"{reason}. {MAP_HINT}. Otherwise {join}. {MAP_OF_ROWS_HINT}. {no_rows}"
+    if others:
+        raise BadRecord(number, f"both {array.name} and {others[0].name} have rows. {SHAPES}")
+    return array
 
 
 def _first_object(first: tuple[int, str], lines: Lines) -> tuple[Any, bool]:
@@ -219,13 +168,8 @@ def _document(first: tuple[int, str], lines: Lines, is_map: bool = False) -> Any
     for _, line in chain([first], lines):
         if text.tell() + len(line) > MAX_BYTES:
             limit = format_mib(MAX_BYTES)
-            reason = (
-                f"an array may have {limit}: write one object a line instead, "
-                "with `jq -c '.[]'`, or with `jq -c '.NAME[]'` if the array is in the field NAME"
-            )
-            if is_map:
-                reason = f"a map may have {limit}: load the output of `jq -c 'to_entries[]'` without --format"
-            raise BadRecord(first_number, f"{reason}. {JQ_WARNING}")
+            advice = "write one object on each line instead" + (", without --format" if is_map else "")
+            raise BadRecord(first_number, f"{'a map' if is_map else 'an array'} may have {limit}: {advice}")
         text.write(line)
     try:
         return parse(text.getvalue())
@@ -238,7 +182,7 @@ def _document(first: tuple[int, str], lines: Lines, is_map: bool = False) -> Any
         elif number == first_number:
             reason += ". If it is CSV, give --format csv"
         elif is_series:
-            reason += f". Convert a series of objects or arrays with {jq_command(SPLIT_ARRAYS)}. {JQ_WARNING}"
+            reason += f". {SHAPES}"
         elif first_line.strip() not in ("{", "["):
             reason += f", in the value that begins in line {first_number}"
         raise BadRecord(number, reason) from None
@@ -268,13 +212,10 @@ def _records(
     store: exports.Store | None,
     columns: Columns,
     report: Report,
-    rows: str = ".",
 ) -> Iterator[Record]:
-    """Read all numbered items in one format: as whole rows, entries of `store`, or plain records.
-
-    `rows` is the filter with which jq finds the items in the file.
-    """
-    used = {columns.key, columns.value, "ttl"}
+    """Read all numbered items in one format: as whole rows, entries of `store`, or plain records."""
+    usual_ttl_name = columns.ttl_name(is_dump=False)
+    used = {columns.key, columns.value, usual_ttl_name}
     for number, item in items:
         try:
             if columns.is_whole_row:
@@ -287,26 +228,26 @@ def _records(
                 if entry is not None:
                     yield Record(number, *entry, None, unit)
                 continue
+            ttl_name = usual_ttl_name
             if not used.issuperset(fields):
-                unknown = fields.keys() - used
+                ttl_name = columns.ttl_name(is_dump=_is_dumped(item))
+                unknown = fields.keys() - used - {ttl_name}
                 _check_unknown_fields(fields, unknown, columns)
                 report.ignore(unknown)
-            key, value, ttl = _plain_entry(fields, columns)
+                if ttl_name not in used:
+                    report.note(DUMPED_TTL)
+            key, value, ttl = _plain_entry(fields, columns, ttl_name)
             yield Record(number, key, value, ttl, unit)
-        except _CompoundKey:
-            raise BadRecord(number, _explain_compound_key(item, columns.key, rows), unit) from None
         except ValueError as error:
             raise BadRecord(number, str(error), unit) from None
 
 
-def _explain_compound_key(row: Object, key: str, rows: str) -> str:
-    written = next(name for name, _ in row.members if name.strip().lower() == key)
-    program = f"({rows} | .{quote(written)}? | {COMPOUND_KEYS}) |= ({JOIN_PARTS})"
-    return (
-        "the key is an object or an array: if the table is stored by column, "
-        'write one object a line (in pandas, to_json(orient="records", lines=True)). '
-        f"If the key is wrapped or has several parts, join them with {jq_command(program)}. {JQ_WARNING}"
-    )
+def _is_dumped(item: Any) -> bool:
+    """Whether the item has exactly the fields that `dump` writes for a key with a TTL."""
+    match item:
+        case Object([("key", _), ("value", _), ("ttl", Number())]):
+            return True
+    return False
 
 
 def _check_unknown_fields(fields: dict[str, Any], unknown: set[str], columns: Columns) -> None:
@@ -331,15 +272,18 @@ def _store_entry(
     unknown = fields.keys() - store.fields
     # Only an entry that names no store may have further fields, and only if the user has chosen the columns.
     # Even then `ttl` is an error, because ignoring it would make the key permanent.
-    if unknown and (identifies_store or "ttl" in unknown or not columns.are_chosen):
-        name = "ttl" if "ttl" in unknown else min(unknown)[:40]
+    ttl_name = columns.ttl or "ttl"
+    if unknown and (identifies_store or ttl_name in unknown or not columns.are_chosen):
+        name = ttl_name if ttl_name in unknown else min(unknown)[:40]
         raise ValueError(f"the file has entries of {store.name}, which have no field {name!r}: {MIXED_HINT}")
     if not identifies_store:
         report.note(f"the file has entries of {store.name}, so all of its records were decoded from base64")
     return store.decode(fields, report)
 
 
-def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes, float | None]:
+def _plain_entry(
+    fields: dict[str, Any], columns: Columns, ttl_name: str | None
+) -> tuple[bytes, bytes, float | None]:
     """The key, the value and the TTL of a plain record. Raises ValueError."""
     key = fields.get(columns.key)
     value = fields.get(columns.value)
@@ -349,15 +293,13 @@ def _plain_entry(fields: dict[str, Any], columns: Columns) -> tuple[bytes, bytes
             raise ValueError(f"its {name} is null: write a string, or leave the record out")
         hint = f". {ROW_KEY_HINT}" if columns.are_chosen else ""
         raise ValueError(f"it has no {name}{hint}")
-    # A field named "ttl" that the user has chosen as the key or the value is no TTL.
-    has_ttl = "ttl" in fields and "ttl" not in (columns.key, columns.value)
-    return _key_bytes(key), _bytes(value), _ttl(fields["ttl"]) if has_ttl else None
+    return _key_bytes(key), _bytes(value), _ttl(fields[ttl_name]) if ttl_name in fields else None
 
 
 def _row_entry(item: Any, key_name: str, report: Report) -> tuple[bytes, bytes]:
     """The key of a row, which is empty if it is null, and the whole row as JSON. Raises ValueError."""
     if not isinstance(item, Object):
-        raise ValueError(f"expected an object with the field {key_name!r}")
+        raise ValueError(f"expected an object with the field {key_name!r}. {SHAPES}")
     fields = dict(item.members)
     if len(fields) < len(item.members):
         [(repeated, _)] = Counter(name for name, _ in item.members).most_common(1)
@@ -375,9 +317,7 @@ def _find_key_field(written: tuple[str, ...], key_name: str) -> tuple[str, froze
     """The name of the key's field as it is written, and all names in lower case. Raises ValueError."""
     names = [name.strip().lower() for name in written]
     if key_name not in names:
-        raise ValueError(
-            f"it has no field {key_name!r}: check --row-key, and give each row a key. {MAP_OF_ROWS_HINT}"
-        )
+        raise ValueError(f"it has no field {key_name!r}: check --row-key, and give each row a key")
     if names.count(key_name) > 1:
         raise ValueError(f"two fields have the name {key_name!r}: rename one")
     return written[names.index(key_name)], frozenset(names)
@@ -390,7 +330,10 @@ def _key_bytes(key: Any) -> bytes:
     match key:
         case Object([(wrapper, str(text))]) if wrapper in MONGODB_IDS:
             return _bytes(text)
-    raise _CompoundKey
+    raise ValueError(
+        "the key is an object or an array, but must be a string or a number. If the table is stored by column, "
+        'write one object on each line (in pandas, to_json(orient="records", lines=True))'
+    )
 
 
 def _is_base64(value: Any) -> bool:

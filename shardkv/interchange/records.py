@@ -47,14 +47,16 @@ class Columns(NamedTuple):
     value: str = "value"
     are_chosen: bool = False  # The user named them, so other columns are ignored instead of rejected.
     is_whole_row: bool = False  # The value is the whole row as a JSON object, so `value` names nothing.
+    ttl: str | None = None  # The user has named this column as the TTL.
 
     @classmethod
-    def chosen(cls, key: str | None, value: str | None) -> Columns:
-        if key is None and value is None:
+    def chosen(cls, key: str | None, value: str | None, ttl: str | None = None) -> Columns:
+        if key is None and value is None and ttl is None:
             return cls()
         key_name = (key or "key").strip().lower()
         value_name = (value or "value").strip().lower()
-        return cls(key_name, value_name, are_chosen=True)
+        ttl_name = None if ttl is None else ttl.strip().lower()
+        return cls(key_name, value_name, are_chosen=True, ttl=ttl_name)
 
     @classmethod
     def whole_row(cls, key: str) -> Columns:
@@ -63,6 +65,21 @@ class Columns(NamedTuple):
     @property
     def have_default_names(self) -> bool:
         return self.key == "key" and self.value == "value"
+
+    @property
+    def wanted(self) -> set[str]:
+        """The names by which a header is recognized."""
+        return {self.key} if self.is_whole_row else {self.key, self.value}
+
+    def ttl_name(self, is_dump: bool) -> str | None:
+        """The column whose seconds make a key expire, if there may be one.
+
+        In a table that was not made for `load`, a column `ttl` may mean anything, as it does for DNS records.
+        """
+        if self.ttl is not None:
+            return self.ttl
+        is_our_format = is_dump or not self.are_chosen
+        return "ttl" if is_our_format and "ttl" not in (self.key, self.value) else None
 
 
 class Report:
@@ -87,7 +104,7 @@ class Report:
             self.notes.append(text)
 
     def note_stored_ttl(self, names: Container[str]) -> None:
-        """Warn if a whole row has a `ttl`, which in any other load would make its key expire."""
+        """Warn if a whole row has a `ttl`, which the user may expect to make its key expire."""
         if "ttl" in names:
             self.note("warning: with --row-key, `ttl` is stored like any other field, and no key expires")
 
@@ -116,8 +133,9 @@ class Report:
             notes.append(f"these fields of {source} were ignored: {_format_names(self._ignored)}")
         if self._expiries:
             notes.append(
-                f"warning: {source} may have an expiry in {_format_names(self._expiries)}, which was ignored. "
-                "Keys without `ttl` never expire: write the remaining seconds in `ttl`, and load the file again"
+                f"warning: these fields of {source} were ignored, so they make no key expire: "
+                f"{_format_names(self._expiries)}. If one has the seconds that a key has left, load the file "
+                "again with --ttl-column"
             )
         self._ignored.clear()
         self._expiries.clear()
@@ -161,7 +179,7 @@ def _format_names(names: set[str]) -> str:
 def expiry_advice(names: Iterable[str]) -> str:
     """A sentence to append to an error about unknown fields, if one of them looks like an expiry."""
     name = min(filter(EXPIRY_NAME.search, names), default=None)
-    return f". {name[:40]!r} would be ignored: keys expire only by `ttl`, in seconds from now" if name else ""
+    return f". {name[:40]!r} would be ignored, unless --ttl-column names it" if name else ""
 
 
 def from_base64(text: object) -> bytes:

@@ -89,7 +89,7 @@ def test_files_load_in_the_dialects_that_people_save(text: str) -> None:
         ('[{"key": "a", "value": "1"},\n{"key": "b"}]', "record 2: it has no value"),
         ('[{"key": "a", "value": "1"},\n', "line 2: this is not JSON"),
         ('{\n"key": "a"}\n', "line 1: this is not one JSON object on one line"),
-        ('{\n"a": "1",\n"b": "2"\n}\n', "line 1: this is not one JSON object on one line. If the names in"),
+        ('{\n"a": "1",\n"b": "2"\n}\n', "line 1: this is not one JSON object on one line, and no array"),
         ('{"key": "a", "value": null}\n', "line 1: its value is null"),
         ("key,value,,\na,Hello, world,\n", "line 2: cell 3 is under a column without a name: quote"),
         (",key,value\n0,a,1\n", "line 2: cell 1 is under a column without a name: delete"),
@@ -273,9 +273,35 @@ def test_a_value_whose_escapes_exceed_a_line_is_dumped_in_base64(monkeypatch: py
     ],
 )
 def test_columns_can_be_chosen(text: str) -> None:
-    assert read(text.encode(), columns=Columns.chosen("id", "EMAIL")) == [(b"7", b"ada@example.org", 60)]
+    assert read(text.encode(), columns=Columns.chosen("id", "EMAIL")) == [(b"7", b"ada@example.org", None)]
+    _, warning = notes_about(text.encode(), Columns.chosen("id", "EMAIL"))
+    assert "were ignored, so they make no key expire: 'ttl'" in warning and "--ttl-column" in warning
+    assert read(text.encode(), columns=Columns.chosen("id", "EMAIL", "TTL")) == [(b"7", b"ada@example.org", 60)]
     with pytest.raises(BadRecord, match=r"line 1: .*mail"):
         read(text.encode(), columns=Columns.chosen("id", "mail"))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"key,value,ttl,left\na,1,soon,9\nb,2,,\n",
+        b'[{"key":"a","value":1,"ttl":[],"Left":9},{"key":"b","value":2}]',
+    ],
+)
+def test_only_the_named_column_has_the_ttls(text):
+    assert read(text, columns=Columns.chosen(None, None, "left")) == [(b"a", b"1", 9), (b"b", b"2", None)]
+    assert read(text, columns=Columns.chosen("key", None)) == [(b"a", b"1", None), (b"b", b"2", None)]
+
+
+def test_a_missing_column_of_ttls_is_an_error():
+    with pytest.raises(BadRecord, match="line 1: the header has no column 'left': check --ttl-column"):
+        read(b"key,value\na,1\n", columns=Columns.chosen(None, None, "left"))
+
+
+@pytest.mark.parametrize("text", [as_json(b"a", b"1", 9), csv_header() + as_csv(b"a", b"1", 9)])
+@pytest.mark.parametrize("columns", [Columns(), Columns.chosen("key", "value")])
+def test_a_dump_keeps_its_ttls_even_if_its_columns_are_chosen(text, columns):
+    assert read(text.encode(), columns=columns) == [(b"a", b"1", 9)]
 
 
 def test_chosen_columns_do_not_hide_an_unquoted_separator() -> None:
@@ -419,9 +445,9 @@ def test_ignored_fields_are_named_and_an_expiry_gets_a_warning(expiry):
     entries = [{"key": "a", "value": "1", "ttl": 5}, {"key": "b", "value": "2", "release": 1, expiry: 60}]
     table = f"key,value,release,{expiry}\nb,2,1,60\n".encode()
     for text in (json.dumps(entries).encode(), as_lines(entries), table):
-        ignored, warning = notes_about(text, Columns.chosen("key", "value"))
+        ignored, warning = notes_about(text, Columns.chosen("key", "value", None if text == table else "ttl"))
         assert ignored == "these fields of it were ignored: 'release'"
-        assert warning.startswith(f"warning: it may have an expiry in '{expiry.lower()}'")
+        assert warning.startswith("warning: ") and f"make no key expire: '{expiry.lower()}'." in warning
         with pytest.raises(BadRecord, match=f"'{expiry.lower()}' would be ignored"):
             read(text)
 

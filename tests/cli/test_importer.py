@@ -46,7 +46,9 @@ class Target:
         clerk = double_of(ShardClerk, limits=lambda: Limits(key_bytes=4, value_bytes=4))
         importer = Importer(lambda: nullcontext(clerk), self._progress, self.notes.append)
         with patch.object(load_dump, "start_batch", self._start_batch):
-            return importer.load_files(files, after, needs_unique_keys)
+            count = importer.load_files(files, after, needs_unique_keys)
+        self.notes += importer.report.notes
+        return count
 
     def _start_batch(self, clerk, writes):
         keys = [key for _, key, _ in writes]
@@ -79,7 +81,16 @@ def test_two_files_may_share_a_key_unless_keys_must_be_unique():
     with pytest.raises(Failed, match=r"the key 'k' is also in line 1 of a\.jsonl"):
         target.load(*files, needs_unique_keys=True)
     assert not target.keys
-    assert target.load(*files) == 2
+    assert target.load(*files) == 1
+
+
+def test_a_load_reports_its_keys_and_the_records_that_repeat_one(monkeypatch):
+    monkeypatch.setattr(load_dump, "BATCH_KEYS", 2)
+    target = Target()
+    assert target.load(file_of("a.jsonl", "abca"), file_of("b.jsonl", "bd")) == 4
+    assert target.notes == ["warning: 2 records have the same key as an earlier one, and the last one wins"]
+    with pytest.raises(Failed, match=r"1 key of a\.jsonl was loaded, and perhaps some more: `--after 2`"):
+        target.load(file_of("a.jsonl", ["a", "a", "down"]))
 
 
 def test_after_skips_lines_only_in_the_first_file():
@@ -115,12 +126,14 @@ def load_batches(batches, after=0, end=None):
     """Load one record for each of these started batches. Then the source raises `end`."""
 
     def records():
-        yield from (Record(line, b"k", b"v", None) for line in range(1, len(batches) + 1))
+        yield from (Record(line, b"%d" % line, b"v", None) for line in range(1, len(batches) + 1))
         if end is not None:
             raise end
 
     with patch.object(load_dump, "BATCH_KEYS", 1), patch.object(load_dump, "start_batch", side_effect=batches):
-        return BatchLoader("it", records(), after).load(None, KeyCounter("loaded"))
+        loader = BatchLoader("it", records(), after)
+        loader.load(None, KeyCounter("loaded"))
+    return loader.keys.count()
 
 
 def test_two_batches_are_in_flight():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import gzip
 import io
 import json
@@ -12,12 +13,13 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from shardkv.admin import load_dump
 from shardkv.cli.key_counter import KeyCounter
-from shardkv.client import Busy, Entry, ShardClerk
+from shardkv.client import Busy, DeadlineExceeded, Entry, OutOfSpace, ShardClerk
 from shardkv.interchange.files import read_records
 from shardkv.interchange.records import Report
 from shardkv.testing import SHARDKV, ThrowawayCluster
@@ -62,12 +64,12 @@ def test_a_bad_line_loads_nothing_and_an_interrupted_load_can_resume(
     result = run(shardkv_cluster, "load", str(bad))
     assert result.exit_code == 1 and "bad.jsonl, line 11: key '' has 0 bytes" in result.stderr
     assert shardkv_clerk.count() == 0
-    # The end of a pipe cannot be checked before its beginning is loaded.
-    records = load_dump.LoadInput("a pipe", io.BytesIO(bad.read_bytes()), read_records, b"").records(
-        Limits(), Report()
-    )
-    with pytest.raises(load_dump.Failed, match=r"line 11.* 8 keys of a pipe were loaded: `--after 8` resumes"):
-        load_dump.BatchLoader("a pipe", records, 0).load(shardkv_clerk, KeyCounter("loaded"))
+    # A file may change after its check.
+    changed = load_dump.LoadInput("it", io.BytesIO(bad.read_bytes()), read_records, b"")
+    with pytest.raises(load_dump.Failed, match=r"line 11.* 8 keys of it were loaded: `--after 8` resumes"):
+        load_dump.BatchLoader("it", changed.records(Limits(), Report()), 0).load(
+            shardkv_clerk, KeyCounter("loaded")
+        )
     assert shardkv_clerk.count() == 8
     result = run(shardkv_cluster, "load", "--after", "8", "-", given="".join(good).encode())
     assert result.output == "2 keys were loaded\n" and shardkv_clerk.count() == 10
@@ -181,33 +183,29 @@ def test_after_skips_lines_of_the_first_file_only(
 
 @pytest.mark.processes
 def test_sigterm_says_how_to_resume(
-    shardkv_cluster: ThrowawayCluster, shardkv_clerk: ShardClerk, tmp_path: Path
+    shardkv_cluster: ThrowawayCluster,
+    shardkv_clerk: ShardClerk,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     first = tmp_path / "first.csv"
     first.write_text("key,value\nfirst,1\n")
-    # `write` returns only after the first batch is loaded, because the rest does not fit into the buffers.
-    lines = "".join(json.dumps({"key": f"k{number}", "value": "x" * 100_000}) + "\n" for number in range(70))
-    command = [
-        sys.executable,
-        "-m",
-        "shardkv",
-        "load",
-        "--controllers",
-        shardkv_cluster.controllers[0],
-        str(first),
-        "-",
-    ]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as load:
-        assert load.stdin is not None and load.stderr is not None
-        load.stdin.write(lines)
-        load.stdin.flush()
-        load.send_signal(signal.SIGTERM)
-        load.stdin.close()
-        message = load.stderr.read()
-    # A batch has 21 lines, and the next two may still be in flight.
-    resume = re.search(r"resume with `(--after (21|42|63) -)`", message)
-    assert load.returncode == 130 and resume is not None, message
-    result = run(shardkv_cluster, "load", *resume[1].split(), given=lines.encode())
+    lines = "".join(json.dumps({"key": f"k{number}", "value": "x"}) + "\n" for number in range(70)).encode()
+    start_batch = load_dump.start_batch
+
+    def start_until_signal(clerk, writes):
+        if writes[0][1] == b"k42":
+            signal.raise_signal(signal.SIGTERM)
+        return start_batch(clerk, writes)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(load_dump, "BATCH_KEYS", 21)
+        patch.setattr(load_dump, "start_batch", start_until_signal)
+        stopped = run(shardkv_cluster, "load", str(first), "-", given=lines)
+    # The second batch may still be in flight.
+    resume = re.search(r"resume with `(--after (21|42) -)`", stopped.stderr)
+    assert stopped.exit_code == 130 and resume is not None, stopped.stderr
+    result = run(shardkv_cluster, "load", *resume[1].split(), given=lines)
     assert result.output == f"{70 - int(resume[2])} keys were loaded\n"
     assert shardkv_clerk.count(prefix="k") == 70
 
@@ -251,7 +249,7 @@ def test_a_dump_onto_a_symbolic_link_replaces_its_target(tmp_path):
         assert link.is_symlink() and (tmp_path / "target").read_bytes() == content
 
 
-def test_a_pipe_that_claims_to_be_seekable_is_read_once():
+def test_a_pipe_that_claims_to_be_seekable_is_copied(monkeypatch):
     class WindowsPipe(io.FileIO):
         def seekable(self):
             return True
@@ -263,9 +261,27 @@ def test_a_pipe_that_claims_to_be_seekable_is_read_once():
     os.write(writing, b"key,value\na,1\n")
     os.close(writing)
     with WindowsPipe(reading) as pipe:
-        source = load_dump.LoadInput("-", pipe, read_records, b"")
-        source.check(Limits(), KeyCounter("checked"))
-        assert [record.key for record in source.records(Limits(), Report())] == [b"a"]
+        monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=pipe))
+        with load_dump.open_inputs(["-"], read_records, b"") as (source,):
+            source.check(Limits(), KeyCounter("checked"))
+            assert [record.key for record in source.records(Limits(), Report())] == [b"a"]
+
+
+def test_a_pipe_that_does_not_fit_on_the_disk_loads_nothing(monkeypatch):
+    class FullDisk(io.BytesIO):
+        def write(self, data):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    reading, writing = os.pipe()
+    os.write(writing, b"key,value\na,1\n")
+    os.close(writing)
+    monkeypatch.setattr(load_dump.tempfile, "TemporaryFile", lambda buffering: FullDisk())
+    with open(reading, "rb") as pipe:
+        monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=pipe))
+        with pytest.raises(
+            load_dump.Failed, match=r"nothing was loaded, .* standard input .*No space.* TMPDIR"
+        ):
+            load_dump.open_inputs(["-"], read_records, b"").__enter__()
 
 
 @pytest.mark.processes
@@ -297,23 +313,31 @@ def test_a_closed_pipe_ends_a_dump_silently_on_windows(shardkv_cluster, shardkv_
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("options", "rejections", "status", "is_snapshot"),
-    [((), 1, 0, True), ((), 2, 0, False), (("--snapshot",), 1, 0, True), (("--snapshot",), 2, 1, None)],
+    ("errors", "timeouts", "has_snapshot"),
+    [
+        ([Busy], [None, 120], True),
+        ([Busy, Busy], [None, 120], False),
+        ([DeadlineExceeded], [None], False),
+        ([OutOfSpace], [None], False),
+    ],
 )
-def test_a_dump_waits_for_a_snapshot_and_falls_back_only_by_default(
-    shardkv_cluster, monkeypatch, tmp_path, options, rejections, status, is_snapshot
+def test_a_dump_waits_for_a_snapshot_and_fails_without_one(
+    shardkv_cluster, monkeypatch, tmp_path, errors, timeouts, has_snapshot
 ):
-    take, timeouts = load_dump.take_snapshot, []
+    take, seen = load_dump.take_snapshot, []
 
-    def take_when_free(clerk, ranges, timeout, is_optional):
-        timeouts.append(timeout)
-        if len(timeouts) <= rejections:
-            raise Busy("64 snapshots are open in this group")
-        return take(clerk, ranges, timeout, is_optional)
+    def take_after_errors(clerk, ranges, timeout):
+        seen.append(timeout)
+        if len(seen) <= len(errors):
+            raise errors[len(seen) - 1]("not now")
+        return take(clerk, ranges, timeout)
 
-    monkeypatch.setattr(load_dump, "take_snapshot", take_when_free)
-    result = run(shardkv_cluster, "dump", str(tmp_path / "all"), "-o", "json", *options)
-    assert timeouts == [None, 120] and "waiting up to 120 s for a snapshot: 64 snapshots" in result.stderr
-    assert (result.exit_code, json.loads(result.stdout).get("snapshot")) == (status, is_snapshot)
-    assert (tmp_path / "all").exists() == (status == 0)
-    assert ("not a consistent snapshot" in result.stderr) == (is_snapshot is False)
+    monkeypatch.setattr(load_dump, "take_snapshot", take_after_errors)
+    result = run(shardkv_cluster, "dump", str(tmp_path / "all"))
+    assert seen == timeouts and ("waiting up to 120 s for a snapshot: not now" in result.stderr) == (
+        Busy in errors
+    )
+    assert (result.exit_code == 0) == (tmp_path / "all").exists() == has_snapshot
+    assert ("--no-snapshot" in result.stderr) != has_snapshot
+    live = run(shardkv_cluster, "dump", str(tmp_path / "all"), "--no-snapshot", "-o", "json")
+    assert live.exit_code == 0 and json.loads(live.stdout)["snapshot"] is False

@@ -159,7 +159,15 @@ def test_a_first_row_without_a_value_gets_a_warning(text, count):
     "options",
     [
         *(f"--no-header {other}" for other in ("--format map", "--format jsonl", "--from x", "--row-key a")),
-        *(f"--format map {other}" for other in ("--key-column a", "--value-column a", "--from x")),
+        *(
+            f"--format map {other}"
+            for other in ("--key-column a", "--value-column a", "--from x", "--ttl-column a")
+        ),
+        *(
+            f"--header-line 2 {other}"
+            for other in ("--no-header", "--format map", "--format jsonl", "--from x")
+        ),
+        "--ttl-column a --from x",
     ],
 )
 def test_conflicting_options_are_rejected(options):
@@ -170,7 +178,16 @@ def test_conflicting_options_are_rejected(options):
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("option", "form", "pair", "bad"),
-    [("--format=map", '{%s"last": 1}', '"k%d": 1,', '"": 1,'), ("--no-header", "%slast,1\n", "k%d,1\n", "k\n")],
+    [
+        (
+            "--format=jsonl",
+            '%s{"key": "last", "value": 1}',
+            '{"key": "k%d", "value": 1}\n',
+            '{"key": "k", "val\n',
+        ),
+        ("--format=map", '{%s"last": 1}', '"k%d": 1,', '"": 1,'),
+        ("--no-header", "%slast,1\n", "k%d,1\n", "k\n"),
+    ],
 )
 def test_a_bad_pipe_changes_nothing_and_a_load_resumes(shardkv_clerk, option, form, pair, bad):
     def load(text, *options):

@@ -1,11 +1,7 @@
-"""Each command and option that `load` advises is taken from its message, and loses no row of a mixed file."""
+"""The advice in each message of `load` works, and loses no row."""
 
 import io
 import json
-import re
-import shlex
-import shutil
-import subprocess
 
 import pytest
 
@@ -14,17 +10,10 @@ from shardkv.interchange.files import read_records
 from shardkv.interchange.records import BadRecord, Columns, Report
 from shardkv.wire.util.text_files import UnreadableText
 
-needs_jq = [pytest.mark.processes, pytest.mark.skipif(not shutil.which("jq"), reason="jq is not installed")]
 BY_ID = Columns.whole_row("id")
 ROWS = [{"id": 1}, {"id": "two", "tags": ["a", {"b": None}]}, {"name": 'a,"b"\n', "id": 3.5, "at": {"x": 1}}]
 BY_KEY = {str(row["id"]): row for row in ROWS}
 FIRST, SECOND, THIRD = ROWS
-
-
-def with_jq(test):
-    for mark in needs_jq:
-        test = mark(test)
-    return test
 
 
 def lines(*items, indent=None):
@@ -49,19 +38,6 @@ def rows_of(text):
     return {key: json.loads(value) for key, value in values.items()}
 
 
-def follow(message, text, choice=0):
-    """Run one of the commands in the message, which must fail on no row."""
-    assert message.count("jq 1.7 or later if numbers have more than 15 digits") == 1
-    command = re.findall(r"`(jq [^`]*)`", message)[choice].replace("NAME", "items")
-    done = subprocess.run(shlex.split(command), input=text, capture_output=True, text=True, timeout=30)
-    assert (done.returncode, done.stderr) == (0, "")
-    return done.stdout
-
-
-def converted(text, choice=0):
-    return follow(load(text)[1], text, choice)
-
-
 def test_the_ids_of_mongodb_need_no_remedy():
     ids = [7, "a", {"$oid": "5f0c"}, {"$numberLong": "9007199254740993"}, {"$numberInt": "8"}]
     rows = [{"id": id} for id in ids]
@@ -70,92 +46,45 @@ def test_the_ids_of_mongodb_need_no_remedy():
     assert list(load(lines(*rows), Columns.chosen("id", "id"))[0]) == keys
 
 
-@with_jq
-@pytest.mark.parametrize("name", ["id", "ID"])
-@pytest.mark.parametrize("save", [lambda rows: lines(*rows), lines, lambda rows: lines({"it's": {"b": rows}})])
-def test_keys_of_several_parts_are_joined_and_other_keys_stay(save, name):
-    ids = [1, {"a": "x", "b": [2, True]}, "three", {"$oid": "5f0c"}, {"$date": {"$numberLong": "9"}}, [4, 5], 6]
-    ids.append({"base64": "YQ=="})
-    rows = rows_of(converted(save([{name: id, "at": {name: [number]}} for number, id in enumerate(ids)])))
-    assert list(rows) == ["1", "x/2/true", "three", "5f0c", "9", "4/5", "6", "a"]
-    assert [row["at"] for row in rows.values()] == [{name: [number]} for number in range(len(ids))]
-
-
-@with_jq
 @pytest.mark.parametrize(
     "text",
     [
-        pytest.param(lines({"a": [FIRST]}, SECOND, {"a": []}, {"a": [THIRD]}), id="pages and a row"),
-        pytest.param(lines({"a": {"b": [FIRST]}}, {"a": {"b": ROWS[1:]}}), id="nested pages"),
-        pytest.param(lines({"a": [], "page": 1}, {"a": ROWS[:2]}, THIRD), id="an empty first page"),
-        pytest.param(lines({"id": "all", "a": ROWS}), id="a row with rows"),
+        pytest.param(lines({"a": [FIRST]}, SECOND, {"a": [THIRD]}), id="pages and a row"),
+        pytest.param(lines({"a": [FIRST], "b": [SECOND]}), id="two arrays"),
         pytest.param(lines({"id": "all", "a": ROWS}, indent=1), id="a long row with rows"),
         pytest.param(lines(BY_KEY), id="a map of rows"),
+        pytest.param(lines(BY_KEY, indent=1), id="a long map of rows"),
         pytest.param(lines(*ROWS, indent=1), id="long objects"),
-        pytest.param(lines(FIRST, ROWS[1:], indent=1), id="an object and an array"),
-        pytest.param(lines(ROWS[:1], [], SECOND, ROWS[2:]), id="arrays and an object"),
+        pytest.param(lines(ROWS[:1], ROWS[1:], indent=1), id="a series of arrays"),
+        pytest.param(lines([["id", "a"], [1, 2]]), id="arrays below a header"),
+        pytest.param(lines({"items": [], "total": 0}), id="an empty array beside other fields"),
     ],
 )
-def test_the_advised_command_yields_every_row(text):
-    assert rows_of(converted(text)) == BY_KEY
+def test_one_message_names_the_shapes_that_json_may_have(text):
+    values, error = load(text)
+    assert values is None and error.endswith(json_records.SHAPES)
 
 
-@with_jq
-def test_a_long_object_is_one_row_or_a_map_of_rows():
-    row = {"id": "all", "a": ROWS}
-    assert rows_of(converted(lines(row, indent=1), choice=1)) == {"all": row}
-    assert rows_of(converted(lines(THIRD, indent=1))) == {"3.5": THIRD}
-    assert rows_of(converted(lines(BY_KEY, indent=1), choice=1)) == BY_KEY
+def test_each_shape_that_the_message_names_loads():
+    for text in (lines(*ROWS), lines(ROWS, indent=1), lines({"data": {"items": ROWS}}, indent=1)):
+        assert rows_of(text) == BY_KEY
+    assert list(load(lines(BY_KEY, indent=1), Columns(), file_format="map")[0]) == list(BY_KEY)
 
 
-@with_jq
-@pytest.mark.parametrize("page", [{"error": "denied"}, {"a": "denied"}, {"other": [SECOND]}])
-def test_a_page_without_the_array_is_rejected_instead_of_skipped(page):
-    values, error = load(converted(lines({"a": {"b": [FIRST]}}, page, {"a": {"b": [THIRD]}})))
-    assert values is None and error.startswith("line 2: it has no field 'id'")
-
-
-@with_jq
-@pytest.mark.parametrize("own_fields", [{}, {"id": "all"}])
-def test_the_arrays_that_the_command_leaves_out_are_counted(own_fields):
-    text = lines(own_fields | {"a": [FIRST], "b": [SECOND], "c": [THIRD]})
-    assert "and likewise from 2 other arrays" in load(text)[1]
-    assert rows_of(converted(text)) == {"1": FIRST}
-
-
-@with_jq
-def test_arrays_below_a_header_keep_every_cell():
-    table = [["id", "a"], [1, {"b": [2]}], [2], {"id": 3, "z": 0}, [4, None, "more"]]
-    assert list(rows_of(converted(lines(table))).values()) == [
-        {"id": 1, "a": {"b": [2]}},
-        {"id": 2},
-        {"id": 3, "z": 0},
-        {"id": 4, "a": None, "column 3": "more"},
-    ]
-
-
-@pytest.mark.parametrize("table", [[["id", "a", "a"], [1, 2, 3]], [[1, 2]], [FIRST, ["id"]]])
-def test_no_command_is_advised_for_arrays_that_lack_a_proper_header(table):
-    assert load(lines(table))[1].endswith("expected an object with the field 'id'")
-
-
-@with_jq
-def test_a_document_that_is_too_large_is_converted_to_lines(monkeypatch):
+def test_a_document_that_is_too_large_loads_as_lines(monkeypatch):
     monkeypatch.setattr(json_records, "MAX_BYTES", 50)
-    assert rows_of(converted(lines(ROWS))) == BY_KEY
-    assert rows_of(converted(lines({"items": ROWS}, indent=1), choice=1)) == BY_KEY
-    text = lines({"A": "x" * 50, "a": [1, None], "key": False, "b": {"base64": "YQ=="}})
-    values, _ = load(follow(load(text, Columns(), file_format="map")[1], text), Columns())
-    assert values == {"A": "x" * 50, "a": "[1,null]", "key": "false", "b": "a"}
+    assert "write one object on each line" in load(lines(ROWS))[1]
+    assert "without --format" in load(lines(BY_KEY), Columns(), file_format="map")[1]
+    assert rows_of(lines(*ROWS)) == BY_KEY
 
 
-@with_jq
-def test_a_file_for_consul_is_kept_with_a_warning_whose_command_decodes_it():
+def test_a_file_for_consul_is_kept_with_a_warning_whose_advice_decodes_it():
     encoded = {"a": "YWJj", "b": "", "c": "YWJj\nZA=="}
-    text = lines([{"key": key, "value": value} for key, value in encoded.items()])
-    values, warning = load(text, Columns())
-    assert values == encoded and "look like base64" in warning
-    assert load(follow(warning, text), Columns()) == ({"a": "abc", "b": "", "c": "abcd"}, "")
+    entries = [{"key": key, "value": value} for key, value in encoded.items()]
+    values, warning = load(lines(entries), Columns())
+    assert values == encoded and 'add "flags": 0 to one of its entries' in warning
+    entries[0]["flags"] = 0
+    assert load(lines(entries), Columns())[0] == {"a": "abc", "b": "", "c": "abcd"}
 
 
 @pytest.mark.parametrize(

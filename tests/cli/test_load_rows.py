@@ -139,12 +139,9 @@ def test_the_dialect_applies() -> None:
         ("1, x\nid, a\n2, y\n", "line 1: this row is above the header"),
         ("id,a\n1,x\na,id\n", "line 3: this row looks like a second header"),
         ("id,a,b\n1,x,y\nid,a,c\n", "line 3: this row looks like a second header"),
-        ("Sorted by:,ID\n,\nID,Price\nlamp,3\n", "line 3: this row and an earlier one both name the key's"),
-        (
-            "Products by name, ID\n\nID,Price\nlamp,3\n",
-            "line 3: this row and an earlier one both name the key's",
-        ),
-        ("ID\nid;a\n1;x\n", "line 2: this row looks like a second header"),
+        ("Sorted by:,ID\n,\nID,Price\nlamp,3\n", "line 3: both line 1 and line 3 could be the header"),
+        ("ID\nid;a\n1;x\n", "line 2: both line 1 and line 2 could be the header"),
+        ("id\n1\nid\n", "line 3: this row looks like a second header"),
         ("id,a\n1,x\n ,y\n1,z\n", "line 3: the key is empty; line 4: the key '1' is also in line 2. Give"),
         (
             '[{"id": 1}, {"id": "1"}, {"id": null}]',
@@ -178,7 +175,14 @@ def test_the_refusal_of_a_table_names_the_option(text: str, key_column: str | No
 
 
 @pytest.mark.parametrize(
-    "options", [["id", "--key-column", "a"], ["id", "--value-column", "a"], ["id", "--from", "x"], [" "]]
+    "options",
+    [
+        ["id", "--key-column", "a"],
+        ["id", "--value-column", "a"],
+        ["id", "--ttl-column", "a"],
+        ["id", "--from", "x"],
+        [" "],
+    ],
 )
 def test_conflicting_options_are_rejected(options: list[str]) -> None:
     result = CliRunner().invoke(main, ["load", "--row-key", *options])

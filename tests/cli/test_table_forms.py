@@ -62,87 +62,85 @@ def test_an_escaped_line_break_does_not_make_two_short_rows():
     assert list(rows_of("id\ta\tb\n7\tx\\ny\n\n8\tx\ty\\\\\n", dialect="backslash")) == ["7", "8"]
 
 
-def test_only_near_the_top_can_a_row_below_short_ones_be_the_real_header():
-    assert rows_of("id,state,end\n" + "1,NY\n" * 101 + "b,ID\n")["b"]["state"] == "ID"
-    with pytest.raises(BadRecord, match="both name the key's column"):
-        rows_of("id,state,end\n" + "1,NY\n" * 100 + "b,ID\n")
-
-
 @pytest.mark.parametrize(
     "text",
     [
-        "id,name,state\n7,Ada,ID\n",
-        "id,name,state\n\n7,Ada,id\n",
-        "id,name,state\nc-7,Ada,ID\n",
-        "id,name,state\n\nroom 7,Ada,ID\n",
-        "id,name,state\nada,Ada,ID\n",
-        "first name,id,state\nAda,c-7,ID\n",
-        "state,id\nID,ada@example.org\n",
-        "name,id,state\nBob,bob,NY\nAda,ada,ID\n",
+        "id,name,state\n6,Al,NY\n7,Ada,ID\n",
+        "id,name,state\n6,Al\n\n7,id,name\n",
+        "name,id\nBob,bob\nID,ada\n",
+        "id,name\nbob,Bob\nid,Ada\n",
+        "id,state,end\n" + "1,NY\n" * 101 + "b,ID\n",
     ],
 )
-def test_the_first_row_may_have_the_name_of_the_keys_column(text):
-    assert list(rows_of(text).values()) == list(csv.DictReader(io.StringIO(text)))
-    (note,) = notes_of(text)
-    assert "both name the key's column" in note
-
-
-def test_a_surplus_cell_below_the_first_row_is_not_blamed_on_a_title():
-    with pytest.raises(BadRecord, match="cell 3 is under a column without a name"):
-        rows_of("id,state\n1,NY\n2,ID,surplus\n")
+def test_a_later_row_that_contains_the_name_of_a_column_is_data(text):
+    assert rows_of(text) == {row["id"]: row for row in csv.DictReader(io.StringIO(text), restval="")}
+    assert list(read(text, Columns.chosen("id", "id"))[0]) == list(rows_of(text))
 
 
 @pytest.mark.parametrize(("rows_above", "warns"), [(99, True), (100, False)])
 def test_only_a_row_near_the_top_that_names_the_keys_column_gets_a_warning(rows_above, warns):
-    assert bool(notes_of("id,state\n" + "1,NY\n" * rows_above + "b,ID\n")) == warns
+    text = "id,state\n" + "1,NY\n" * rows_above + "b,ID\n"
+    assert ["give --header-line" in note for note in notes_of(text)] == [True] * warns
+    assert not read(text, Columns.whole_row("id"), header_line=1)[1]
 
 
 @pytest.mark.parametrize(
-    "top",
+    "title",
     [
-        "Sorted by,ID\nID,Price",
-        "Sorted by,ID\nID,Price 2026",
-        "Sorted by:,ID\nID,2026",
-        "ID,a number\nID,Price",
-        "ID,a number\n\nPrice,ID",
-        "Sorted by,ID\nID,EAN13,Price",
-        "Sorted by,ID,\nID,EAN13,Price",
+        "ID,export",
+        "Sorted by,ID",
+        "Sorted by:,ID,\n,,",
+        "Customers by name, ID\n",
+        "ID;export\nJanuary",
+        "ID",
+        "#,ID\nJanuary,",
+        "Sorted by,ID\n# By hand,today",
+        '"Our\ncustomers",ID',
     ],
 )
-def test_a_title_that_names_the_keys_column_is_not_taken_for_the_header(top):
-    header = top.count("\n") + 2
-    with pytest.raises(BadRecord, match=f"line {header}: .* line 2: if that one is a title, delete it"):
-        rows_of(f"\n{top}\n7,3\n")
-    _, without_title = top.split("\n", 1)
-    assert len(rows_of(f"{without_title}\n7,3\n")) == 1
-
-
-@pytest.mark.parametrize(
-    ("top", "key"),
-    [
-        ("ID,a number\nPrice,ID", "id"),
-        ("ID,export\n\nQ1,ID", "id"),
-        ("Sorted by,ID\nID,EAN13", "id"),
-        ("Sorted by,ID\n\nID,EAN13", "id"),
-        ("Sorted by,ID\nDate,today\nID,Price", "id"),
-        (",ID\nID,EAN13", "id"),
-        ("EAN13,ascending\nEAN13,Price", "ean13"),
-    ],
-)
-def test_a_title_that_cannot_be_told_from_a_header_gets_a_warning(top, key):
-    header = top.count("\n") + 1
-    _, notes = read(f"{top}\n7,3\n", Columns.whole_row(key))
-    assert re.match(f"warning: line {header}: loaded as data, .* line 1: if that one is a title", notes[0])
-
-
-@pytest.mark.parametrize(
-    "text", ["id,state\n\nada,ID\n", "name,id,state\nAda,ada,ID\n", "state:,id\nID,a@b.org\n"]
-)
-def test_a_first_row_that_could_be_the_header_loads_once_the_keys_column_is_renamed(text):
-    with pytest.raises(BadRecord, match="rename the key's column"):
+@pytest.mark.parametrize("table", ["name,id\nAda,7\n", "id;name\n7;Ada\n", '"name", "id"\nAda, 7\n'])
+def test_two_possible_headers_are_named_and_the_option_chooses_one(title, table):
+    text, line = f"\n{title}\n{table}", title.count("\n") + 3
+    with pytest.raises(BadRecord, match=f"both line 2 and line {line} could be the header: give --header-line"):
         rows_of(text)
-    renamed = text.replace("id", "nr")
-    assert list(rows_of(renamed, "nr").values()) == list(csv.DictReader(io.StringIO(renamed)))
+    assert rows_of(text, header_line=line) == {"7": ADA}
+
+
+def test_a_title_with_both_names_is_not_taken_for_the_header_of_pairs():
+    text = "key,value,export\nvalue,note,key\n1,x,a\n"
+    with pytest.raises(BadRecord, match="both line 1 and line 2 could be the header"):
+        read(text, Columns.chosen("key", "value"))
+    assert read(text, Columns.chosen("key", "value"), header_line=2)[0] == {"a": "1"}
+
+
+def test_a_header_that_is_wider_than_its_title_of_several_rows_is_named():
+    with pytest.raises(BadRecord, match=r"cell 3 is under a column without a name.*both line 1 and line 4"):
+        rows_of("Sorted by,ID\nDate,today\n\nid,name,state\n7,Ada,NY\n")
+
+
+@pytest.mark.parametrize(
+    "text", ["id,name,state\n7,Ada,ID\n", "state,id\n\nID,boise\n", "# of legs,id\n4,ID\n"]
+)
+def test_a_first_row_that_could_be_the_header_loads_with_the_option(text):
+    with pytest.raises(BadRecord, match="give --header-line 1 or"):
+        rows_of(text)
+    assert list(rows_of(text, header_line=1).values()) == list(csv.DictReader(io.StringIO(text)))
+
+
+@pytest.mark.parametrize("title", ["[Report]\n", "6,Al\n", 'He said "no\n', "# a\n\n", "Title\n" * 500])
+def test_the_option_skips_any_lines_above_the_header(title):
+    line = title.count("\n") + 1
+    assert rows_of(title + TABLE, header_line=line) == {"7": ADA}
+    with pytest.raises(BadRecord, match=f"line {line + 2}: cell 3"):
+        rows_of(title + TABLE + "8,Bob,x\n", header_line=line)
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"), [(1, "is blank"), (3, "'7,Ada', which does not name 'id'"), (4, "does not exist")]
+)
+def test_the_option_must_give_a_line_that_names_the_columns(line, reason):
+    with pytest.raises(BadRecord, match=f"line {line}: .*{reason}"):
+        rows_of("\n" + TABLE, header_line=line)
 
 
 @pytest.mark.parametrize("row", ["8,Bob", '8,"B,\nb"', "# 8,Bob"])
@@ -155,7 +153,7 @@ def test_a_file_that_is_truncated_before_the_last_cell_is_rejected(row):
 @pytest.mark.parametrize(
     "comment",
     [
-        pytest.param("# About this file\n" * 10_000, id="the longest"),
+        pytest.param("# About this file\n" * 20_000, id="a long one"),
         pytest.param('#About\n\n"# a, b",\n' * 200 + "Title\n", id="saved by a spreadsheet"),
         "#exported,today\n",
         "# Columns, id, name\n",
@@ -264,7 +262,8 @@ def test_spaces_around_a_key_are_kept_with_one_warning(key):
         ("id,a,b\n7,x", "end it with a line break", "id,a,b\n7,x\n", {}),
         ("id,a\n7,x\nNew York\n", "add a ','", "id,a\n7,x\nNew York,\n", {}),
         ("id,a\nx,7,y\n", "begin the header with a ','", ",id,a\nx,7,y\n", {}),
-        ("no,id,a\n1,x,ID\n2,7,\n", "rename the key's column", "no,nr,a\n1,x,ID\n2,7,\n", {"key": "nr"}),
+        ("no,id,a\n1,x,ID\n2,7,\n", "--header-line 1", None, {"header_line": 1}),
+        ("6,Al\n" + TABLE, "--header-line 2", None, {"header_line": 2}),
         ("# id,a\n7,x\n", "`#` before a name is part of it", None, {"key": "# id"}),
         ('id,a\n7,"Weird" Al\n', "--dialect plain", None, {"dialect": "plain"}),
         ("[Report]\n" + TABLE, "--format csv", None, {"file_format": "csv"}),
@@ -280,27 +279,26 @@ def test_the_remedy_in_an_error_works(text, remedy, repaired, options):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("# Only\n# a comment\n", "line 1: no header"),
-        pytest.param("#\n" * 10_100 + TABLE, "line 10001: no header", id="an endless comment"),
+        ("# Only\n# a comment\n", "line 2: no header"),
         ("# It has no name, id, or age\nnr,a\n1,2\n", "line 2: no header"),
         *(
             (f"id,a,b\n{line}\n", "line 2: .* delete the line")
             for line in ("(1 row)", "7;x;y", "\x1a", "# a,b")
         ),
         ("a,id\nx\n", "line 2: .* lacks its key"),
-        ('{"a": [{"id": 1}], "b": [{"id": 2}]}', r"""both 'a' and 'b' have rows: .*`jq -c '\."a"\[\]'`"""),
-        ('{"a": [{"id": 1}]}\n{"a": [{"id": 2}]}', "line 1: .* a page of rows"),
+        ('{"a": [{"id": 1}], "b": [{"id": 2}]}', "both 'a' and 'b' have rows"),
+        ('{"a": [{"id": 1}]}\n{"a": [{"id": 2}]}', "line 1: .* further lines follow its array"),
         ('{"id": 1,\n"a": [{"id": 2}]}', "both the object and the rows in 'a'"),
         ('{"a": [{"nr": 1}, {"id": 2}]}', "record 1: it has no field 'id'"),
-        ('{\n"a": [{"nr": 1}]}', "No array in it has objects with the field 'id'"),
-        ('{"items": [], "total": 0}', r"""'items' is empty.*`jq -c '\."items"\[\]'`"""),
-        ('{"total": 0,\n"data": {"items": []}}', "'data.items' is empty"),
-        ('{"a": {"id": 1, "tags": []}}', "a map of rows"),
+        ('{\n"a": [{"nr": 1}]}', "no array in it has objects with the field 'id'"),
+        ('{"items": [], "total": 0}', "it has no field 'id'"),
+        ('{"total": 0,\n"data": {"items": []}}', "no array in it"),
+        ('{"a": {"id": 1, "tags": []}}', "it has no field 'id'"),
         ('{"error": "denied", "details": []}', "it has no field 'id'"),
         ('{"header": {}, "kvs": [{"id": "YQ=="}]}', "it has no field 'id'"),
         ('{\n"a": [\n{"id" 1}]}', "line 3: this is not JSON: Expecting ':' delimiter$"),
         ('{"id": 1\n{"id": 2}', "line 2: .* begins in line 1"),
-        ('{\n"id": 1}\n{\n"id": 2}', "line 3: .* a series of objects"),
+        ('{\n"id": 1}\n{\n"id": 2}', "line 3: .* one object on each line"),
     ],
 )
 def test_a_bad_or_ambiguous_table_is_rejected(text, reason):

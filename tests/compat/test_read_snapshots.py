@@ -1,15 +1,12 @@
-"""During a rolling upgrade from 0.4, snapshots fail with a clear error and `dump` warns. Afterwards they
-work.
-"""
+"""During a rolling upgrade from 0.4, snapshots fail with a clear error. Afterwards they work."""
 
 from __future__ import annotations
 
-import json
 import sys
 
 import pytest
 
-from bench.live import LiveCluster, attempt, in_background
+from bench.live import LiveCluster, in_background
 from shardkv import ShardKVError
 from tests.compat.feature_levels import upgrade, wait_for_levels
 from tests.compat.releases import code_of, run_with
@@ -27,7 +24,7 @@ with ShardClerk(sys.argv[1:], 30) as clerk:
 
 
 @pytest.mark.timeout(120)
-def test_snapshots_during_and_after_a_rolling_upgrade(tmp_path_factory, monkeypatch, tmp_path):
+def test_snapshots_during_and_after_a_rolling_upgrade(tmp_path_factory, monkeypatch):
     old = code_of("0.4", tmp_path_factory)
     monkeypatch.setenv("PYTHONPATH", str(old))
     with LiveCluster(shards=2, controllers=1, replicas=2) as cluster, cluster.clerk() as clerk:
@@ -37,11 +34,8 @@ def test_snapshots_during_and_after_a_rolling_upgrade(tmp_path_factory, monkeypa
         upgrade(cluster, {(1, 0), (1, 1), (2, 0)})
         for leader in ("2", "1"):  # The leader of group 2 is first the old replica, and then the new one.
             cluster.run("admin", "transfer-leader", "2", leader)
-            done = attempt(cluster, "dump", str(tmp_path / "all.jsonl"), "-o", "json")
-            assert json.loads(done.stdout) == {"ok": True, "keys": 2, "skipped_locks": 0, "snapshot": False}
-            assert "not a consistent snapshot" in done.stderr and "upgrade all servers first" in done.stderr
-        with pytest.raises(ShardKVError, match="upgrade all servers first"):
-            clerk.snapshot(timeout=1.0)
+            with pytest.raises(ShardKVError, match="upgrade all servers first"):
+                clerk.snapshot(timeout=1.0)
         upgrade(cluster, {(2, 1)})
 
         def transfer_with_old_clerk():
