@@ -6,6 +6,8 @@
     `Dispatcher`        routes it to the batcher that sends it, and does so again after each failed attempt
     `DeadlineSweeper`   times it out
 
+A call that must wait for a write whose own call has ended is first held by `Orphans`.
+
 As admission control, more than `MAX_OUTSTANDING` operations at a time raise `Busy` (but see `Overflow`).
 
 An operation is one read, write or transaction. Watches, locks and read snapshots also make RPCs of their own,
@@ -16,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from random import Random
 from typing import Any
 
@@ -36,15 +38,19 @@ from shardkv.client.errors import (
 from shardkv.client.limits import LimitLearner
 from shardkv.client.operation_table import OperationTable
 from shardkv.client.operations import (
+    ABANDON_SECONDS,
     CONTROLLER,
     DETACHED,
     PARTICIPANT_TRAFFIC,
+    READ_TRAFFIC,
     WRITE_TRAFFIC,
     GroupClocks,
     Operation,
+    OutcomeQuery,
     TransactionOperation,
     WaitCause,
 )
+from shardkv.client.orphans import Barrier, Orphans, RangeDelete, UnresolvedWrite
 from shardkv.client.runtime import forks
 from shardkv.client.runtime._restarting import RestartingTask
 from shardkv.client.transport.direct import DirectPath
@@ -57,6 +63,8 @@ from shardkv.shardctrler.client import AccessDenied, BadQuery, ControllerClient,
 from shardkv.shardctrler.queries.shared_map import SharedMap
 from shardkv.shardctrler.shard_map import Config, Gid, Shard
 from shardkv.wire.calls import Dialer
+from shardkv.wire.kv.frames import Status
+from shardkv.wire.kv.watches import Span
 from shardkv.wire.rpc._optional_members import has_real_time, set_cluster, start_call_of
 from shardkv.wire.util.shield import shielded
 from shardkv.wire.util.tasks import cancel_and_wait
@@ -92,7 +100,8 @@ class ClerkCore:
         self._router.on_prune = self._prune
         self.limits = LimitLearner(dialer, self._shard_map)
         clerk_id = self._clerk_id = rng.randbytes(16)
-        self.operations = OperationTable(clerk_id, self.loop.time, lambda each: self.dispatcher.route_all(each))
+        self.operations = OperationTable(clerk_id, self.loop.time, lambda *each: self.dispatcher.reroute(*each))
+        self.orphans = Orphans(self.operations)
         self.clocks = GroupClocks(self.loop.time)
         self._overflow = Overflow(
             MAX_OUTSTANDING, self.operations.outstanding, self.locate, self.clocks.unreachable
@@ -124,6 +133,7 @@ class ClerkCore:
         self._closing: asyncio.Future[None] | None = None
         self._forks = forks.generation
         self._closed = False
+        self._unresolved_at_close: list[UnresolvedWrite] = []
         self._is_giving_up = False  # Whether `close` has begun, and `_give_up_holdings` has not ended.
 
     # ---- For the blocking and the async clerk
@@ -146,6 +156,12 @@ class ClerkCore:
         if self.direct is not None and self.direct.attempts:
             # Blocking callers have sent these from their own threads. They began earlier, so order them first.
             self.direct.link()
+        if (
+            (type(operation) is not Operation or self.orphans.wide_writes)
+            and traffic_class == WRITE_TRAFFIC
+            and self._hold_behind_orphans(operation)
+        ):
+            return
         operations.add(operation, traffic_class)
         if self.deadlines.timer is None:
             self.deadlines.start()
@@ -155,6 +171,57 @@ class ClerkCore:
             self.load_map()
         else:
             self.dispatcher.route(operation, traffic_class)
+
+    def _hold_behind_orphans(self, operation: Operation) -> bool:
+        """Take a new write or barrier unless it can be routed now, and return whether it was taken."""
+        may_overtake = (
+            isinstance(operation, TransactionOperation)
+            and bool(self.reservations.active)
+            and self.reservations.may_overtake(operation.body)
+        )
+        orphans = self.orphans.ahead_of(operation, may_overtake)
+        if isinstance(operation, RangeDelete):
+            self.orphans.wide_writes[operation] = [operation.span]
+        if not orphans and isinstance(operation, Barrier):
+            assert operation.waiter is not None
+            operation.waiter.set_result((Status.OK, b""))
+            return True
+        if not orphans:
+            return False
+        self.operations.add(operation, READ_TRAFFIC if isinstance(operation, Barrier) else WRITE_TRAFFIC)
+        if isinstance(operation, TransactionOperation):
+            operation.link(self.operations.last_writes)
+        self.orphans.hold(operation, orphans)
+        self.deadlines.start()
+        if self._router.config is None:
+            self.load_map()
+        return True
+
+    def may_have_orphans(self, keys: Collection[bytes], spans: Collection[Span]) -> bool:
+        """Return False only if a `Barrier` would pass at once. Any thread may call this."""
+        # An attempt enters the table before it leaves `attempts`, so this order misses none.
+        if self.direct is not None and any(attempt.is_cancelled for attempt in list(self.direct.attempts)):
+            return True
+        return self.orphans.may_exist(keys, spans)
+
+    def unresolved_writes(self) -> list[UnresolvedWrite]:
+        """Return the writes that may still take effect. The core's event loop must have ended."""
+        return self._unresolved_at_close or self.orphans.unresolved()
+
+    def adopt(self, writes: Iterable[UnresolvedWrite]) -> None:
+        """Find out the outcomes of an earlier core's writes, and keep later calls behind them."""
+        for claim, spans in writes:
+            query = OutcomeQuery(claim, self.loop.time() + ABANDON_SECONDS, DETACHED)
+            self.operations.add(query, WRITE_TRAFFIC)
+            self.orphans.wide_writes[query] = spans
+            self.deadlines.start()
+            self.load_map()
+
+    async def end_in_shard(self, start: bytes, end: bytes, timeout: float) -> bytes:
+        """Return the end of the part of a range that lies in the shard of `start`. Raises ShardKVError."""
+        await self._wait_for_map(timeout)
+        shard, _ = self._router.lookup(start)
+        return min(filter(None, (end, shard.end)), default=b"")
 
     def share_map(self, shared: SharedMap) -> None:
         """See `Router.share_map`. Call this before the first operation."""
@@ -217,6 +284,7 @@ class ClerkCore:
         await self.limits.close()
         await self._give_up_holdings()
         self._is_giving_up = False
+        self._unresolved_at_close = self.unresolved_writes()
         await self._coordinator.close(CLOSE_SECONDS)
         self.deadlines.stop()
         for operation in list(self.operations.outstanding):
@@ -297,6 +365,9 @@ class ClerkCore:
         if self.direct is not None and self.direct.attempts:
             self.direct.take_over_cancelled()
         self._overflow.forget_counts()
+        released = self.orphans.release()
+        if self._router.config is not None:  # Otherwise they are routed once the map is loaded.
+            self.dispatcher.route_all(released)
 
     def _prune(self, config: Config) -> None:
         """Drop what the clerk keeps for shards and groups that no longer exist."""
@@ -349,7 +420,8 @@ class ClerkCore:
     async def _run_load(self) -> None:
         while True:
             # Each attempt starts from scratch, and a large map takes long over a slow link.
-            latest = max((operation.deadline for operation in self.operations.outstanding), default=0.0)
+            awaited = [each for each in self.operations.outstanding if each.waiter is not DETACHED]
+            latest = max((operation.deadline for operation in awaited), default=0.0)
             try:
                 await self._router.load(max(latest - self.loop.time(), LOAD_SECONDS))
                 break
@@ -358,9 +430,12 @@ class ClerkCore:
             except AccessDenied as error:
                 # The login may have become valid by the next call, so the next call loads the map again.
                 for operation in list(self.operations.outstanding):
-                    self.operations.fail(operation, with_reason(PermissionDenied(str(error)), error.reason))
+                    if operation.waiter is not DETACHED:  # An adopted write stays, and waits for that call.
+                        self.operations.fail(operation, with_reason(PermissionDenied(str(error)), error.reason))
                 self._loading = None
                 return
         self.clocks.observe(CONTROLLER, self._controller.clock_ms)
         set_cluster(self._dialer, self._controller.cluster)
-        self.dispatcher.route_all(list(self.operations.outstanding))
+        self.dispatcher.route_all(
+            [each for each in self.operations.outstanding if each not in self.orphans.held]
+        )

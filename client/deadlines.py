@@ -17,7 +17,7 @@ from shardkv.client.errors import (
     with_certificate_reason,
     with_reason,
 )
-from shardkv.client.operation_table import ABANDON_SECONDS, OperationTable, log
+from shardkv.client.operation_table import OperationTable, log
 from shardkv.client.operations import (
     DETACHED,
     PARTICIPANT_TRAFFIC,
@@ -26,6 +26,7 @@ from shardkv.client.operations import (
     Operation,
     WaitCause,
 )
+from shardkv.client.orphans import HELD_REASON
 from shardkv.client.requests import quoted
 from shardkv.client.transport.dispatcher import Dispatcher
 from shardkv.client.transport.router import Router
@@ -158,7 +159,7 @@ class DeadlineSweeper:
             return
         if in_flight:
             reason = f"{_describe(operation)}: {operation.reason}"
-            log.warning("gave up on a write of unknown outcome after %g s: %s", ABANDON_SECONDS, reason)
+            log.warning("gave up on a write of unknown outcome: %s", reason)
         self._operations.end(operation, self._timeout_error(operation), unparked)
 
     # ---- Explaining a wait
@@ -167,7 +168,7 @@ class DeadlineSweeper:
         """Build the error for an operation that timed out, from the reason of its last failure."""
         reason = operation.reason or self._router.error or self._describe_silence(operation)
         if not operation.reason and self._operations.is_write(operation) and operation.unfinished_predecessor():
-            reason = "an earlier write of this clerk has to end first"
+            reason = HELD_REASON
         if self._router.config is None:
             # A call that has ended has tried more controllers than the one that is still running.
             error = self._router.error or self._controller.current_failure

@@ -3,11 +3,7 @@
 A write has not finished when its caller gets OutcomeUnknown, or is cancelled after the write was sent: an
 attempt may still be on its way to a server. From then on, the clerk sends an *abandon* request with the write's
 sequence number instead. Whichever of the two arrives first decides the outcome, and only then does the clerk
-send later writes to the key.
-
-Limitation: after `ABANDON_SECONDS` without a reply, the clerk sends the later writes anyway. A server that was
-suspended for longer may then apply the old write after a newer one, unless its shard has learned that the old
-number is acknowledged (`acked_below`).
+send later writes to the key. It gives up only when the servers would reject the write as too old.
 """
 
 from __future__ import annotations
@@ -15,17 +11,23 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 
 from shardkv.client.errors import (
+    BadRequest,
     DeadlineExceeded,
     OutcomeUnknown,
     PermissionDenied,
+    SessionExpired,
     ShardKVError,
     as_outcome_unknown,
+    reason_of,
+    with_reason,
 )
 from shardkv.client.operations import (
+    ABANDON_SECONDS,
     DETACHED,
     MAX_UNACKED,
     NO_SHARD,
     READ_TRAFFIC,
+    REJECTED_QUERY_SECONDS,
     WRITE_TRAFFIC,
     Operation,
     OutcomeQuery,
@@ -41,8 +43,8 @@ from shardkv.wire.util.loggers import logger_of
 
 log = logger_of(__name__)
 
-# After this long, the clerk gives up on a write whose outcome is unknown, and sends later writes to its key.
-ABANDON_SECONDS = 60.0
+# A clerk that keeps no order among its writes gives up on an abandon request after this long.
+UNORDERED_ABANDON_SECONDS = 60.0
 
 
 class _NoLastWrites(dict[bytes, Operation]):
@@ -60,10 +62,11 @@ class OperationTable:
     """
 
     def __init__(
-        self, clerk_id: bytes, clock: Callable[[], float], route_again: Callable[[list[Operation]], None]
+        self, clerk_id: bytes, clock: Callable[[], float], reroute: Callable[[list[Operation], float], None]
     ) -> None:
-        """`route_again` gets the writes that need no longer wait, and those that continue in another form."""
-        self._clerk_id, self._clock, self._route_again = clerk_id, clock, route_again
+        """`reroute` gets the writes that need no longer wait or continue in another form, and a delay."""
+        self._clerk_id, self._clock, self._reroute = clerk_id, clock, reroute
+        self._abandon_seconds = ABANDON_SECONDS
         # Each unfinished operation, with its traffic class. Any thread may test whether this is empty.
         self.outstanding: dict[Operation, int] = {}
         self.last_writes: dict[bytes, Operation] = {}  # The last unfinished write to each key.
@@ -76,6 +79,7 @@ class OperationTable:
         It suits a clerk that acts for unrelated callers, where one that is stuck must not hold up the others.
         """
         self.last_writes = _NoLastWrites()
+        self._abandon_seconds = UNORDERED_ABANDON_SECONDS
 
     def is_write(self, operation: Operation) -> bool:
         return self.outstanding[operation] == WRITE_TRAFFIC
@@ -128,24 +132,23 @@ class OperationTable:
                 del outstanding[operation]
                 if is_ordered:
                     finished.append(operation.seq)
-                    if last_writes[operation.key] is operation:
-                        # Earlier writes have finished, or their results are still to come.
-                        del last_writes[operation.key]
                     if operation.successor is not None or operation.predecessor is not None:
                         self._unlink(operation, unparked)
+                    elif last_writes[operation.key] is operation:
+                        del last_writes[operation.key]
                 if not waiter.done():  # Otherwise the caller was cancelled.
                     waiter.set_result((status, value))
         if session is not None and finished:
             session.finish(finished)
             if unparked:
-                self._route_again(unparked)
+                self._reroute(unparked, 0.0)
 
     def fail(self, operation: Operation, error: Exception) -> None:
         """Fail an operation that was not applied and never will be, or whose result is permanently lost."""
         unparked: list[Operation] = []
         self.end(operation, error, unparked)
         if unparked:
-            self._route_again(unparked)
+            self._reroute(unparked, 0.0)
 
     def on_rejected(self, operation: Operation, error: ShardKVError) -> None:
         """Handle a rejection that a retry would get too.
@@ -161,10 +164,21 @@ class OperationTable:
         ):
             if operation.waiter is not DETACHED:
                 self.abandon(operation, as_outcome_unknown(error))
-                self._route_again([operation])
+                self._reroute([operation], 0.0)
+                return
+            # These two errors show that the servers would reject the write itself too, now and later.
+            if not isinstance(error, BadRequest | SessionExpired):
+                self._ask_again_later(operation, error)
                 return
             log.info("gave up on a write of unknown outcome: %s", error)
         self.fail(operation, error)
+
+    def _ask_again_later(self, abandoned: Operation, error: ShardKVError) -> None:
+        """Repeat a rejected abandon request. The obstacle may be gone when the write itself arrives."""
+        self._reroute([abandoned], REJECTED_QUERY_SECONDS)
+        if isinstance(error, PermissionDenied):  # That error is more useful to the later writes than a timeout.
+            for later in abandoned.unpark_successors():
+                self.on_rejected(later, with_reason(PermissionDenied(str(error)), reason_of(error)))
 
     def shed(self, operation: Operation, reason: Rejection, at: float) -> None:
         """End an operation that was never sent, but delay its error until `at`, to slow down retry loops."""
@@ -183,7 +197,7 @@ class OperationTable:
         if isinstance(operation, TransactionOperation) and operation.waiter is not DETACHED:
             # Its keys lie in several groups, and the single-group attempt applied nothing.
             operation.restart()
-            self._route_again([operation])
+            self._reroute([operation], 0.0)
         else:
             self.complete([operation], bytes([Status.ABANDONED]), [b""])
 
@@ -207,8 +221,6 @@ class OperationTable:
         if self.outstanding.pop(operation) == WRITE_TRAFFIC:
             if operation.session is not None:
                 operation.session.finish((operation.seq,))
-            if self.last_writes[operation.key] is operation:
-                del self.last_writes[operation.key]
             self._unlink(operation, unparked)
         if not waiter.done():
             waiter.set_exception(error)
@@ -233,7 +245,7 @@ class OperationTable:
         # A query stays one: the number of a cross-group transaction's part is only for the coordinator to use.
         if not isinstance(operation, OutcomeQuery):
             operation.kind, operation.value = ABANDON, b""
-        operation.deadline = self._clock() + ABANDON_SECONDS
+        operation.deadline = self._clock() + self._abandon_seconds
         if error is not None and not waiter.done():
             waiter.set_exception(error)
 

@@ -11,7 +11,7 @@ The direct path (`transport/direct.py`) has sessions of its own.
 Ordering: a clerk's writes to one key take effect in the order of the calls. Each write links to its
 `predecessor`. It is sent once that write has finished, or behind it in the same section of a frame if it cannot
 overtake it there (`Operation.holds_back`). Until then it is parked as the predecessor's `successor`. A
-transaction joins this chain at every key that it writes.
+transaction joins this chain at every key that it writes. `orphans.py` has the order of ranges and of reads.
 
 This module does no I/O.
 """
@@ -28,6 +28,7 @@ from typing import Literal, Protocol
 from shardkv.client.errors import Claim, ShardKVError
 from shardkv.client.txn._part_sizes import fits_one_operation
 from shardkv.raft.protocol.clock import EstimatedClock
+from shardkv.raft.sessions import DEFAULT_TTL_MS
 from shardkv.shardctrler.shard_map import Shard
 from shardkv.wire.calls import Rejection
 from shardkv.wire.kv import frames
@@ -49,6 +50,11 @@ MAX_UNACKED = 4096
 MAX_SMALL_CALL_OPERATIONS = 64
 # No shard has this id. Its session is used only for its session id, which read frames carry.
 NO_SHARD = 0
+# The clerk asks for the outcome of a write for this long after its call has ended. By then the servers reject
+# it as too old (`raft/sessions.py`), with a margin for clocks that differ.
+ABANDON_SECONDS = 1.25 * DEFAULT_TTL_MS / 1000
+# The pause before the clerk asks again, after a server has rejected the question.
+REJECTED_QUERY_SECONDS = 1.0
 
 
 class Waiter(Protocol):
@@ -138,6 +144,17 @@ class Operation:
     def on_sliced_reply(self) -> None:
         """Called before a read gets its result, if writes may have come between the reads of its frame."""
 
+    def has_outlived_its_call(self) -> bool:
+        """Return whether this write may still take effect, although its caller has an error or has left."""
+        waiter = self.waiter
+        return waiter is DETACHED or (self.sent and waiter is not None and waiter.done())
+
+    def claim_if_sent(self) -> Claim | None:
+        """Return what identifies this write at the servers, or None if no attempt can take effect."""
+        if not self.sent or self.session is None:
+            return None
+        return Claim(self.session.id, self.seq, self.key, self.issued_ms)
+
     def unfinished_predecessor(self) -> Operation | None:
         """Return the clerk's last unfinished write to this key before this one, if any."""
         self.predecessor = last_unfinished(self.predecessor, self.key)
@@ -186,13 +203,18 @@ class Operation:
         self.successor = operation
 
     def unlink(self, last_writes: MutableMapping[bytes, Operation]) -> None:
-        """Remove this finished write from its key's chain, after the caller has removed it from `last_writes`.
+        """Remove this finished write from its key's chain, so that the next write follows its predecessor."""
+        self._leave_chain(last_writes, self.key, self.unfinished_predecessor())
 
-        The next write to the key will then follow this one's predecessor, if that is unfinished.
-        """
-        predecessor = self.unfinished_predecessor()
-        if predecessor is not None and self.key not in last_writes:
-            last_writes[self.key] = predecessor
+    def _leave_chain(
+        self, last_writes: MutableMapping[bytes, Operation], key: bytes, predecessor: Operation | None
+    ) -> None:
+        # Other threads look into `last_writes`, so a key must not leave it while it has an unfinished write.
+        if last_writes.get(key) is self:
+            if predecessor is None:
+                del last_writes[key]
+            else:
+                last_writes[key] = predecessor
 
     def unpark_successors(self) -> list[Operation]:
         """Unpark and return the writes that waited for this one, as far as they may share a frame, in order."""
@@ -308,6 +330,16 @@ class InSeveralGroups(ShardKVError):
     """Nothing was applied, because only a single-group transaction can return the results of its writes."""
 
 
+class TwoPhaseCommit(Protocol):
+    """The coordinator's state for a transaction (`txn/coordinator.py::CommitState`)."""
+
+    is_open: bool
+
+    def is_notified(self) -> bool: ...
+
+    def claim(self) -> Claim: ...
+
+
 class TransactionOperation(Operation):
     """A transaction to commit.
 
@@ -321,6 +353,7 @@ class TransactionOperation(Operation):
         "is_scattered",
         "is_small",
         "max_bytes",
+        "two_phase",
         "wants_results",
         "written",
     )
@@ -340,6 +373,7 @@ class TransactionOperation(Operation):
         self.wants_results = wants_results
         super().__init__(self._kind_of(body), body.primary_key, b"", deadline, waiter)
         self.body, self.max_bytes = body, max_bytes
+        self.two_phase: TwoPhaseCommit | None = None  # It is set once the coordinator has the transaction.
         size, has_few = body.size, body.count <= MAX_PART_KEYS
         # A small transaction fits into one part together with the participant list.
         self.is_small = size <= min(max_bytes, MAX_PART_BYTES) // 2 and has_few
@@ -362,6 +396,17 @@ class TransactionOperation(Operation):
         if self.wants_results or body.is_full:
             return TRANSACT_FULL
         return TRANSACT_OVER_RANGES if body.ranges else TRANSACT
+
+    def has_outlived_its_call(self) -> bool:
+        if self.two_phase is None:
+            return super().has_outlived_its_call()
+        # The keys of a committed transaction are locked until they have its writes, so it is no orphan.
+        return self.two_phase.is_open and self.two_phase.is_notified()
+
+    def claim_if_sent(self) -> Claim | None:
+        if self.two_phase is None:
+            return super().claim_if_sent()
+        return self.two_phase.claim() if self.two_phase.is_open else None
 
     def pack(self) -> None:
         """Encode the body. Call this before the transaction is sent as one operation."""
@@ -391,11 +436,8 @@ class TransactionOperation(Operation):
     def unlink(self, last_writes: MutableMapping[bytes, Operation]) -> None:
         """Remove the finished transaction from each key's chain, so the next write follows its predecessor."""
         for key in self.written:
-            if last_writes.get(key) is self:
-                del last_writes[key]
             predecessor = self._unfinished_predecessor_at(key) if self.predecessor is not None else None
-            if predecessor is not None and key not in last_writes:
-                last_writes[key] = predecessor
+            self._leave_chain(last_writes, key, predecessor)
         if self._predecessors is not None:
             self.predecessor = None  # `_predecessors` still has the unfinished writes.
 
@@ -471,6 +513,9 @@ class OutcomeQuery(Operation):
         self.session, self.seq = PinnedSession(claim.session, acked_below), claim.seq
         self.issued_ms = claim.issued_ms
         self.sent = self.outcome_unknown = True  # The transaction itself was sent, and its outcome is unknown.
+
+    def claim_if_sent(self) -> Claim | None:
+        return self.claim
 
 
 class IdempotentTransaction(Operation):

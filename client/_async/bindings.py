@@ -2,7 +2,8 @@
 
 Sockets, timers and futures belong to one loop, so loops share only the clerk's settings. A core is created by
 the first call on its loop, and closed when that loop shuts down. So a clerk can be created at module level, and
-outlives `asyncio.run`. A forked child abandons its parent's cores, and starts over.
+outlives `asyncio.run`. A new core adopts the writes of unknown outcome that ended loops have left. A forked
+child abandons its parent's cores, and starts over.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from weakref import WeakSet, ref
 from shardkv.client.errors import ClerkClosed, ForkedClerk
 from shardkv.client.extended_core import ExtendedCore
 from shardkv.client.limits import LimitLearner, limits_for_tasks
+from shardkv.client.orphans import UnresolvedWrite
 from shardkv.client.runtime import forks
 from shardkv.client.runtime.waiting import LoopCall
 from shardkv.client.txn.buffer import ContentionLocks
@@ -157,11 +159,14 @@ class Bindings:
         if self._is_closed:
             raise ClerkClosed("the clerk is closed")
         dialer = self._next_dialer()
+        unresolved: list[UnresolvedWrite] = []
         for other in list(self._by_loop):
             if other.is_closed() and (ended := self._by_loop.pop(other, None)) is not None:
                 self._completed.update(ended.clerk_core.answered_by_group())
+                unresolved += ended.clerk_core.unresolved_writes()
         rng, self._rng = self._rng or Random(SystemRandom().getrandbits(128)), None
         binding = self._by_loop[loop] = Binding(self._controllers, dialer, rng)
+        binding.clerk_core.adopt(unresolved)
         if self.limits is not None:
             binding.clerk_core.limits.serve_tasks(self.limits, self._timeout)
         if self._owns_dialer:

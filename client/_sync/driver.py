@@ -234,7 +234,15 @@ class Driver(ClerkBase):
         direct = self._direct
         attempt = None if direct is None else direct.prepare(kind, key, value, traffic_class, seconds)
         if direct is None or attempt is None:
-            return self._begin(kind, key, value, traffic_class, seconds).wait()
+            queued = ThreadWaiter(self._relay)
+            try:
+                # The deadline uses `time.monotonic`, because uvloop's clock has only millisecond resolution. It
+                # is converted to the loop's clock on submission.
+                self._enqueue(Operation(kind, key, value, time.monotonic() + seconds, queued), traffic_class)
+                return queued.wait()
+            except BaseException:
+                queued.is_interrupted = True  # Wherever a signal has struck, the core must see that it has.
+                raise
         # This caller is alone, so it tries the direct path. Without a result there, the core takes over.
         waiter = None
         try:
@@ -284,7 +292,25 @@ class Driver(ClerkBase):
     ) -> list[Any]:
         """Submit several operations, and return their results. With `return_errors`, errors are results."""
         waiters: list[ThreadWaiter | ShardKVError] = []
-        requests = list(requests)
+        try:
+            self._enqueue_many(list(requests), traffic_class, timeout, return_errors, waiters)
+            return _results_of(waiters, return_errors)
+        except BaseException:
+            # The call has ended, so the writes that are not sent yet must never be.
+            for waiter in reversed(waiters):
+                if isinstance(waiter, ThreadWaiter):
+                    waiter.is_interrupted = True
+            raise
+
+    def _enqueue_many(
+        self,
+        requests: list[Request],
+        traffic_class: int,
+        timeout: float | None,
+        return_errors: bool,
+        waiters: list[ThreadWaiter | ShardKVError],
+    ) -> None:
+        """Add each operation's waiter to `waiters` before the core can see it, or its error."""
         make: OperationMaker = Operation
         if is_large_call(requests):
             make = bulk_maker(requests, self.timeout if timeout is None else None)
@@ -294,20 +320,14 @@ class Driver(ClerkBase):
                 if make is not Operation and len(self._submitted) >= BATCHER_OPTIONS.max_frame_operations:
                     # Let the background thread catch up, because small calls wait in the same queue.
                     self._on_loop(partial(asyncio.sleep, 0))
-                waiters.append(self._begin(*request, traffic_class, timeout, make))
             except ShardKVError as error:  # This operation was not sent, but the earlier ones may have been.
                 if not return_errors:
                     raise
                 waiters.append(error)
-        results: list[Any] = []
-        for waiter in waiters:
-            try:
-                results.append(waiter if isinstance(waiter, ShardKVError) else waiter.wait())
-            except ShardKVError as error:
-                if not return_errors:
-                    raise
-                results.append(error)
-        return results
+                continue
+            waiter = ThreadWaiter(self._relay)
+            waiters.append(waiter)
+            self._enqueue(make(*request, self._deadline(timeout), waiter), traffic_class)
 
     def _send(self, make_operation: OperationFactory, timeout: float | None) -> tuple[int, bytes]:
         """Submit a write that involves several keys, and wait for its result."""
@@ -317,7 +337,10 @@ class Driver(ClerkBase):
         try:
             self._enqueue(operation, WRITE_TRAFFIC)
             return waiter.wait()
-        except ShardKVError as error:
+        except BaseException as error:
+            waiter.is_interrupted = True  # Wherever a signal has struck, the core must see that it has.
+            if not isinstance(error, ShardKVError):
+                raise
             if error is not waiter.error:  # The caller would take it for proof that nothing was applied.
                 raise OutcomeUnknown(f"a signal handler has interrupted the commit: {error}") from error
             if isinstance(error, OutcomeUnknown):
@@ -350,22 +373,6 @@ class Driver(ClerkBase):
         elif self._waking and get_ident() in self._waking:
             # A signal handler has interrupted `_wake`, which cannot finish before the handler does.
             self._wake()
-
-    def _begin(  # Hot path: runs per operation.
-        self,
-        kind: int,
-        key: bytes,
-        value: bytes,
-        traffic_class: int,
-        timeout: float | None,
-        make: OperationMaker = Operation,
-    ) -> ThreadWaiter:
-        waiter = ThreadWaiter(self._relay)
-        # The deadline uses `time.monotonic`, because uvloop's clock has only millisecond resolution. It is
-        # converted to the loop's clock on submission.
-        deadline = time.monotonic() + (self.timeout if timeout is None else check_seconds(timeout))
-        self._enqueue(make(kind, key, value, deadline, waiter), traffic_class)
-        return waiter
 
     def _after_callers(self, send: Callable[[], None]) -> None:
         """Call `send` once the callers that have their results are awake. It runs on the background thread."""
@@ -416,6 +423,18 @@ class Driver(ClerkBase):
         flushes, self._deferred_flushes = self._deferred_flushes, []
         for send in flushes:
             send()
+
+
+def _results_of(waiters: list[ThreadWaiter | ShardKVError], return_errors: bool) -> list[Any]:
+    results: list[Any] = []
+    for waiter in waiters:
+        try:
+            results.append(waiter if isinstance(waiter, ShardKVError) else waiter.wait())
+        except ShardKVError as error:
+            if not return_errors:
+                raise
+            results.append(error)
+    return results
 
 
 def try_acquire(lock: threading.Lock, timeout: float) -> bool:

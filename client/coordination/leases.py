@@ -42,6 +42,7 @@ from shardkv.client.errors import (
     with_certificate_reason,
 )
 from shardkv.client.operations import LEASE_TRAFFIC, READ_TRAFFIC, WRITE_TRAFFIC, LeaseSession, Operation
+from shardkv.client.orphans import Orphans
 from shardkv.client.requests import Ttl, check_key, check_seconds, check_value, quoted, ttl_seconds
 from shardkv.client.transport.certificate_rejections import CertificateSuspected, unless_rejected
 from shardkv.client.transport.router import Router
@@ -268,6 +269,8 @@ ReplyFuture = asyncio.Future[tuple[int, bytes]]
 class KeepAliveOwner(Protocol):
     """What the keep-alive needs from its clerk (`ExtendedCore`)."""
 
+    orphans: Orphans
+
     def submit(self, operation: Operation, traffic_class: int) -> None: ...
 
     def submit_internal(self, operation: Operation, traffic_class: int) -> None: ...
@@ -480,7 +483,11 @@ class LeaseKeepAlive:
         _, reply = self._submit_acquire(lease, request.flags)
         lease.pending_updates += 1
         reply.add_done_callback(partial(self._on_update_reply, lease, sent_at))
-        await asyncio.wait([reply], timeout=request.timeout)
+        try:
+            await asyncio.wait([reply], timeout=request.timeout)
+        finally:
+            if not reply.done():
+                self._owner.orphans.disown([lease.key])
         if not reply.done():
             raise OutcomeUnknown(f"{request.name}: no reply in time, but the new value may still be set")
         reply.result()
@@ -603,6 +610,7 @@ class LeaseKeepAlive:
                 raise  # This error is the operation's own result.
             if operation.sent:
                 reply.add_done_callback(partial(self._on_late_reply, lease))
+                self._owner.orphans.disown([lease.key])
             else:
                 reply.cancel()  # It was not sent, and now never will be.
             if isinstance(error, asyncio.CancelledError):

@@ -122,6 +122,12 @@ class ReplyListener(Protocol):
         """Route the operations again after a delay, in seconds."""
 
 
+def _oldest_issue_ms(frame: Sections) -> int:
+    """The issue time that the frame has carried, as far as its retried writes show."""
+    writes = chain.from_iterable(frame.values())
+    return min((write.issued_ms for write in writes if write.issued_ms), default=0)
+
+
 class ReplyHandler:
     """Processes the replies to one batcher's frames."""
 
@@ -263,7 +269,7 @@ class ReplyHandler:
         if self.rejects_conditions and any(map(has_condition, chain.from_iterable(sections.values()))):
             self.rejects_conditions = False  # This server has accepted a condition.
         for ((shard, _), members), reply in zip(sections.items(), replies, strict=True):
-            self._on_section(shard, members, reply)
+            self._on_section(shard, members, reply, sections)
 
     def _report_result_sizes(self, sections: Sections, replies: list[SectionReply]) -> None:
         for reads, reply in zip(sections.values(), replies, strict=True):
@@ -382,7 +388,7 @@ class ReplyHandler:
 
     # ---- Outcomes of single operations
 
-    def _on_section(self, shard: int, members: list[Operation], reply: SectionReply) -> None:
+    def _on_section(self, shard: int, members: list[Operation], reply: SectionReply, frame: Sections) -> None:
         """Complete, fail or retry each operation of a section, according to its status."""
         # Hot path: runs per section.
         if reply.status is not SectionStatus.OK:
@@ -401,9 +407,11 @@ class ReplyHandler:
             self.last_served_at = self._flow.last_reply_at
             self._operations.complete(members, reply.statuses, reply.values)
         else:
-            self._on_mixed_statuses(shard, members, reply)
+            self._on_mixed_statuses(shard, members, reply, frame)
 
-    def _on_mixed_statuses(self, shard: int, members: list[Operation], reply: SectionReply) -> None:
+    def _on_mixed_statuses(
+        self, shard: int, members: list[Operation], reply: SectionReply, frame: Sections
+    ) -> None:
         """Complete or fail the operations whose status is final, and retry the others, grouped by status."""
         moved: list[Operation] = []
         expired: list[Operation] = []
@@ -411,6 +419,7 @@ class ReplyHandler:
         scattered: list[Operation] = []
         delayed: dict[int, list[Operation]] = {}
         throttled: dict[int, list[Operation]] = {}
+        oldest_ms = _oldest_issue_ms(frame) if Status.SESSION_EXPIRED in reply.statuses else 0
         for operation, status, value in zip(members, reply.statuses, reply.values, strict=True):
             if status <= LAST_RESULT:
                 self.last_served_at = self._flow.last_reply_at
@@ -419,7 +428,9 @@ class ReplyHandler:
                 moved.append(operation)
             elif status == Status.NOT_ANSWERED:
                 skipped.append(operation)
-            elif status == Status.SESSION_EXPIRED and not (operation.outcome_unknown and operation.issued_ms):
+            elif status == Status.SESSION_EXPIRED and not (
+                operation.outcome_unknown and 0 < operation.issued_ms <= oldest_ms
+            ):
                 expired.append(operation)
             elif status in DELAYED:
                 delayed.setdefault(status, []).append(operation)
@@ -452,8 +463,8 @@ class ReplyHandler:
             rejection = Rejection(busy_text("the quota of its key prefix is used up", wait), retry_after=wait)
             self._retry_when_free(tuple(rejected), rejection, WaitCause.QUOTA)
         if expired:
-            # No attempt of these was applied: they were sent only once, or never with a timestamp. The reply
-            # has corrected the clerk's clock.
+            # These were sent only once or never with a timestamp, and the reply has corrected the clerk's
+            # clock. Or it was an older write that made their frame too old.
             self.retry(tuple(expired), f"the clerk's time was behind that of group {self._gid}")
         for status, waiting in delayed.items():
             cause = WaitCause.LOCKED_KEY if status == Status.LOCKED else None

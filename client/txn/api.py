@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial, wraps
 from inspect import currentframe
@@ -50,6 +50,7 @@ from shardkv.client.errors import (
 )
 from shardkv.client.limits import BUILDER_WAIT_SECONDS, exceeds_assumed_limits
 from shardkv.client.operations import READ_TRAFFIC, InSeveralGroups, OutcomeQuery, TransactionOperation
+from shardkv.client.orphans import Barrier
 from shardkv.client.ranges.listing import ListPager
 from shardkv.client.requests import (
     K,
@@ -93,6 +94,7 @@ from shardkv.wire.kv.entries import FOR_BOTH, FOR_TRANSACTION, WireEntry
 from shardkv.wire.kv.frames import INCR, PUT, Status
 from shardkv.wire.kv.transactions import Body, fingerprint, unpack_write_results, without_ttl
 from shardkv.wire.kv.versions import conditions_of, expected_version
+from shardkv.wire.kv.watches import Span
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -247,6 +249,7 @@ class AsyncTransactions(AsyncSnapshots):
         deadline = self._deadline(timeout)
 
         async def read(tx: AsyncTransaction) -> dict[K, bytes | None]:
+            tx._follows_orphans = False  # To its caller it is a plain read, which must stay available.
             tx._may_use_snapshot = False  # Reading from a snapshot is better than validating against one.
             return await tx.get_many(wanted)
 
@@ -295,6 +298,11 @@ class AsyncTransactions(AsyncSnapshots):
     async def _at_reservations(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a method of a reservation on the event loop that it belongs to."""
         return await self._on_loop(work)
+
+    async def _follow_orphans(self, keys: Sequence[bytes], spans: Sequence[Span], deadline: float) -> None:
+        """Wait for the writes to these keys and ranges whose calls have ended (`orphans.py`)."""
+        if self._core.may_have_orphans(keys, spans):
+            await self._send(partial(Barrier, keys, spans), max(0.0, self._remaining(deadline)))
 
     async def _retry(
         self,
@@ -496,6 +504,7 @@ class AsyncAtomic(AtomicBuilder):
         raises LockLost instead.
         """
         body, deadline = self._finish(), self._clerk._deadline(timeout)
+        timeout = await self._wait_to_validate(body, timeout, deadline)
         is_done = self._record_outcome(await self._clerk._transact(body, timeout))
         if not is_done and (adapted := await self._adapt_to_stored(body, deadline)):
             return self._record_outcome(await self._clerk._transact(adapted, self._clerk._remaining(deadline)))
@@ -508,10 +517,18 @@ class AsyncAtomic(AtomicBuilder):
         give 1 if the key existed and 0 otherwise. `put` gives 0.
         """
         body, deadline = self._finish(), self._clerk._deadline(timeout)
+        timeout = await self._wait_to_validate(body, timeout, deadline)
         results = await self._execute(body, timeout, deadline)
         if results is None and (adapted := await self._adapt_to_stored(body, deadline)):
             return await self._execute(adapted, self._clerk._remaining(deadline), deadline)
         return results
+
+    async def _wait_to_validate(self, body: Body, timeout: float | None, deadline: float) -> float | None:
+        """Return the time left. Plain reads validate a body without writes, and those wait for no orphan."""
+        if body.writes:
+            return timeout
+        await self._clerk._follow_orphans([key for key, _ in body.expected], (), deadline)
+        return self._clerk._remaining(deadline)
 
     async def _adapt_to_stored(self, body: Body, deadline: float) -> Body | None:
         """After a failed expectation, return a body that expects equal values as they are stored, if any."""
@@ -552,6 +569,7 @@ class AsyncTransaction(AsyncTransactionBase):
         self._clerk, self._timeout = clerk, timeout
         self.turn: AsyncTurn | None = None  # Only a function that is retried on conflicts may have one.
         self._may_use_snapshot = True  # Whether a snapshot validates the reads if the user may not commit.
+        self._follows_orphans = True  # Whether its reads wait for the clerk's writes of unknown outcome.
         self._final_deadline = inf  # No call of the transaction lasts beyond this.
         self._may_rerun = False  # Whether the clerk runs the function again after a conflict.
         self._may_queue = True  # Whether it may wait for a turn at contended keys.
@@ -717,7 +735,7 @@ class AsyncTransaction(AsyncTransactionBase):
             bounds = scan_range(start, end, prefix, after, reverse)
             range_read = self._buffer.read_range(*bounds, limit, reverse)
             with self._wait_guard:
-                timeout = await self._wait_to_read(list(bounds), self._call_deadline())
+                timeout = await self._wait_to_read(list(bounds), self._call_deadline(), bounds)
                 deadline = self._clerk._deadline(max(0.0, timeout))
                 while (request := range_read.next_request()) is not None:
                     _, page = await self._clerk._submit(
@@ -808,8 +826,13 @@ class AsyncTransaction(AsyncTransactionBase):
 
     # ---- Taking turns at contended keys
 
-    async def _wait_to_read(self, keys: list[bytes], deadline: float) -> float:
-        """Wait for a turn if one of these keys or bounds is hot, and return the time left for reading."""
+    async def _wait_to_read(self, keys: list[bytes], deadline: float, span: Span | None = None) -> float:
+        """Wait for orphans, and for a turn if one of these keys is hot. Return the time left for reading.
+
+        A scan gives its range as `span`, and its bounds as `keys`.
+        """
+        if self._follows_orphans:
+            await self._clerk._follow_orphans(() if span else keys, [span] if span else (), deadline)
         self._read_calls += 1
         if self._read_calls == 1 and (self._clerk._reservations.hot or self._reservation):
             footprint = self._expected_footprint(keys)

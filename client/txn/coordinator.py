@@ -18,8 +18,8 @@ until the deadline.
 
 Near the deadline, or if a shard does not reply, the coordinator sends a query-or-abort request: the shard
 reports the part's status, and a part that has not voted yet can never vote afterwards. The caller gets
-OutcomeUnknown only if these queries go unanswered too. The coordinator keeps querying for a minute, so that the
-keys do not stay locked.
+OutcomeUnknown only if these queries go unanswered too. The coordinator keeps querying until the servers would
+reject the prepares as too old, because the clerk's later calls on these keys wait for the outcome.
 """
 
 from __future__ import annotations
@@ -52,9 +52,11 @@ from shardkv.client.errors import (
     with_certificate_reason,
 )
 from shardkv.client.operations import (
+    ABANDON_SECONDS,
     BULK_LANE,
     DETACHED,
     READ_TRAFFIC,
+    REJECTED_QUERY_SECONDS,
     GroupClocks,
     IdempotentTransaction,
     Operation,
@@ -113,7 +115,7 @@ class CoordinatorOptions:
     query_lead_seconds: float = 1.0
     # The same lead time as a fraction of the remaining time. The shorter of the two applies.
     query_lead_fraction: float = 0.25
-    # The coordinator leaves an unresolved transaction to the servers after this long.
+    # The coordinator leaves a decided or an idempotent transaction to the servers after this long.
     give_up_seconds: float = 60.0
     # The interval between two query-or-abort requests for one part.
     query_retry_seconds: float = 0.05
@@ -222,6 +224,9 @@ class Coordinator:
         # even past the caller's deadline, so that later writes to its keys keep waiting.
         transaction.waiter = DETACHED
         transaction.deadline = inf
+        if isinstance(transaction, TransactionOperation):
+            transaction.two_phase = state
+            state.holds_back_later_calls = True
         if isinstance(transaction, OutcomeQuery):
             state.begin(_attempt_from_claim(transaction.claim))
             self._start_task(transaction, state, self._query_outcome(deadline, state))
@@ -357,7 +362,7 @@ class Coordinator:
     def _send_parts(self, state: CommitState, parts: list[Part]) -> None:
         attempt = self._begin_attempt(parts)
         state.begin(attempt)
-        state.give_up_at = state.deadline + OPTIONS.give_up_seconds
+        state.give_up_at = state.deadline + ABANDON_SECONDS
         self._prepare(state, zip(attempt.participants.numbers, parts, strict=True), state.deadline)
 
     async def _commit(
@@ -387,7 +392,7 @@ class Coordinator:
                     break
                 self._send_parts(state, parts)
             is_started = False
-            decision = await self._wait_for_decision(state, deadline + OPTIONS.give_up_seconds)
+            decision = await self._wait_for_decision(state, state.give_up_at)
             if not value_sizes and self._may_have_overflowed(state):
                 value_sizes = await self._read_value_sizes(transaction, deadline)
                 if value_sizes:
@@ -817,6 +822,13 @@ class Coordinator:
             state.record_reply(seq, operation, reply)
         elif isinstance(error, ShardKVError):
             state.record_error(seq, operation, error)
+        is_denied = operation.kind == SETTLE and isinstance(error, PermissionDenied)
+        if is_denied and state.holds_back_later_calls and self._loop.time() < state.give_up_at:
+            # The permission may be back when the prepare arrives. The other parts may get resolved meanwhile.
+            state.on_deadline()
+            if seq not in state.attempt.statuses:
+                self._query_later(state, [seq, *state.attempt.statuses], REJECTED_QUERY_SECONDS)
+            return
         # A query has timed out or is not allowed, so the outcome stays unknown.
         gives_up = operation.kind == SETTLE and isinstance(error, DeadlineExceeded | PermissionDenied)
         decision = state.attempt.decision
@@ -827,7 +839,13 @@ class Coordinator:
                 self._end_fast_path(transaction, state, decision)
         elif seq not in state.attempt.statuses:
             delay = OPTIONS.query_retry_seconds if operation.kind == SETTLE else 0.0
-            query = pack_resolve(ResolveAction.QUERY_OR_ABORT, state.attempt.issued_ms)
+            if delay and error is not None and state.is_notified():
+                delay = REJECTED_QUERY_SECONDS
+            self._query_later(state, [seq], delay)
+
+    def _query_later(self, state: CommitState, seqs: Iterable[int], delay: float) -> None:
+        query = pack_resolve(ResolveAction.QUERY_OR_ABORT, state.attempt.issued_ms)
+        for seq in seqs:
             timer = self._loop.call_later(
                 delay, self._request_vote, state, seq, SETTLE, query, state.give_up_at
             )
@@ -1030,6 +1048,7 @@ class CommitState:
         "attempt",
         "deadline",
         "give_up_at",
+        "holds_back_later_calls",
         "is_decided",
         "is_open",
         "lane_bits",
@@ -1052,6 +1071,7 @@ class CommitState:
         # The caller's error names this if the deadline passes now.
         self.reason: str | Rejection = NO_REPLY_REASON
         self.give_up_at = 0.0  # The deadline of the queries.
+        self.holds_back_later_calls = False  # Whether the clerk's later calls on its keys wait for its outcome.
         # The lane of the prepares. Queries and decisions do not take it: they are small, and they unlock keys.
         self.lane_bits = 0
         self.losses = 0  # The number of attempts that found a key locked.
@@ -1138,18 +1158,19 @@ class CommitState:
 
         The servers must then keep the attempt's sequence numbers.
         """
-        attempt = self.attempt
         if decision is Decision.FORGOTTEN:
             return SessionExpired("the transaction was begun so long ago that the servers have forgotten it")
-        attempt.is_claimed = True
         error = OutcomeUnknown(f"a transaction over several groups was begun, and {self.reason}")
         with_certificate_reason(error, self.reason)
+        error.claim = self.claim()
+        return error
+
+    def claim(self) -> Claim:
+        attempt = self.attempt
+        attempt.is_claimed = True
         spans = attempt.participants.spans
         primary_key = spans[0][0]
-        error.claim = Claim(
-            attempt.session.id, attempt.participants.first, primary_key, attempt.issued_ms, spans
-        )
-        return error
+        return Claim(attempt.session.id, attempt.participants.first, primary_key, attempt.issued_ms, spans)
 
     def withdraw(self, make_error: Callable[[], Exception]) -> bool:
         """Fail the caller and return True, unless an attempt is open or the caller has its outcome."""

@@ -103,6 +103,7 @@ class KeyQueue:
 
     def _time_out(self, command: WaitingCommand) -> None:
         if command.tx is not None and command.tx.may_commit:
+            command.tx.disown(command.footprint.keys)
             command.end(OutcomeUnknown(f"key {quoted(self.key)}: the commit had no reply before the timeout"))
         else:
             reason = "the key is contended, or its group does not reply"

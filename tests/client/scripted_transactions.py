@@ -13,7 +13,7 @@ from typing import NamedTuple
 from unittest.mock import create_autospec
 
 from shardkv.client.errors import DeadlineExceeded, OutcomeUnknown
-from shardkv.client.operations import GroupClocks, TransactionOperation
+from shardkv.client.operations import ABANDON_SECONDS, GroupClocks, TransactionOperation
 from shardkv.client.transport.router import Router
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.client.txn.reservations import Reservation, ReservationClient, footprint_of
@@ -180,6 +180,8 @@ class ScriptedClerk:
         finished = self.finished
         caller = self.begin(*arguments, **options)
         await self.run_for(256)
+        if self.finished == finished and isinstance(caller.outcome, OutcomeUnknown):
+            await self.run_for(ABANDON_SECONDS)
         assert self.finished == finished + 1
         return caller
 

@@ -20,7 +20,7 @@ from shardkv.client.errors import (
     reason_of,
     with_reason,
 )
-from shardkv.client.operations import DETACHED, TransactionOperation
+from shardkv.client.operations import ABANDON_SECONDS, DETACHED, TransactionOperation
 from shardkv.client.txn.coordinator import OPTIONS
 from shardkv.wire.calls import Reason
 from shardkv.wire.kv.frames import Status
@@ -123,11 +123,16 @@ async def test_a_query_that_is_due_is_not_sent_after_the_decision():
     ],
 )
 @in_virtual_time
-async def test_no_decision_is_sent_if_a_query_cannot_find_a_vote(reply, error):
+async def test_no_decision_is_sent_if_a_query_cannot_find_a_vote(reply, error, monkeypatch):
+    monkeypatch.setattr("shardkv.client.txn.coordinator.ABANDON_SECONDS", 100)
     clerk = ScriptedClerk()
     clerk.votes[b"z"] = [LOST, reply]
     assert type((await clerk.run(BOTH)).outcome) is error
-    assert (clerk.received(b"a"), clerk.received(b"z")) == ("PREPARE", "PREPARE QUERY_OR_ABORT")
+    assert {message.name for message in clerk.messages} == {"PREPARE", "QUERY_OR_ABORT"}
+    if isinstance(reply, PermissionDenied):  # It asks all parts again, which the servers may have resolved.
+        assert len(clerk.sent("QUERY_OR_ABORT", b"a")) == pytest.approx(100, abs=5)
+    else:
+        assert (clerk.received(b"a"), clerk.received(b"z")) == ("PREPARE", "PREPARE QUERY_OR_ABORT")
 
 
 @pytest.mark.parametrize(
@@ -281,7 +286,7 @@ async def test_later_writes_wait_until_the_coordinator_gives_up(first_votes):
     clerk = ScriptedClerk()
     clerk.votes[b"z"] = [*first_votes, LOST]
     clerk.begin(BOTH, timeout=1)
-    await clerk.run_for(OPTIONS.give_up_seconds)
+    await clerk.run_for(ABANDON_SECONDS)
     assert not clerk.finished
     await clerk.run_for(2)
     assert clerk.finished

@@ -43,7 +43,7 @@ class Parts:
         group = self.group = OneGroup()
         controller = ControllerClient(["c:1"], group, rng)
         router = self.router = Router(controller)
-        table = self.table = OperationTable(bytes(16), loop.time, lambda each: self.dispatcher.route_all(each))
+        table = self.table = OperationTable(bytes(16), loop.time, lambda *each: self.dispatcher.reroute(*each))
         clocks, limits = GroupClocks(loop.time), LimitLearner(group, None)
         clocks.observe(CONTROLLER, NOW_MS)
         self.dispatcher = Dispatcher(table, router, clocks, limits, None, None, group, rng, loop.call_soon)

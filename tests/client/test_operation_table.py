@@ -17,7 +17,7 @@ def routed():
 
 @pytest.fixture
 def table(routed):
-    return OperationTable(b"clerk", lambda: 100.0, routed.extend)
+    return OperationTable(b"clerk", lambda: 100.0, lambda operations, delay: routed.extend(operations))
 
 
 def add_put(table):

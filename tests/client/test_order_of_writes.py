@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown, operation_table
-from shardkv.client.operations import Session
+from shardkv.client import AsyncShardClerk, DeadlineExceeded, OutcomeUnknown
+from shardkv.client.operations import ABANDON_SECONDS, Session
 from shardkv.wire.calls import Code
 from shardkv.wire.kv.frames import ABANDON
 from tests.client.one_clerk import against_one_group, fates
@@ -209,12 +209,11 @@ async def test_a_write_of_unknown_outcome_is_resolved_before_a_later_one(
 
 @against_one_group
 async def test_an_abandoned_write_is_eventually_dropped(group: OneGroup, clerk: AsyncShardClerk) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(operation_table, "ABANDON_SECONDS", 0.2)
-        group.fate = lambda frame: LOST
-        with pytest.raises(OutcomeUnknown):
-            await clerk.put("k", "v", timeout=0.1)
-        assert len(clerk._core.operations.outstanding) == 1
-        while clerk._core.operations.outstanding:
-            await asyncio.sleep(0.01)
+    group.fate = lambda frame: LOST
+    with pytest.raises(OutcomeUnknown):
+        await clerk.put("k", "v", timeout=0.1)
+    (abandoned,) = clerk._core.operations.outstanding
+    abandoned.deadline -= ABANDON_SECONDS - 1  # This saves the test an hour of retries.
+    await asyncio.sleep(2)
+    assert not clerk._core.operations.outstanding
     assert not clerk._core.operations.last_writes

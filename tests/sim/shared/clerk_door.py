@@ -20,6 +20,7 @@ from tests.sim.shared.watched_copy import WatchedCopy
 
 BATCH_WRITES = ("put", "append", "delete", "incr", "expire", "cas", "put_if")
 WRITES = (*BATCH_WRITES, "put", "put keeping the ttl", "delete_if")
+TRANSACTIONS = ("atomic", "pop", "transact", "transaction", "fenced transaction")  # These may only read.
 IMPOSSIBLE_WRITES = (errors.NotANumber, errors.CounterOverflow)
 # Faults and conflicts can cause these errors. Any other error fails the seed.
 OUTCOMES = {
@@ -98,6 +99,12 @@ class ClerkDoor(Door):
         else:
             self.end(call)
 
+    def must_follow(self, call: Call, orphaned_at: float) -> bool:
+        """guarantees.md: the writes of a call that has ended "never take effect after a later write,
+        range delete or transaction".
+        """
+        return orphaned_at < call.began and (call.is_write or call.name in TRANSACTIONS)
+
     def follow_earlier_writes(self, call: Call, holds_back_later: bool = True) -> None:
         """guarantees.md: a clerk's writes to one key "take effect in the order of the calls"."""
         earlier: list[Call] = []
@@ -168,7 +175,6 @@ class ClerkDoor(Door):
         await asyncio.gather(*map(self.write, self.draws.operations((*WRITES, "expire", "expire"), 5)))
 
     async def pop(self) -> None:
-        """caveats.md: "`pop` is not ordered with unfinished writes"."""
         read = Operation("get", self.draws.key())
         with self.calling("pop", [read, Operation("delete", read.key)]) as call:
             read.result = await self.clerk.pop(self.inner(read.key))
@@ -304,7 +310,6 @@ class ClerkDoor(Door):
             call.total = exactly(await self.clerk.count(self.inner(start), self.inner(end)))
 
     async def delete_range(self) -> None:
-        """caveats.md: "Range deletes are not ordered with other writes"."""
         family = self.draws.family() if self.rng.random() < 0.3 else None
         start, end = (family, end_of(family)) if family else self.draws.range(6)
         deletes = each_key("delete", start, end, result=COUNTED)

@@ -13,7 +13,7 @@ from tests.sim.shared.access import User, check_permissions
 from tests.sim.shared.checker import WrongReply
 from tests.sim.shared.draws import Draws, end_of, keys_in
 from tests.sim.shared.history import DONE, UNKNOWN, Call, History, Outcome
-from tests.sim.shared.model import COUNTED, Not, Operation
+from tests.sim.shared.model import COUNTED, READS, Not, Operation
 
 # All callers begin their actions near the multiples of this time, so that few calls make many conflicts.
 ROUND_SECONDS = 0.125
@@ -36,6 +36,7 @@ class Door:
         self.name, self.user = name, user
         self.rng, self.history, self.draws = run.rng, run.history, run.draws
         self._run = run
+        self._orphans: dict[Call, float] = {}  # The writes of unknown outcome, with the ends of their calls.
 
     def actions(self) -> dict[Callable[[], Awaitable[None]], float]:
         """What a caller does, with the usual weights."""
@@ -57,9 +58,27 @@ class Door:
         self.history.calls.append(call)
         return call
 
+    def must_follow(self, call: Call, orphaned_at: float) -> bool:
+        """Whether a write whose call has ended at that time cannot take effect after `call` on its keys."""
+        return False
+
+    def _follow_orphans(self, call: Call) -> None:
+        keys = {each.key for each in call.operations}
+        earlier = [
+            orphan
+            for orphan, ended in self._orphans.items()
+            if self.must_follow(call, ended)
+            and any(each.key in keys and each.kind not in READS for each in orphan.operations)
+        ]
+        call.after = list(dict.fromkeys([*call.after, *earlier]))
+        self.history.counts["calls behind an orphan"] += bool(earlier) and call.outcome is DONE
+        if call.outcome is UNKNOWN:
+            self._orphans[call] = self.history.now()
+
     def end(self, call: Call, outcome: Outcome = DONE) -> None:
         call.outcome = outcome
         call.ended = inf if outcome is UNKNOWN else self.history.now()
+        self._follow_orphans(call)
         check_permissions(call, self.user)
         self.history.counts[f"calls: {outcome.value}"] += 1
         self.history.counts[f"calls through {self.name}"] += outcome is DONE

@@ -137,6 +137,7 @@ class RedisDoor(Door):
 
     async def _connect(self) -> None:
         self._socket = self.rng.choice(self._proxies).connect()
+        self._orphans.clear()
         if self.user.login is not None:
             assert await self.send([("AUTH", self.user.name, self.user.login.token)]) == ["+OK"]
         if self._protocol == 3:
@@ -146,6 +147,10 @@ class RedisDoor(Door):
         """Send a command on the connection until it succeeds."""
         while outcome_of(*await self.send([words])) is not DONE:
             await asyncio.sleep(ROUND_SECONDS)
+
+    def must_follow(self, call: Call, orphaned_at: float) -> bool:
+        """A connection's calls end in the order of its commands, so even those of one pipeline must follow."""
+        return call.is_write or call.name == "MULTI"
 
     def end(self, call: Call, outcome: Outcome = DONE) -> None:
         """caveats.md: a read-only user's write "can succeed if it finds nothing to change".
@@ -211,7 +216,7 @@ class RedisDoor(Door):
         for number, (command, call, reply) in enumerate(zip(commands, calls, replies, strict=True)):
             # redis.md: "Consecutive writes of a pipeline share a transaction."
             call.may_share_commit = len(commands) > 1 and (call.is_write or len(commands) >= MIN_UNITS)
-            # redis.md: after `UNKNOWN`, "later commands can overtake it".
+            # After `UNKNOWN`, only writes to the same keys keep their order (`must_follow`).
             call.after = [earlier for earlier in calls[:number] if earlier.outcome is DONE]
             if isinstance(reply, str) and reply.startswith(NOT_A_COUNTER):
                 command.operations[0].result, reply = IMPOSSIBLE, None
@@ -327,6 +332,7 @@ class RedisDoor(Door):
             self.end(call, NO_EFFECT)
         else:
             self.end(call, UNKNOWN if was_unknown else outcome_of(reply))
+            self._orphans.pop(call, None)  # Its earlier attempts may have used other connections.
 
     async def multi_with_conditions(self) -> None:
         """Only the replies show which conditions have held."""

@@ -94,7 +94,7 @@ class TransactionDoor(ClerkDoor):
     async def atomic(self, lock=None, expectations: Sequence[Operation] = ()) -> None:
         expectations, writes = expectations or self.draws.expectations(), self.draws.operations(BLIND_WRITES, 4)
         async with self.committing("atomic", [*expectations, *writes]) as call:
-            # caveats.md: "A retried transaction is not ordered with writes that were called after it began."
+            # A transaction has no promised order with the later calls that overlap it.
             self.follow_earlier_writes(call, holds_back_later=False)
             atomic = self.clerk.atomic()
             if lock is not None:
